@@ -281,3 +281,5 @@ class Settings:
         caller gets its error within that timeout.
         """
         return self.request_timeout_s - self.heartbeat_interval_s
+
+    patience_s = request_budget_s  # the released name

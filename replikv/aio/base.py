@@ -179,6 +179,8 @@ class LeaseBase(Wrapper[replikv.Lease]):
 
         The calls work even if the block was cancelled::
 
+            try:
+                ...
             finally:
                 with lease.cleanup():
                     await store.put("workers/a", "stopped")

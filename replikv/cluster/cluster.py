@@ -230,6 +230,7 @@ class Cluster(Runner):
         Runner.__init__(cluster, config)
         return cluster
 
+    @trio.lowlevel.enable_ki_protection
     async def _serve_control(self, path: Path, *, task_status: trio.TaskStatus[None]) -> None:
         await serve_control(self, path, task_status=task_status)
 

@@ -2,7 +2,7 @@
 
 :class:`Invariants` checks the cores of one cluster. The test or simulator that drives them calls ``observe`` after each
 step of a core, ``observe_sent`` for each message, ``observe_applied`` for entries passed to a state machine,
-``read_requested`` and ``read_answered`` for reads, and ``restarted`` when a node loses its in-memory state. A violation
+``read_asked`` and ``read_answered`` for reads, and ``restarted`` when a node loses its in-memory state. A violation
 raises InternalError with a message that starts with the invariant's name. The checker also remembers nodes that no
 longer exist, so it can detect violations that no individual node could.
 
@@ -46,7 +46,7 @@ from replikv.raft.reads import ReadState
 from replikv.raft.roles import Role
 from replikv.raft.stable import StableStorage
 
-__all__ = ["Invariants", "quorums_overlap"]
+__all__ = ["Invariants", "majorities_meet"]
 
 
 _DURABLE: Final = (AppendEntriesResponse, RequestVote, RequestVoteResponse)
@@ -205,7 +205,7 @@ class Invariants:
             if known is not None and known[1] != entry:
                 _violated("state machine safety", f"{node_id} applies a different entry {entry.index} from other nodes")
 
-    def read_requested(self, node_id: str, context: int) -> None:
+    def read_asked(self, node_id: str, context: int) -> None:
         """Record that a read has started on the node."""
         self._reads[node_id, context] = self._committed_index
 
@@ -410,7 +410,7 @@ class Invariants:
                 _violated(
                     "one configuration", f"{raft.id} has {membership} as of entry {index}, but other nodes disagree"
                 )
-            if not quorums_overlap(self._memberships[before], membership):
+            if not majorities_meet(self._memberships[before], membership):
                 _violated(
                     "quorum overlap", f"majorities may not overlap at entry {index}: {membership} follows {before}"
                 )
@@ -442,7 +442,7 @@ def _check_one_change_at_a_time(raft: Raft, index: int) -> None:
         )
 
 
-def quorums_overlap(one: Membership, other: Membership) -> bool:
+def majorities_meet(one: Membership, other: Membership) -> bool:
     """Return whether every quorum of one configuration intersects every quorum of the other."""
     return _quorums_overlap(one.voters, one.outgoing, other.voters, other.outgoing)
 

@@ -250,9 +250,9 @@ async def test_calls_for_asyncio_name_the_api_for_trio(autojump_clock: trio.abc.
     with pytest.raises(WrongThreadError, match="import everything from replikv,"), aio.stop_on_signal():
         pass
     async with replikv.Cluster("a") as cluster:
-        with pytest.raises(ConfigurationError, match=r"expected a Store of replikv\.aio"):
+        with pytest.raises(ConfigurationError, match=r"expected a Store from a replikv\.aio Cluster"):
             recipes.Lock(cluster.store, "name")  # type: ignore[arg-type]
-        with pytest.raises(ConfigurationError, match=r"expected a Cluster of replikv\.aio"):
+        with pytest.raises(ConfigurationError, match=r"expected a Cluster from a replikv\.aio Cluster"):
             EtcdGateway(cluster)  # type: ignore[arg-type]
 
 

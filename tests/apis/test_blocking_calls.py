@@ -183,7 +183,7 @@ def use_cluster(cluster: Cluster) -> None:
     assert 1 == cluster.machine_version
     cluster.snapshot()
     assert 64 == len(cluster.digest()[1])
-    with pytest.raises(ConfigurationError, match="not the token of a command"):
+    with pytest.raises(ConfigurationError, match="not a command token"):
         cluster.outcome((0, 0))
     with tempfile.TemporaryDirectory() as directory:
         assert cluster.store.revision == cluster.backup(Path(directory, "backup")).revision

@@ -76,7 +76,7 @@ def test_one_thread_holds_a_lock_at_a_time(cluster: Cluster) -> None:
         with lock as claim:
             inside.append(number)
             assert [number] == inside
-            with pytest.raises(RuntimeError, match="this thread holds locks/shared already"), lock:
+            with pytest.raises(RuntimeError, match="this thread already holds or is waiting for locks/shared"), lock:
                 pass
             assert lock.locked()
             inside.remove(number)
@@ -113,7 +113,7 @@ def test_waiting_ends_after_its_timeout(cluster: Cluster) -> None:
             Queue(store, "empty").take(timeout_s=0.01).__enter__,
             lambda: Lock(store, "held").wait_released(timeout_s=0),
         ):
-            with pytest.raises(TimeoutError, match=r"no answer within 0(\.01)? s"):
+            with pytest.raises(TimeoutError, match=r"no response within 0(\.01)? s"):
                 wait()
         with ThreadPoolExecutor(1) as pool, pytest.raises(TimeoutError):
             pool.submit(Lock(store, "held", timeout_s=0.01).__enter__).result()
@@ -222,7 +222,7 @@ def test_a_failed_peer_is_named_by_every_call(workers: bool, disk: FailingDisk, 
         *(lambda: next(store.watch()), lambda: Lock(store, "l").__enter__(), cluster.status, cluster.wait_leader),
     ]
     for use in uses:
-        with pytest.raises(ClusterClosedError, match="its peer has failed with StorageError: cannot sync"):
+        with pytest.raises(ClusterClosedError, match="the peer failed with StorageError: cannot sync"):
             use()
     with pytest.raises(StorageError, match="cannot sync"):
         cluster.close()

@@ -85,7 +85,7 @@ def test_on_asyncio_other_exceptions_end_one_call(where: str, caplog: pytest.Log
             return [await told.get(), await told.get()]
 
     assert [error if where == "callback" else None, "next"] == asyncio.run(main())
-    assert "a callback has raised Abort" in caplog.text
+    assert "a callback raised Abort" in caplog.text
 
 
 @pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, GeneratorExit, asyncio.CancelledError, Abort])
@@ -100,4 +100,4 @@ def test_on_threads_an_exit_ends_one_call(
         cluster.store.update({"bad": 1, "next": 2})
         assert [error if where == "callback" else None, "next"] == [told.get(timeout=60), told.get(timeout=60)]
         assert 2 == cluster.store.put("after", 3)
-    assert f"a callback has raised {kind.__name__}, which ends only this call of it: to end the program" in caplog.text
+    assert f"a callback raised {kind.__name__}, which aborts only the current call: to exit the program" in caplog.text

@@ -73,7 +73,11 @@ def test_a_shared_lock_works_in_a_plain_dependency_of_fastapi(store):
 def test_a_body_inside_a_wrapped_lock_cannot_enter_it_again(store):
     """It would wait for itself."""
     lock = Lock(store, "job")
-    with contextlib.contextmanager(holding)(lock), pytest.raises(RuntimeError, match="holds locks/job already"), lock:
+    with (
+        contextlib.contextmanager(holding)(lock),
+        pytest.raises(RuntimeError, match="already holds or is waiting for locks/job"),
+        lock,
+    ):
         pass
 
 

@@ -241,4 +241,4 @@ def test_a_function_that_keeps_the_interpreter_lock_is_named():
         with pytest.raises(LeaseExpiredError, match=STALL), cluster.leading("job", ttl_s=TTL_S) as leadership:  # noqa: PT012
             ctypes.PyDLL(None).usleep(int(TTL_S * 1e6))
             assert leadership.lost.is_set()
-        assert any("of a stood still" in line and "interpreter lock" in line for line in cluster.doctor())
+        assert any("of a stalled" in line and "held the GIL" in line for line in cluster.doctor())

@@ -69,7 +69,7 @@ def test_a_system_that_is_not_installed_is_a_line(report: dict[str, Any]) -> Non
     """The notes say how to install etcd, which was not on the PATH."""
     (note,) = [note for note in report["sections"][0]["notes"] if "etcd" in note]
 
-    assert note.startswith("etcd is not installed. To compare it: install etcd")
+    assert note.startswith("etcd is not installed. To include it: install etcd")
 
 
 @pytest.mark.slow
@@ -101,4 +101,4 @@ def test_a_system_that_fails_is_left_out() -> None:
     comparison.leave_out("etcd", "No leader.")
 
     assert {kinds[0]} == set(comparison.found)
-    assert ["etcd is left out, because it failed. No leader."] == comparison.notes
+    assert ["etcd was excluded because it failed. No leader."] == comparison.notes

@@ -72,6 +72,6 @@ def test_tail_latencies_include_a_snapshot_and_a_garbage_collection(tmp_path: Pa
     """A snapshot and a full garbage collection are part of the measured time, and the notes say so."""
     section = measure_tails(tmp_path, seconds=1.0, rate=100, keys=1000)
 
-    assert ["puts", "turns of the event loop", "syncs of another file"] == [row[0] for row in section.rows]
+    assert ["puts", "event loop iterations", "syncs of another file"] == [row[0] for row in section.rows]
     assert "the leader took 0 snapshots" not in section.notes[0]
     assert "ran 0 full collections" not in section.notes[0]

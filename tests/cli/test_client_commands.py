@@ -170,7 +170,7 @@ def test_hostile_keys_and_values_stay_text(store, monkeypatch):
 
 def test_changes_are_confirmed_only_on_a_terminal(store, asked, monkeypatch):
     """A cron job without an error writes nothing."""
-    assert "a was put at revision" in on_terminal(monkeypatch, "put", "a", "1")
+    assert "a was stored at revision" in on_terminal(monkeypatch, "put", "a", "1")
     assert "there is no key b" in on_terminal(monkeypatch, "get", "b")
     assert (0, "") == asked("put", "a", "1")
 
@@ -281,7 +281,7 @@ def test_top_fits_80_columns(store, monkeypatch):
     os.close(ours)
     lines = [re.sub(r"\x1b\[[0-9;?]*[a-zA-Z]", "", line) for line in written.split("\r\n")]
     assert max(map(len, lines)) <= 80
-    assert "a leads, term 1" in "".join(lines)
+    assert "a is the leader, term 1" in "".join(lines)
     assert "no problem" in "".join(lines)
 
 
@@ -300,7 +300,7 @@ def test_every_command_explains_itself(name, asked):
 def test_a_missing_peer_has_its_own_exit_code(tmp_path, capfd):
     """There is an exit code for it, and the message names the directory."""
     assert Exit.NO_PEER == main(["ls", "--data-dir", str(tmp_path)])
-    assert f"no peer listens at {tmp_path}" in capfd.readouterr().err
+    assert f"no peer is listening at {tmp_path}" in capfd.readouterr().err
 
 
 def test_the_directory_may_come_first(store, asked, cluster, monkeypatch):
@@ -346,7 +346,7 @@ def test_unknown_words_get_a_suggestion_only_if_one_is_similar(capsys):
     """What resembles nothing gets no suggestion. Options of other tools do."""
     with pytest.raises(SystemExit):
         main(["auth", "enable"])
-    assert "there is no command 'auth': 'replikv --help' lists them" in capsys.readouterr().err
+    assert "unknown command 'auth'; run 'replikv --help' for a list of commands" in capsys.readouterr().err
     assert Exit.USAGE == main(["get", "a", "-w", "json"])
     assert "did you mean '--json'?" in capsys.readouterr().err
     assert 0 == main(["help", "get"])

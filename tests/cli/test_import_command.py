@@ -62,9 +62,9 @@ def test_a_code_page_is_read_only_if_it_is_named() -> None:
     """It is read if it is named. If it is not, the error says how the text would look in the most frequent one."""
     assert TREE == read(YAML.encode("cp1252"), "a.yaml", encoding="cp1252")
     assert {"motd": "Grüße"} == read(EXPORT.encode("cp1252"), encoding="cp1252")
-    with pytest.raises(EncodingError, match=r"^line 6: this is not UTF-8.* it would be 'Grüße'.* --encoding cp1252"):
+    with pytest.raises(EncodingError, match=r"^line 6: invalid UTF-8.* the text reads 'Grüße'.* --encoding cp1252"):
         read(YAML.encode("cp1252"), "a.yaml")
-    with pytest.raises(ReplikvError, match="no text encoding 'ansi-x'"):
+    with pytest.raises(ReplikvError, match="unknown text encoding 'ansi-x'"):
         read(YAML, "a.yaml", encoding="ansi-x")
 
 
@@ -103,58 +103,66 @@ BOMB = "a0: &a0 {a: 1, b: 1}\n" + "".join(f"a{n}: &a{n} {{a: *a{n - 1}, b: *a{n 
         ("a.json", "", "the file is empty"),
         ("a.json", '{\n"a": 1,\n"a": 2}', "line 3: the name 'a' occurs twice"),
         ("a.json", '{"a": {"b": 1},\n"c": [{}, {"b": 1}],\n"a/b": 2}', "line 3: the key 'a/b': it occurs twice"),
-        ("a.json", '{\n"a": "NaN",\n"b": NaN}', "line 3: JSON has no NaN"),
-        ("a.json", '{\n"a": 1e999}', "line 2: 1e999 is larger than any float"),
-        ("a.json", '{\n"a": ' + "1" * 5000 + "}", "line 2: a number of more than 4000 digits"),
-        ("a.json", '{\n"a": 1,\n}', "line [23]: no JSON: a comma before the closing bracket"),
-        ("a.json", '{\n// ours\n"a": 1}', "line 2: no JSON: it has no comments"),
-        ("a.json", "```json\n{}", "line 1: no JSON: .*delete the lines with ```"),
-        ("a.json", "{\n“a”: 1}", "line 2: no JSON: .*typographic quotes"),
-        ("a.json", "[" * 99999, "the data is too deep"),
-        ("a.json", "3", "line 1: an object belongs there"),
-        ("a.json", '[{"key": "a", "value": 1},\n{"key": "a"}]', "line 2: each element of the array must be as in"),
-        ("a.json", '{"a": 1,\n"' + "b" * 101 + '": 1}', "line 2: the key 'bbb.*at most 100"),
-        ("a.json", '{"a": 1,\n"b": "' + "b" * MIB + '"}', "line 2: the key 'b': the value takes more than 1048576"),
-        ("", EXPORT.replace("\n", "\r"), "line 1: no JSON: .* each object is one line, ended by a line feed"),
-        ("a.jsonl", "# ours\n", "line 1: no JSON"),
-        ("", '{"key": "a", "value": 1}\n', "line 1: no header: put this line before all others"),
+        ("a.json", '{\n"a": "NaN",\n"b": NaN}', "line 3: JSON does not support NaN"),
+        ("a.json", '{\n"a": 1e999}', "line 2: 1e999 is too large for a float"),
+        ("a.json", '{\n"a": ' + "1" * 5000 + "}", "line 2: a number has more than 4000 digits"),
+        ("a.json", '{\n"a": 1,\n}', "line [23]: invalid JSON: trailing comma before the closing bracket"),
+        ("a.json", '{\n// ours\n"a": 1}', "line 2: invalid JSON: comments are not allowed"),
+        ("a.json", "```json\n{}", "line 1: invalid JSON: .*delete the lines with ```"),
+        ("a.json", "{\n“a”: 1}", "line 2: invalid JSON: .*typographic quotes"),
+        ("a.json", "[" * 99999, "the data is nested too deeply"),
+        ("a.json", "3", "line 1: expected an object"),
+        ("a.json", '[{"key": "a", "value": 1},\n{"key": "a"}]', "line 2: each array element must have the form"),
+        ("a.json", '{"a": 1,\n"' + "b" * 101 + '": 1}', "line 2: the key 'bbb.*the limit is 100"),
+        ("a.json", '{"a": 1,\n"b": "' + "b" * MIB + '"}', "line 2: the key 'b': the value is larger than 1048576"),
+        ("", EXPORT.replace("\n", "\r"), "line 1: invalid JSON: .* put each object on its own line"),
+        ("a.jsonl", "# ours\n", "line 1: invalid JSON"),
+        ("", '{"key": "a", "value": 1}\n', "line 1: missing header; add this as the first line"),
         (
             "",
             '[{"key": "a", "flags": 0,\n"value": "YQ=="}, {"key": "b",\n"flags": 0, "value": "?"}]',
             "line 2: .*base64",
         ),
         ("", '{"header": {"cluster_id": 1, "revision": 1}, "kvs": [{"key": "YQ=="}]}', "no key has a value"),
-        ("", '{"header": {"cluster_id": 1, "revision": "1"}}', "line 1: another program has changed this"),
+        (
+            "",
+            '{"header": {"cluster_id": 1, "revision": "1"}}',
+            "line 1: .* the file was modified after etcdctl wrote it",
+        ),
         (
             "",
             '{"header": {"cluster_id": 1, "revision": 1}, "kvs": [{"key": "/w==", "value": ""}]}',
-            "line 1: the key .* is not UTF-8",
+            "line 1: the key .* is not valid UTF-8",
         ),
         ("a.yaml", "a: 1\nb:\n  c: 1\n  c: 2\n", "line 4: the name 'c' occurs twice"),
         ("a.yaml", "a: 1\nb: [{c: 1, c: 2}]\n", "line 2: the name 'c' occurs twice"),
-        ("a.yaml", "a:\n\tb: 1\n", "line 2: no YAML: a tab cannot indent a line"),
-        ("a.yaml", "a: 1\nb:\u00a02\nc: 3\n", "line 3: no YAML: .*no-break space"),
-        ("a.yaml", "a: 1\n---\nb: 2\n", "line 2: no YAML: expected a single document"),
+        ("a.yaml", "a:\n\tb: 1\n", "line 2: invalid YAML: tabs are not allowed for indentation"),
+        ("a.yaml", "a: 1\nb:\u00a02\nc: 3\n", "line 3: invalid YAML: .*no-break space"),
+        ("a.yaml", "a: 1\n---\nb: 2\n", "line 2: invalid YAML: expected a single document"),
         (
             "a.yaml",
             "a: 1\nb: !!python/object/apply:os.getpid []\n",
-            "line 2: no YAML: could not determine a constructor",
+            "line 2: invalid YAML: could not determine a constructor",
         ),
-        ("a.yaml", "a: 1\nb: 2024-13-01\n", "line 2: no YAML: month must be in 1..12: put quotes around the value"),
-        ("a.yaml", "a: 1\nb: \x01\n", r"line 2: no YAML: the character '\\x01' is not allowed"),
-        ("a.yaml", "- a\n", "line 1: names with values belong there"),
-        ("a.yaml", "a: 1\n? [b]\n: 2\n", "line 2: a name is text"),
-        ("a.yaml", "a: &a\n  b: *a\n", "line 2: the data is too deep"),
-        ("a.yaml", "a: &a [*a]\n", "line 1: no YAML: found unconstructable recursive node"),
-        ("a.yaml", BOMB, "line 1: the aliases lead to more than"),
-        ("a.toml", "a = 1\na = 2\n", "line 2: no TOML: Cannot overwrite a value"),
-        ("a.toml", "a = 1\nb =", "line 2: no TOML: Invalid value"),
+        (
+            "a.yaml",
+            "a: 1\nb: 2024-13-01\n",
+            "line 2: invalid YAML: month must be in 1..12: put quotes around the value",
+        ),
+        ("a.yaml", "a: 1\nb: \x01\n", r"line 2: invalid YAML: the character '\\x01' is not allowed"),
+        ("a.yaml", "- a\n", "line 1: expected a mapping"),
+        ("a.yaml", "a: 1\n? [b]\n: 2\n", "line 2: a key must be text"),
+        ("a.yaml", "a: &a\n  b: *a\n", "line 2: the data is nested too deeply"),
+        ("a.yaml", "a: &a [*a]\n", "line 1: invalid YAML: found unconstructable recursive node"),
+        ("a.yaml", BOMB, "line 1: the aliases expand to more than"),
+        ("a.toml", "a = 1\na = 2\n", "line 2: invalid TOML: Cannot overwrite a value"),
+        ("a.toml", "a = 1\nb =", "line 2: invalid TOML: Invalid value"),
         ("a.toml", "a = 1\nb = 07:32:00\n", "line 2: the key 'b': a value of type datetime.time"),
-        ("a.toml", "a = 1\nb =\u00a02\n", "line 2: no TOML: .*no-break space"),
-        (".env", "A=1\n\nB\n", "line 3: 'B' has no value: write B="),
-        (".env", 'A=1\n\nB="a\n', "line 3: this is not NAME=value, or a quote is missing"),
+        ("a.toml", "a = 1\nb =\u00a02\n", "line 2: invalid TOML: .*no-break space"),
+        (".env", "A=1\n\nB\n", "line 3: 'B' has no value; write B="),
+        (".env", 'A=1\n\nB="a\n', "line 3: expected NAME=value; check for a missing quote"),
         (".env", "A=1\nB=1\nA=2\n", "line 3: the key 'A': it occurs twice"),
-        ("a.conf", "a = 1", "neither its name nor its beginning shows the format: add --format"),
+        ("a.conf", "a = 1", "cannot detect the format from the file's name or contents; add --format"),
     ],
 )
 def test_a_syntax_error_names_its_line_and_cause(name: str, text: str, reason: str) -> None:
@@ -165,7 +173,7 @@ def test_a_syntax_error_names_its_line_and_cause(name: str, text: str, reason: s
 
 def test_a_file_that_is_too_large_is_refused() -> None:
     """It is refused before it is parsed."""
-    with pytest.raises(EncodingError, match="this is larger than 4 MiB"):
+    with pytest.raises(EncodingError, match="the file is larger than 4 MiB"):
         read(b"#" * (5 * MIB), "a.yaml")
 
 
@@ -185,7 +193,7 @@ def test_an_import_creates_a_new_cluster(tmp_path: Path, capsys: pytest.CaptureF
     assert 0 == main([*words, "--dry-run"])
     said = capsys.readouterr()
     assert 'new      flags/limit: "250"\n' in said.out
-    assert "nothing was changed: 6 new, 0 changed, 0 the same\n" in said.out
+    assert "nothing was changed: 6 new, 0 changed, 0 unchanged\n" in said.out
     assert "the flags of 1 key were left out" in said.err
     assert [] == list(tmp_path.iterdir())
     assert 0 == main(words)
@@ -225,15 +233,15 @@ async def test_an_import_into_a_running_cluster_writes_only_differences(
         assert 0 == await run(text, "--dry-run", "--no-flatten")
         told = capsys.readouterr().out.splitlines()
         assert ["changed  a: 1 -> true", 'changed  c: "\\u001b[31m" -> 1', "new      d\\n: null"] == told[:-1]
-        assert told[-1].endswith("1 new, 2 changed, 1 the same")
+        assert told[-1].endswith("1 new, 2 changed, 1 unchanged")
         assert revision == store.revision
         assert 0 == await run(text, "--no-flatten")
-        assert "imported: 1 new, 2 changed, 1 the same\n" == capsys.readouterr().out
+        assert "imported: 1 new, 2 changed, 1 unchanged\n" == capsys.readouterr().out
         assert {"a": True, "b": {"x": [1, 2.0]}, "c": 1, "d\n": None, "first": 1, "z": 0} == dict(store.items())
         assert store["a"] is True
         assert [revision, revision + 1] == [store.entry("b").mod_revision, store.revision]
         assert 1 == await run(text, "--listen", "127.0.0.1:1")
-        assert "--listen is for a new cluster" in capsys.readouterr().err
+        assert "--listen only applies to a new cluster" in capsys.readouterr().err
 
 
 async def test_an_import_reports_keys_that_the_cluster_refuses(
@@ -243,14 +251,14 @@ async def test_an_import_reports_keys_that_the_cluster_refuses(
     says how many keys were written, and the same import continues."""
     async with running(tmp_path, operations_per_command_max=2, keys_max=5, value_bytes_max=1000) as (cluster, run):
         assert 1 == await run(json.dumps({"a": 1, "b": 2, "c": "x" * 1001}))
-        assert "the key 'c': the value takes more than 1000 bytes" in capsys.readouterr().err
+        assert "the key 'c': the value is larger than 1000 bytes" in capsys.readouterr().err
         assert ["first"] == list(cluster.store)
         text = json.dumps(dict.fromkeys("abcde", 1))
         assert 1 == await run(text)
         assert "at least 4 of 5 keys were written: import the file again" in capsys.readouterr().err
         await cluster.store.delete("first")
         assert 0 == await run(text)
-        assert "imported: 1 new, 0 changed, 4 the same\n" == capsys.readouterr().out
+        assert "imported: 1 new, 0 changed, 4 unchanged\n" == capsys.readouterr().out
 
 
 def test_an_import_without_a_peer_explains_how_to_create_a_cluster(
@@ -262,5 +270,5 @@ def test_an_import_without_a_peer_explains_how_to_create_a_cluster(
     with pytest.raises(SystemExit, match="2"):
         main(["import", "a.json", "--node-id", "a"])
     assert 1 == main(["import", "a.json"])
-    assert f"no peer listens at {tmp_path}" in (said := capsys.readouterr().err)
+    assert f"no peer is listening at {tmp_path}" in (said := capsys.readouterr().err)
     assert "add --node-id" in said

@@ -87,13 +87,13 @@ def test_recover_leaves_a_peer_that_starts(directory: Path) -> None:
         "All writes that the old cluster acknowledged after index",
         "learners b",
         "map 3 keys at revision 1000000003",
-        f"Start 'a' with Cluster(data_dir='{directory}'); without members=",
+        f"Start 'a' with Cluster(data_dir='{directory}'), without the old cluster's members=",
         "Start b with node_id, address, an empty data_dir, and join=['127.0.0.1:7001']",
         "Revisions continue at 1000000004",
     ):
         assert part in said
     (kept,) = directory.parent.glob("a.before-recover-*")
-    assert f"kept {kept}, which is {directory} as it was" in said
+    assert f"kept {kept}, the original contents of {directory}" in said
 
     async def look() -> None:
         async with open_cluster(directory) as cluster:
@@ -113,7 +113,10 @@ def test_recover_without_a_terminal_changes_nothing(
     said = capsys.readouterr()
     assert "log         ends at term 1, index" in said.out
     assert "RECOVERED" not in said.out
-    assert "replikv recover: nothing was changed: there is no terminal to ask at, and --yes was not given\n" == said.err
+    assert (
+        "replikv recover: nothing was changed: there is no terminal to confirm on, and --yes was not given\n"
+        == said.err
+    )
     assert [directory] == list(directory.parent.iterdir())
 
 
@@ -136,9 +139,9 @@ def test_recover_asks_for_confirmation_at_a_terminal(
     ("members", "reason"),
     [
         (["b=127.0.0.1:7002"], "is the directory of 'a', which is not among the members ['b']"),
-        (["a", "b"], "the old cluster does not know the address of 'b': add it, as in b="),
+        (["a", "b"], "the old cluster has no address for 'b'; add one, as in b="),
         (["a", "b=127.0.0.1"], "address '127.0.0.1' lacks a host or a port"),
-        (["a,a"], "'a' is twice in --members"),
+        (["a,a"], "'a' appears twice in --members"),
         (["a", "b=127.0.0.1:7001"], "'a' and 'b' have the same address"),
     ],
 )

@@ -50,9 +50,9 @@ def test_check_describes_a_backup_or_its_damage(backup: Path, capsys: pytest.Cap
     """It describes the backup and confirms that it is undamaged, or reports the damage."""
     assert 0 == main(["restore", str(backup), "--check"])
     said = words(capsys.readouterr().out)
-    assert f"{backup} is whole." in said
+    assert f"{backup} is intact." in said
     assert "written by a, at 20" in said
-    assert "map 3 keys at revision 1 machine without state" in said
+    assert "map 3 keys at revision 1 contents without an application state machine" in said
     backup.write_bytes(backup.read_bytes()[:-1])
     assert 1 == main(["restore", str(backup), "--check"])
     assert f"replikv restore: the backup {backup} is damaged at byte" in capsys.readouterr().err
@@ -66,7 +66,7 @@ def test_a_restored_peer_starts(backup: Path, tmp_path: Path, capsys: pytest.Cap
     for part in (
         "RESTORED cluster",
         "voters n at no address map 3 keys at revision 1000000001",
-        f"Start 'n' with Cluster(data_dir='{directory}'); without members=.",
+        f"Start 'n' with Cluster(data_dir='{directory}'), without members=.",
         "Other peers can join only if this one has an address",
         "Revisions continue at 1000000002",
     ):
@@ -82,7 +82,7 @@ def test_restore_names_the_other_peers_to_restore(
     assert 0 == main(["restore", str(backup), "--data-dir", str(tmp_path / "a"), "--node-id", "a", *members])
     first = words(capsys.readouterr().out)
     assert "voters a at 127.0.0.1:7001, b at 127.0.0.1:7002, c at 127.0.0.1:7003" in first
-    assert "Restore the same backup for b, c, with the same --members, and start them likewise." in first
+    assert "Restore the same backup for b, c, with the same --members, and start them the same way." in first
     own = ["--node-id", "c", "--address", "127.0.0.1:7003", "--listen", "127.0.0.1:7004"]
     members = ["--members", "a=127.0.0.1:7001", "b=127.0.0.1:7002", "c"]
     assert 0 == main(["restore", str(backup), "--data-dir", str(tmp_path / "c"), *own, *members])
@@ -94,7 +94,7 @@ def test_restore_names_the_other_peers_to_restore(
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
-        ([], "--data-dir and --node-id are missing; to only check the backup, add --check"),
+        ([], "--data-dir and --node-id are required; to only check the backup, add --check"),
         (["--data-dir", "new", "--node-id", "b", "--members", "a=h:1"], "'b' is not among the members ['a']"),
         (
             ["--data-dir", "new", "--node-id", "a", "--members", "a=h:1", "--address", "h:2"],
@@ -103,7 +103,7 @@ def test_restore_names_the_other_peers_to_restore(
         (["--data-dir", "new", "--node-id", "a", "--members", "a=h:1", "b"], "'b' has no address"),
         (["--data-dir", "new", "--node-id", "a", "--address", "h"], "address 'h' lacks a host or a port"),
         (["--data-dir", "new", "--node-id", "\n"], "a node id must be a str of 1 to"),
-        (["--data-dir", ".", "--node-id", "a"], "is not empty, it has 'the.backup' in it"),
+        (["--data-dir", ".", "--node-id", "a"], "is not empty (it contains 'the.backup')"),
     ],
 )
 def test_an_error_is_one_sentence_without_a_traceback(
@@ -131,9 +131,9 @@ def test_each_kind_of_file_has_its_command(backup: Path, tmp_path: Path, capsys:
     export.write_text(capsys.readouterr().out, "utf-8")
     own = ["--data-dir", str(tmp_path / "new"), "--node-id", "a"]
     for command, file, words in (
-        ("restore", export, "is an export, not a backup: 'replikv import' creates a cluster from it"),
+        ("restore", export, "is an export, not a backup; use 'replikv import' to create a cluster from it"),
         ("export", export, "is an export, not a backup"),
-        ("import", backup, "this is a backup, no export: 'replikv restore' makes a cluster of it"),
+        ("import", backup, "this is a backup, not an export; use 'replikv restore' to create a cluster from it"),
         ("restore", tmp_path, "is a directory, not a backup"),
     ):
         assert 1 == main([command, str(file), *(own if command != "export" else ())])
@@ -175,12 +175,12 @@ def test_import_of_lines_that_are_wrong_fails(tmp_path: Path, capsys: pytest.Cap
     lines.write_text('{"format": "replikv-export", "format-version": 1}\n{"key": "a", "value": {"$x": 1}}\n')
     assert 1 == main(["import", str(lines), "--data-dir", str(tmp_path / "new"), "--node-id", "a"])
     said = capsys.readouterr().err
-    assert f"replikv import: {lines}, line 2: there is no '$x'" in said
+    assert f"replikv import: {lines}, line 2: unknown tag '$x'" in said
     assert said.endswith("nothing was imported\n")
     lines.write_text('{"format": "replikv-export", "format-version": 1}\n{"key": "a", "value": "long"}\n')
     limited = ["--value-bytes-max", "4"]
     assert 1 == main(["import", str(lines), "--data-dir", str(tmp_path / "new"), "--node-id", "a", *limited])
-    assert "line 2: the value takes more than 4 bytes" in capsys.readouterr().err
+    assert "line 2: the value is larger than 4 bytes" in capsys.readouterr().err
     assert 1 == main(["import", str(tmp_path / "typo"), "--data-dir", str(tmp_path / "new"), "--node-id", "a"])
     assert f"cannot open {tmp_path / 'typo'}" in capsys.readouterr().err
     assert [lines] == list(tmp_path.iterdir())
@@ -222,7 +222,7 @@ def test_keys_with_a_lease_are_left_out_and_counted(tmp_path: Path, capsys: pyte
     assert 0 == main(["export", str(tmp_path / "backup")])
     said = capsys.readouterr()
     assert ["a"] == [json.loads(line)["key"] for line in said.out.splitlines()[1:]]
-    assert said.err.startswith("replikv export: 2 keys with a lease were left out (locks, leaderships, services ...)")
+    assert said.err.startswith("replikv export: 2 keys with a lease were left out (locks, leaderships, services, etc.)")
     old = '{"format": "replikv-export", "format-version": 1}\n{"key": "b", "value": 2, "lease": 1}\n'
     (tmp_path / "old").write_text(old)
     assert 0 == main(["import", str(tmp_path / "old"), "--data-dir", str(tmp_path / "new"), "--node-id", "a"])

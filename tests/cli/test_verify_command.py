@@ -91,7 +91,7 @@ def test_a_sound_directory_is_described(directory: Path, capsys: pytest.CaptureF
             "UNFINISHED, removed by the next start wal/segment-1.tmp",
         ],
     )
-    assert said.endswith("Sound.")
+    assert said.endswith("Intact.")
 
 
 def test_a_torn_write_is_no_damage(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -101,8 +101,8 @@ def test_a_torn_write_is_no_damage(directory: Path, capsys: pytest.CaptureFixtur
     start = (used // 512 - 2) * 512
     change(segment, start, bytes(512))
     said = verified(directory, capsys, 0)
-    expect(said, [f"TORN - {segment}, from byte ", "It was never acknowledged", "There is nothing to do"])
-    assert said.endswith("Sound, except for an interrupted write.")
+    expect(said, [f"TORN - {segment}, starting at byte ", "It was never acknowledged", "No action is needed"])
+    assert said.endswith("Intact, except for an interrupted write.")
     with open_disk(directory) as storage:
         assert storage.image.last_index() == 5
     assert "TORN" not in verified(directory, capsys, 0)
@@ -121,17 +121,17 @@ def test_all_damage_is_reported_with_file_and_offset(directory: Path, capsys: py
     expect(
         said,
         [
-            f"{first} is damaged at byte 512: frame 1 is damaged: it was synced, and has changed since",
-            f"{second} is damaged at byte 0: its head is invalid",
+            f"{first} is damaged at byte 512: frame 1 is damaged: it has changed since it was synced",
+            f"{second} is damaged at byte 0: its header is invalid",
             f"{second.name} {second.stat().st_size} bytes, unreadable",
-            f"the snapshot {older} is damaged at byte 0: the checksum of its head is wrong",
+            f"the snapshot {older} is damaged at byte 0: the header checksum does not match",
             f"{older.name} unreadable",
             f"the snapshot {newest} is damaged at byte",
-            "WHAT IT MEANS - Bytes that were synced have changed since",
-            "the peer does not start",
+            "WHAT IT MEANS - Data changed after it was synced",
+            "the peer refuses to start",
             "WHAT TO DO",
-            "remove it, move DIR away, and let it join again",
-            "Do not put an older copy",
+            "remove the peer, move DIR away, and let it rejoin",
+            "Do not restore an older copy",
         ],
     )
     assert said.endswith("Damaged.")
@@ -151,19 +151,19 @@ def test_parts_that_do_not_belong_together_are_damage(directory: Path, capsys: p
     """Missing files, and files of another peer, are reported with the error that a start would raise."""
     meta = (directory / "meta").read_bytes()
     (directory / "meta").unlink()
-    expect(verified(directory, capsys, 0), ["The file meta is missing. No data is lost"])
+    expect(verified(directory, capsys, 0), ["The file 'meta' is missing. No data is lost"])
     (directory / "meta").write_bytes(meta[:-2])
-    expect(verified(directory, capsys, 1), ["has no readable meta.", "the second line is not the checksum"])
+    expect(verified(directory, capsys, 1), ["has no readable meta file.", "the second line is not the checksum"])
     (directory / "meta").write_bytes(meta)
     segments = sorted((directory / "wal").iterdir())
     segments[1].rename(directory / "kept")
-    expect(verified(directory, capsys, 1), [f"{segments[2]} is damaged at byte 0: segment 2 is missing before it"])
+    expect(verified(directory, capsys, 1), [f"{segments[2]} is damaged at byte 0: the preceding segment 2 is missing"])
     (directory / "kept").rename(segments[1])
     for snapshot in (directory / "snapshots").iterdir():
         snapshot.unlink()
     verified(directory, capsys, 0)  # the log has all entries
     segments[0].unlink()
-    expect(verified(directory, capsys, 1), ["the log needs a snapshot at index 4 or later, and there is none"])
+    expect(verified(directory, capsys, 1), ["the log requires a snapshot at index 4 or later, but there is none"])
     shutil.rmtree(directory / "wal")
     expect(verified(directory, capsys, 1), ["wal is damaged: the log is missing"])
 
@@ -173,8 +173,8 @@ def test_an_uninitialized_directory_is_undamaged(tmp_path: Path, capsys: pytest.
     with open_disk(tmp_path / "b") as storage:
         incarnation = storage.draw_incarnation()
     said = verified(tmp_path / "b", capsys, 0)
-    expect(said, ["has not been given to a peer yet.", f"drew the incarnation {incarnation}."])
-    assert said.endswith("Sound.")
+    expect(said, ["does not belong to a peer yet.", f"with incarnation {incarnation}."])
+    assert said.endswith("Intact.")
 
 
 def test_a_directory_that_cannot_be_verified_exits_with_2(

@@ -44,7 +44,7 @@ async def test_a_backup_without_a_quorum_suggests_an_export(tmp_path: Path, auto
     async with running(request_timeout_s=2.0, disks=tmp_path) as peers:
         behind = (await peers.followers())[0]
         peers.network.isolate(id_of(behind))
-        with pytest.raises(UnavailableError, match=f"'replikv export {tmp_path / id_of(behind)}' writes its data"):
+        with pytest.raises(UnavailableError, match=f"'replikv export {tmp_path / id_of(behind)}' to export its data"):
             await behind.backup(tmp_path / "backup")
 
 

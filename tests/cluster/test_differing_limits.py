@@ -141,7 +141,7 @@ async def test_earlier_versions_are_assumed_to_have_default_limits(
         await peers.leader()
         await lead(peers, "a")
         with pytest.raises(
-            ValueTooLargeError, match=r"c accepts at most 11,747,328; .* restart c, which runs an older"
+            ValueTooLargeError, match=r"c accepts at most 11,747,328; .* upgrade c, which runs an earlier"
         ):
             await peers["a"].store.put("large", bytes(17 * MIB))
         await peers["a"].store.put("fits", bytes(11 * MIB))

@@ -128,7 +128,7 @@ async def test_a_leader_whose_disk_hangs_hands_over(monkeypatch, tmp_path):
                 assert 1 == third.store["held"]
             assert leader != other.status().leader
             [reason] = [reason for reason in clusters[leader].doctor() if "disk" in reason]
-            assert f"the disk of {leader} hangs" in reason
+            assert f"the disk of {leader} is not responding" in reason
             successor = clusters[other.status().leader]
             assert any(f"whether the disk of {leader} is" in reason for reason in successor.doctor())
             disks.released.set()
@@ -153,7 +153,7 @@ async def test_an_application_that_uses_up_the_descriptors_ends_no_peer(
         try:
             with trio.fail_after(60):
                 await store.put("key", 1)
-                with pytest.raises(StorageFullError, match="as many files as the process may"):
+                with pytest.raises(StorageFullError, match="has reached its open file limit"):
                     await cluster.backup(tmp_path / "backup")
                 async with trio.open_nursery() as nursery:
                     for number in range(8):

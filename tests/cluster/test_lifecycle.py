@@ -98,7 +98,7 @@ async def test_a_running_cluster_can_be_entered_but_not_run(autojump_clock: trio
     async with cluster:
         async with cluster:
             assert 1 == await cluster.store.put("key", 1)
-        with pytest.raises(ClusterClosedError, match="runs already"):
+        with pytest.raises(ClusterClosedError, match="is already running"):
             await cluster.run()
         assert 2 == await cluster.store.put("key", 2)
     async with cluster:
@@ -632,8 +632,8 @@ async def test_a_directory_that_is_a_file_is_refused(tmp_path: Path) -> None:
         ({"node_id": "a", "members": {"a": "x"}, "address": "y"}, "contradicts"),
         ({"node_id": "a", "members": ["a", "b"]}, r"members must be a dict.*not \['a', 'b'\]"),
         ({"node_id": "a", "settings": {"zone": "b"}}, "settings must be a Settings.*not {'zone': 'b'}"),
-        ({"node_id": "a", "machine": list}, "machine must be an instance of a subclass of StateMachine"),
-        ({"node_id": "a", "machine": Unversioned()}, "a version of at least 1, an int, not 0"),
+        ({"node_id": "a", "machine": list}, "machine must be an instance of a StateMachine subclass"),
+        ({"node_id": "a", "machine": Unversioned()}, "version must be an int of at least 1, not 0"),
         ({"node_id": "a", "data_dir": 5}, "data_dir must be a path, not 5"),
     ],
 )

@@ -156,7 +156,7 @@ async def test_operations_in_one_command_are_limited(autojump_clock: trio.abc.Cl
         other = await peers.join("d", settings=Settings(operations_per_command_max=1000))
         for cluster in (peers["a"], other):
             await cluster.store.update({f"k{number}": 0 for number in range(10)})
-            with pytest.raises(ValueTooLargeError, match="at most 10 are atomic"):
+            with pytest.raises(ValueTooLargeError, match="at most 10 can be written atomically"):
                 await cluster.store.update({f"k{number}": 0 for number in range(11)})
             await cluster.store.update({f"m{number}": 0 for number in range(10)})
             before = cluster.store.revision
@@ -200,8 +200,8 @@ async def test_the_doctor_warns_in_time(autojump_clock: trio.abc.Clock) -> None:
         assert [] == peers["a"].doctor()
         await store.put("k8", 0)
         (words,) = peers["a"].doctor()
-        assert words.startswith("the map has 9 of 10 keys: puts of new ones will be refused")
+        assert words.startswith("the map has 9 of 10 keys: new keys will be refused at the limit")
         await store.delete("k0")
         await store.put("k1", "x" * 7_800)
         (words,) = peers["a"].doctor()
-        assert words.startswith("the map takes 9.2 KiB of 9.8 KiB: puts that make it larger will be refused")
+        assert words.startswith("the map uses 9.2 KiB of 9.8 KiB: puts that exceed the limit will be refused")

@@ -139,7 +139,7 @@ async def test_the_outcome_is_unknown_after_the_session_is_evicted(autojump_cloc
     async with running(request_timeout_s=4.0, sessions_max=4) as peers:
         token = await put_in_vain(peers, await peers.leader())
         await open_sessions(await peers.leader(), 8)
-        with pytest.raises(OutcomeUnknownError, match=r"it is not known any more.*evicted") as caught:
+        with pytest.raises(OutcomeUnknownError, match=r"it is no longer known.*evicted") as caught:
             await peers["a"].outcome(token)
         assert token == caught.value.token
         await propose_late(await peers.leader(), token, b"\x64late")
@@ -153,7 +153,7 @@ async def test_the_outcome_of_a_long_acknowledged_command_is_unknown(autojump_cl
         token = await put_in_vain(peers, cluster)
         assert not await cluster.outcome(token)
         await cluster.store.put("key", 1)
-        with pytest.raises(OutcomeUnknownError, match=r"it is not known any more.*has received the result"):
+        with pytest.raises(OutcomeUnknownError, match=r"it is no longer known.*has already received the result"):
             await peers["a"].outcome(token)
 
 
@@ -177,7 +177,7 @@ async def test_a_question_without_a_majority_may_be_asked_again(autojump_clock: 
 async def test_an_invalid_token_is_refused(autojump_clock: trio.abc.Clock, token: object) -> None:
     """A token is a pair of integers from an error. Changes of the membership have none."""
     async with running("a") as peers:
-        with pytest.raises(ConfigurationError, match="not the token of a command"):
+        with pytest.raises(ConfigurationError, match="not a command token"):
             await peers["a"].outcome(token)  # type: ignore[arg-type]  # that is the test
 
 

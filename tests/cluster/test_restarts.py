@@ -212,7 +212,7 @@ async def test_a_long_replay_reports_progress_and_does_not_block_the_loop(tmp_pa
             assert 600 == machine.total
             nursery.cancel_scope.cancel()
     assert 1 == len([line for line in logs if line["event"] == "restoring state"])
-    assert any("of the log is applied" in sentence for sentence in sentences)
+    assert any("log entries" in sentence for sentence in sentences)
     assert len(turns) > 3
 
 

@@ -207,7 +207,7 @@ async def test_outcomes_are_unknown_if_the_snapshot_lacks_the_session(autojump_c
         unknown: list[tuple[int, int]] = []
 
         async def increment() -> None:
-            with pytest.raises(OutcomeUnknownError, match="session was removed") as caught:
+            with pytest.raises(OutcomeUnknownError, match="session has since been evicted") as caught:
                 await behind.store.increment("n")
             unknown.append(caught.value.token)
 

@@ -156,9 +156,7 @@ async def test_all_retries_share_one_deadline(autojump_clock: trio.abc.Clock) ->
                 nursery.start_soon(disturb)
             await trio.sleep(0.5)
             began = trio.current_time()
-            with pytest.raises(
-                UnavailableError, match="other writes have changed what the transaction reads in each of"
-            ):
+            with pytest.raises(UnavailableError, match="the transaction conflicted with other writes on all"):
                 await follower.store.transact(disturbed)
             assert 1.5 < trio.current_time() - began <= 2.0
             nursery.cancel_scope.cancel()

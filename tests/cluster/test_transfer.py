@@ -32,7 +32,7 @@ async def test_a_follower_can_request_a_transfer(autojump_clock: trio.abc.Clock)
     """It forwards the request, also for itself. Without a name, the leader chooses the best successor."""
     async with running() as peers:
         leader, (one, other) = await settled(peers)
-        with pytest.raises(NotLeaderError, match="name the successor") as caught:
+        with pytest.raises(NotLeaderError, match="specify a successor") as caught:
             await one.transfer_leadership()
         assert id_of(leader) == caught.value.leader
         await one.transfer_leadership(id_of(one))
@@ -73,7 +73,7 @@ async def test_a_successor_that_cannot_be_reached_leaves_things_as_they_are(auto
     async with running() as peers:
         leader, (absent, _) = await settled(peers)
         peers.network.isolate(id_of(absent))
-        with pytest.raises(UnavailableError, match=f"{id_of(absent)} did not take leadership over"):
+        with pytest.raises(UnavailableError, match=f"{id_of(absent)} did not take over leadership"):
             await leader.transfer_leadership(id_of(absent))
         assert leader.is_leader
         assert 1 == await leader.store.put("key", 1)

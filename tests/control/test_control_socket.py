@@ -152,7 +152,7 @@ async def test_only_the_owner_can_connect(tmp_path):
     async with peer(tmp_path / "a"):
         assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert not path.exists()
-    with pytest.raises(UnavailableError, match="no peer listens"):
+    with pytest.raises(UnavailableError, match="no peer is listening"):
         await in_thread(ControlClient, path)
 
 
@@ -192,10 +192,10 @@ def raw(path, data):
     ("data", "reason"),
     [
         (b"no json\n", "Expecting value"),
-        (b"[1]\n", "an object with a number"),
-        (b'{"id": "a"}\n', "an object with a number"),
-        (b"x" * (LINE_BYTES_MAX + 1), "has more than"),
-        (b"[" * 100_000 + b"\n", "too deep"),
+        (b"[1]\n", "a JSON object with an integer"),
+        (b'{"id": "a"}\n', "a JSON object with an integer"),
+        (b"x" * (LINE_BYTES_MAX + 1), "is larger than"),
+        (b"[" * 100_000 + b"\n", "nested too deeply"),
         (b"\xff\xfe\n", ""),
     ],
     ids=["text", "list", "id", "long", "deep", "bytes"],
@@ -232,7 +232,7 @@ async def test_the_number_of_clients_is_limited(tmp_path):
             with contextlib.ExitStack() as stack:
                 clients = [stack.enter_context(ControlClient(path)) for _ in range(CLIENTS_MAX)]
                 assert clients[-1].call("doctor") == []
-                with ControlClient(path) as other, pytest.raises(ConfigurationError, match="clients already"):
+                with ControlClient(path) as other, pytest.raises(ConfigurationError, match=r"already has .* clients"):
                     other.call("doctor")
                 assert clients[0].call("doctor") == []
 

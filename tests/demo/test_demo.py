@@ -74,7 +74,7 @@ def test_the_demo_prints_its_steps_and_leaves_nothing(tmp_path: Path) -> None:
         "kill -9",
         "puts continued",
         "caught up",
-        "equal",
+        "identical",
     ):
         assert step in output
     assert 2 == output.count("elected leader"), "one at the start, one after the kill"
@@ -112,7 +112,7 @@ def test_a_demo_whose_process_dies_fails_with_the_reason(tmp_path: Path) -> None
         os.kill(int(found[1]), signal.SIGKILL)
         _, errors = demo.communicate(timeout=TIME_MAX_S)
         assert 1 == demo.returncode
-        assert re.fullmatch(r"replikv demo: failed: [abc] ended by itself: .* \(while .*\)\n", errors), errors
+        assert re.fullmatch(r"replikv demo: failed: [abc] exited unexpectedly: .* \(while .*\)\n", errors), errors
         assert [] == leftovers(tmp_path)
 
 

@@ -59,7 +59,7 @@ async def test_one_stream_keeps_many_leases_alive(autojump_clock):
 async def test_a_lease_with_hidden_keys_is_not_revoked():
     """Clients do not see its hidden keys, and do not delete them."""
     async with Cluster("a") as cluster, cluster.leading("job") as leadership, connected(cluster) as client:
-        with pytest.raises(GrpcError, match="keys that clients of this gateway do not see"):
+        with pytest.raises(GrpcError, match="keys that are hidden from this gateway's clients"):
             await client.call("Lease/LeaseRevoke", LeaseRevokeRequest(id=leadership.lease.id))
         left = await client.call("Lease/LeaseTimeToLive", LeaseTimeToLiveRequest(id=leadership.lease.id, keys=True))
         assert [] == list(left.keys)

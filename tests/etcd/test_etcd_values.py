@@ -93,6 +93,6 @@ async def test_stored_json_text_is_dropped_with_its_value():
 async def test_invalid_json_is_refused(text):
     """With a sentence, and nothing is changed."""
     async with Cluster("a") as cluster, connected(cluster, json=["j/"]) as client:
-        with pytest.raises(GrpcError, match=r"are JSON for clients, and .+ is not JSON"):
+        with pytest.raises(GrpcError, match=r"must be JSON, but .+ is not valid JSON"):
             await client.put(b"j/a", text)
         assert [FIRST_REVISION_KEY] == list(cluster.store)

@@ -62,7 +62,7 @@ async def test_errors_of_the_body_are_not_wrapped(error):
 
     async def fail(cluster):
         async with EtcdGateway(cluster, LOCAL) as gateway:
-            with pytest.raises(AddressError, match=r"cannot listen at 127\.0\.0\.1"):
+            with pytest.raises(AddressError, match=r"cannot listen on 127\.0\.0\.1"):
                 await EtcdGateway(cluster, gateway.address).__aenter__()
             raise error
 
@@ -117,7 +117,7 @@ async def test_the_log_names_the_clients_that_can_connect(caplog):
     """At the start."""
     caplog.set_level("INFO")
     async with Cluster("a") as cluster, EtcdGateway(cluster, LOCAL):
-        assert "every process of this machine" in caplog.text
+        assert "any process on this host" in caplog.text
 
 
 # -- access ------------------------------------------------------------------------------------------------------------
@@ -132,7 +132,7 @@ async def test_a_prefix_is_all_that_clients_see(autojump_clock):
         assert [(b"a", b"2"), (b"b", b"3")] == [(kv.key, kv.value) for kv in found.kvs]
         assert 2 == (await client.call("KV/DeleteRange", DeleteRangeRequest(key=b"\0", range_end=b"\0"))).deleted
         assert ["secret"] == list(cluster.store)
-        with pytest.raises(GrpcError, match="the history is that of the whole map"):
+        with pytest.raises(GrpcError, match="compaction affects the whole map"):
             await client.call("KV/Compact", CompactionRequest(revision=1))
 
 

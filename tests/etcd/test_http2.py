@@ -223,7 +223,7 @@ async def test_an_oversized_frame_or_header_ends_the_connection(data, autojump_c
 
 @pytest.mark.parametrize(
     ("data", "reason"),
-    [(b"GET / HTTP/1.1\r\n\r\n", "not valid HTTP/2"), (b"\x16\x03\x01\x02\0\x01", "the client uses TLS")],
+    [(b"GET / HTTP/1.1\r\n\r\n", "invalid HTTP/2"), (b"\x16\x03\x01\x02\0\x01", "the client uses TLS")],
 )
 async def test_a_client_of_another_protocol_is_disconnected(data, reason, caplog, autojump_clock):
     """And the log says what it was."""

@@ -66,17 +66,17 @@ def test_a_taken_port_is_named(tmp_path, capsys):
     """The command ends with 1 and a sentence."""
     with running_peer("--data-dir", tmp_path / "a") as (_, address):
         assert 1 == main(["run", "--data-dir", str(tmp_path / "b"), "--etcd", address])
-    expected = f"replikv run: the gateway for etcd's clients cannot listen at {address}: Address already in use\n"
+    expected = f"replikv run: the etcd gateway cannot listen on {address}: Address already in use\n"
     assert expected == capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
-        (["--etcd", "2379"], "'2379' is not an address to listen at: expected host:port, as in 127.0.0.1:2379"),
+        (["--etcd", "2379"], "'2379' is not a valid listen address; expected host:port, as in 127.0.0.1:2379"),
         (["--members", "a=127.0.0.1:1", "b"], "--members has no address for 'b': write b=HOST:PORT"),
-        (["--set", "keys=1"], "--set keys=1: there is no setting 'keys'"),
-        (["--set", "keys_max=many"], "--set keys_max=many: the value must be of the type int"),
+        (["--set", "keys=1"], "--set keys=1: unknown setting 'keys'"),
+        (["--set", "keys_max=many"], "--set keys_max=many: the value must be of type int"),
         (["--set", "lease_reads=true", "keys_max=0"], "keys_max must be finite and greater than 0, not 0"),
         (["--join", "127.0.0.1:1", "--address", "127.0.0.1:2"], "node_id is missing"),
     ],
@@ -90,12 +90,12 @@ def test_wrong_arguments_are_explained(arguments, expected, tmp_path, capsys):
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("dir = 'a'", "there is no argument 'dir': choose from address, data-dir"),
-        ("a", "is not TOML: "),
+        ("dir = 'a'", "unknown argument 'dir'; choose from address, data-dir"),
+        ("a", "is not valid TOML: "),
         ("data-dir = 'a'\netcd = '127.0.0.1:0'\n[users.ann]", "the user 'ann' needs a password"),
         ("data-dir = 'a'\netcd = '127.0.0.1:0'\netcd-cert = 'no.pem'", "cannot load the certificate no.pem"),
         ("data-dir = 'a'\netcd = '127.0.0.1:0'\netcd-client-ca = 'ca.pem'", "need --etcd-cert"),
-        ("data-dir = 'a'\nset = { keys = 1 }", "--set keys=1: there is no setting 'keys'"),
+        ("data-dir = 'a'\nset = { keys = 1 }", "--set keys=1: unknown setting 'keys'"),
         ("data-dir = 'a'\nnode-id = 'a'\naddress = '127.0.0.1:2'\njoin = ['1']", "'1'"),
     ],
 )

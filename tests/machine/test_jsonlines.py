@@ -158,45 +158,45 @@ GOOD = b'{"key": "a", "value": 1}\n'
 @pytest.mark.parametrize(
     ("line", "reason"),
     [
-        (b"{", "no JSON: Expecting property name"),
-        (b"\xff", "byte 1 is not UTF-8: save the file as UTF-8"),
-        (b"{", r"each object is one line, ended by a line feed"),
-        (GOOD.replace(b"\n", b"\r") * 2, "each object is one line, ended by a line feed"),
-        (b'{"key": "b", "value": {"$date": "29/02/2024"}}', 'write it as in {"[$]date": "2024-02-29"}'),
-        (b"[]", "each line is a JSON object"),
-        (b'{"key": "b"}', 'it has no "key", or no "value"'),
-        (b'{"value": 1}', 'it has no "key", or no "value"'),
+        (b"{", "invalid JSON: Expecting property name"),
+        (b"\xff", "byte 1 is not valid UTF-8; save the file as UTF-8"),
+        (b"{", r"put each object on its own line"),
+        (GOOD.replace(b"\n", b"\r") * 2, "put each object on its own line"),
+        (b'{"key": "b", "value": {"$date": "29/02/2024"}}', 'use the form {"[$]date": "2024-02-29"}'),
+        (b"[]", "each line must be a JSON object"),
+        (b'{"key": "b"}', 'must have both "key" and "value"'),
+        (b'{"value": 1}', 'must have both "key" and "value"'),
         (GOOD, "the key 'a' occurs twice"),
-        (b'{"key": 1, "value": 1}', "keys are str, not int"),
+        (b'{"key": 1, "value": 1}', "keys must be str, not int"),
         (b'{"key": "\\ud800", "value": 1}', "lone surrogate"),
         (b'{"key": "b", "value": "\\ud800"}', "lone surrogate"),
-        (b'{"key": "b", "value": NaN}', r"NaN is no JSON: write {\"\$float\": ...}"),
-        (b'{"key": "b", "value": 1e999}', "1e999 is larger than any float"),
-        (b'{"key": "b", "value": {"a": 1, "a": 2}}', "a name occurs twice in one object"),
-        (b'{"key": "b", "value": {"$byte": ""}}', r"there is no '\$byte'"),
-        (b'{"key": "b", "value": {"$bytes": "A"}}', r"no '\$bytes' is written \"A\""),
-        (b'{"key": "b", "value": {"$bytes": "A A="}}', r"no '\$bytes'"),
-        (b'{"key": "b", "value": {"$bytes": 5}}', r"no '\$bytes'"),
-        (b'{"key": "b", "value": {"$datetime": "yesterday"}}', r"no '\$datetime'"),
-        (b'{"key": "b", "value": {"$date": "2024-02-30"}}', r"no '\$date'"),
-        (b'{"key": "b", "value": {"$decimal": "one"}}', r"no '\$decimal'"),
-        (b'{"key": "b", "value": {"$decimal": [0, [1], 0]}}', "a string belongs there"),
+        (b'{"key": "b", "value": NaN}', r"NaN is not valid JSON; write {\"\$float\": ...}"),
+        (b'{"key": "b", "value": 1e999}', "1e999 is too large for a float"),
+        (b'{"key": "b", "value": {"a": 1, "a": 2}}', "a key occurs twice in one object"),
+        (b'{"key": "b", "value": {"$byte": ""}}', r"unknown tag '\$byte'"),
+        (b'{"key": "b", "value": {"$bytes": "A"}}', r"\"A\" is not a valid '\$bytes'"),
+        (b'{"key": "b", "value": {"$bytes": "A A="}}', r"is not a valid '\$bytes'"),
+        (b'{"key": "b", "value": {"$bytes": 5}}', r"is not a valid '\$bytes'"),
+        (b'{"key": "b", "value": {"$datetime": "yesterday"}}', r"is not a valid '\$datetime'"),
+        (b'{"key": "b", "value": {"$date": "2024-02-30"}}', r"is not a valid '\$date'"),
+        (b'{"key": "b", "value": {"$decimal": "one"}}', r"is not a valid '\$decimal'"),
+        (b'{"key": "b", "value": {"$decimal": [0, [1], 0]}}', "expected a string"),
         (b'{"key": "b", "value": {"$decimal": "sNaN"}}', "sNaN"),
-        (b'{"key": "b", "value": {"$uuid": 5}}', "a string belongs there"),
-        (b'{"key": "b", "value": {"$set": "ab"}}', "a list belongs there"),
-        (b'{"key": "b", "value": {"$set": [1, 1.0]}}', "a set has each element once"),
-        (b'{"key": "b", "value": {"$set": [[]]}}', r"no '\$set'"),
-        (b'{"key": "b", "value": {"$dict": [[1, 1], [true, 2]]}}', "a dict has each key once"),
-        (b'{"key": "b", "value": {"$dict": [[1]]}}', r"no '\$dict'"),
-        (b'{"key": "b", "value": {"$dict": {"a": 1}}}', r"no '\$dict'"),
-        (b'{"key": "b", "value": {"$float": "1.5"}}', "it is one of"),
-        (b'{"key": "b", "value": {"$float": []}}', r"no '\$float'"),
-        (b'{"key": "b", "value": {"$int": "x"}}', r"no '\$int'"),
-        (b'{"key": "b", "value": {"$int": "ff"}}', r"no '\$int'"),
-        (b'{"key": "b", "value": {"$int": "' + b"1" * 5000 + b'"}}', "more than 4000 digits has to be hexadecimal"),
-        (b'{"key": "b", "value": ' + b"[" * 70 + b"]" * 70 + b"}", "deeper than 64 containers"),
-        (b'{"key": "b", "value": ' + b"[" * 99999 + b"]" * 99999 + b"}", "it is too deep"),
-        (b'{"key": "b", "value": ' + b"1" * 5000 + b"}", "no JSON: Exceeds the limit"),
+        (b'{"key": "b", "value": {"$uuid": 5}}', "expected a string"),
+        (b'{"key": "b", "value": {"$set": "ab"}}', "expected a list"),
+        (b'{"key": "b", "value": {"$set": [1, 1.0]}}', "a set must not contain duplicate elements"),
+        (b'{"key": "b", "value": {"$set": [[]]}}', r"is not a valid '\$set'"),
+        (b'{"key": "b", "value": {"$dict": [[1, 1], [true, 2]]}}', "a dict must not contain duplicate keys"),
+        (b'{"key": "b", "value": {"$dict": [[1]]}}', r"is not a valid '\$dict'"),
+        (b'{"key": "b", "value": {"$dict": {"a": 1}}}', r"is not a valid '\$dict'"),
+        (b'{"key": "b", "value": {"$float": "1.5"}}', 'must be "nan", "inf" or "-inf"'),
+        (b'{"key": "b", "value": {"$float": []}}', r"is not a valid '\$float'"),
+        (b'{"key": "b", "value": {"$int": "x"}}', r"is not a valid '\$int'"),
+        (b'{"key": "b", "value": {"$int": "ff"}}', r"is not a valid '\$int'"),
+        (b'{"key": "b", "value": {"$int": "' + b"1" * 5000 + b'"}}', "more than 4000 digits must be hexadecimal"),
+        (b'{"key": "b", "value": ' + b"[" * 70 + b"]" * 70 + b"}", "deeper than 64 levels"),
+        (b'{"key": "b", "value": ' + b"[" * 99999 + b"]" * 99999 + b"}", "nested too deeply"),
+        (b'{"key": "b", "value": ' + b"1" * 5000 + b"}", "invalid JSON: Exceeds the limit"),
     ],
 )
 def test_an_invalid_line_is_reported_with_its_number(line: bytes, reason: str) -> None:
@@ -208,16 +208,16 @@ def test_an_invalid_line_is_reported_with_its_number(line: bytes, reason: str) -
 @pytest.mark.parametrize(
     ("header", "reason"),
     [
-        (b"", "line 1: no header"),
+        (b"", "line 1: missing header"),
         (
             GOOD,
-            'line 1: no header: put this line before all others: {"format": "replikv-export", "format-version": 1}$',
+            'line 1: missing header; add this as the first line: {"format": "replikv-export", "format-version": 1}$',
         ),
-        (b'{"format": "replikv-export", "format-version": 2}', "line 1: format version 2; this replikv reads 1"),
+        (b'{"format": "replikv-export", "format-version": 2}', r"line 1: unsupported format version 2 \(expected 1\)"),
         (b'{"format": "replikv-export"}', "format version None"),
         (
             b'{"format": "replikv-export", "format-version": "1"}',
-            "version '1'; .* reads 1, as in \"format-version\": 1",
+            "version '1' [(]expected 1[)]; use \"format-version\": 1",
         ),
         (b'{"format": "replikv-export", "format-version": 1, "keys": "2"}', "\"keys\" must be a number, not '2'"),
         (b'{"format": "replikv-export", "format-version": 1, "revision": -1}', '"revision" must be a number, not -1'),
@@ -278,18 +278,18 @@ def test_lines_in_another_encoding_are_read(encoding: str, end: str) -> None:
 
 def test_an_unknown_encoding_is_reported_with_advice() -> None:
     """If the encoding is unknown, the error has the line and explains what to do."""
-    with pytest.raises(EncodingError, match=r"^line 2: byte 30 is not UTF-8: save the file as UTF-8$"):
+    with pytest.raises(EncodingError, match=r"^line 2: byte 30 is not valid UTF-8; save the file as UTF-8$"):
         read([HEADER, '{"key": "ab", "value": "wxyz ü"}\n'.encode("cp1252")])
 
 
 def test_lines_that_are_missing_are_detected() -> None:
     """The header has the number of keys, so a truncated file is found."""
     lines = exported({"a": 1, "b": 2})
-    with pytest.raises(EncodingError, match="line 2: the lines end here, with 1 keys, but the header has 2"):
+    with pytest.raises(EncodingError, match="line 2: the input ends after 1 keys, but the header says 2"):
         read(lines[:2])
 
 
 def test_a_value_that_is_too_large_is_refused() -> None:
     """The limits are those of the new cluster."""
-    with pytest.raises(ValueTooLargeError, match="line 2: the value takes more than 10 bytes"):
+    with pytest.raises(ValueTooLargeError, match="line 2: the value is larger than 10 bytes"):
         read(exported({"a": "." * 20}), limit=10)

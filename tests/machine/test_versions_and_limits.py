@@ -85,8 +85,11 @@ def test_a_machine_is_activated_between_the_commands() -> None:
 @pytest.mark.parametrize(
     ("wanted", "words"),
     [
-        (upgrade(KNOWN_VERSION + 1), f"version {KNOWN_VERSION + 1} of replikv, and this peer knows {KNOWN_VERSION}"),
-        (upgrade(1, 4), "version 4 of its StateMachine, and this peer has 3"),
+        (
+            upgrade(KNOWN_VERSION + 1),
+            f"command version {KNOWN_VERSION + 1}, but this peer only supports {KNOWN_VERSION}",
+        ),
+        (upgrade(1, 4), "version 4 of its StateMachine, but this peer has 3"),
     ],
 )
 def test_an_unknown_command_is_not_applied(wanted: bytes, words: str) -> None:
@@ -103,7 +106,7 @@ def test_a_replica_without_a_machine_has_version_0_of_it():
     """It stops where the machine's commands take effect, because its snapshots would lack their results."""
     replica = Replica()
     assert OK == replica.apply(upgrade(1, 0))
-    with pytest.raises(UpgradeRequiredError, match="this peer has none: start this peer with the machine="):
+    with pytest.raises(UpgradeRequiredError, match="this peer has none: start this peer with the same machine="):
         replica.apply(upgrade(1, 1))
     assert (1, Versions(1, 0)) == (replica.position, replica.cluster_settings.versions)
 
@@ -233,7 +236,7 @@ def test_cluster_settings_round_trip() -> None:
     for wrong in (b"", data[:-1], data + b"\0", b"\x02" + data[1:]):
         with pytest.raises(InternalError):
             ReplicatedSettings.decode(wrong)
-    with pytest.raises(InternalError, match="below 1"):
+    with pytest.raises(InternalError, match="must be at least 1"):
         ReplicatedSettings.decode(STATE.pack(1, 1, 2, 0, 0, 1, 1, 1, 1))
     with pytest.raises(struct.error):
         decode_set_limits(b"\x02", 0)

@@ -150,7 +150,7 @@ class Process:
         """Wait until the process reports readiness to its supervisor, and check the greeting that it read."""
         await self.prints("is ready")
         assert self._told_ready()
-        assert f"serves, and says {greeting}" in self._printed
+        assert f"is serving and says {greeting}" in self._printed
 
     async def removed(self) -> None:
         """Wait until the process notices its removal, and check that it no longer reports readiness."""

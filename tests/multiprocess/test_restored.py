@@ -41,4 +41,4 @@ async def test_a_backup_under_load_becomes_a_cluster(tmp_path: Path, capsys: pyt
         with pytest.raises(CommandError):
             await old[leader].call("backup", path=str(tmp_path / "missing" / "the.backup"))
     assert 0 == main(["restore", str(tmp_path / "the.backup"), "--check"])
-    assert "is whole" in capsys.readouterr().out
+    assert "is intact" in capsys.readouterr().out

@@ -106,7 +106,7 @@ def test_two_clusters_from_one_manifest_are_upgraded(tmp_path: Path, commit: str
             now.pop((name, "b")).stop()
         members["production"]["b"] = members["staging"]["b"]
         start(CURRENT, "production", "b")
-        now["staging", "a"].wait(lambda each: "founded with the same arguments" in str(each.facts["doctor"]))
+        now["staging", "a"].wait(lambda each: "bootstrapped with the same arguments" in str(each.facts["doctor"]))
         for (name, _), process in now.items():
             process.wait_puts()
             acknowledged = {key for each in ever[name] for key in list(each.puts)}

@@ -54,7 +54,7 @@ async def test_a_terminated_service_is_unlisted(number: signal.Signals, tmp_path
             process = await nursery.start(run)
             while "serves" not in (line := await read_line(process)):
                 pass
-            assert "c serves, and says good day\n" == line
+            assert "c is serving and says good day\n" == line
             assert "c is ready: the next one may be restarted\n" == await read_line(process)
             registry = ServiceRegistry(a.store)
             await a.store.barrier()
@@ -95,9 +95,9 @@ async def test_an_operator_removes_members_before_their_processes_end(tmp_path: 
             async with trio.open_nursery() as nursery:
                 await nursery.start(serve_until_removed)
                 done = await remove("c")
-            assert (0, b"removed c: end their processes now\n") == (done.returncode, done.stdout)
+            assert (0, b"removed c: stop their processes now\n") == (done.returncode, done.stdout)
             refused = await remove("c")
             assert 1 == refused.returncode
-            assert b"'c' is no member of this cluster" in refused.stderr
+            assert b"'c' is not a member of this cluster" in refused.stderr
             await a.store.barrier()
             assert {"a", "b"} == a.status().members.keys()

@@ -334,8 +334,8 @@ def test_the_named_nodes_become_members(
     [
         ({}, "'a', which is not among the members"),
         ({"b": None}, "'a', which is not among the members"),
-        ({"a": None, "c": None}, "does not know the address of 'c'"),
-        ({"a": None, "new": None}, "does not know the address of 'new'.*new="),
+        ({"a": None, "c": None}, "has no address for 'c'"),
+        ({"a": None, "new": None}, "has no address for 'new'.*new="),
         ({"a": None, "b": "memory-a"}, "'a' and 'b' have the same address"),
         ({"a": None, "": "memory-x"}, "has no node id"),
     ],
@@ -373,7 +373,7 @@ def test_a_peer_needs_an_address_if_there_are_other_members(tmp_path: Path) -> N
     """A peer without an address can be recovered alone, but needs an address if there are other members."""
     identity = Identity("old-cluster", "alone", "old-incarnation", "", "")
     directory = make(tmp_path / "alone", [put("key", 1)], identity=identity)
-    with pytest.raises(ConfigurationError, match="does not know the address of 'alone'"):
+    with pytest.raises(ConfigurationError, match="has no address for 'alone'"):
         recover(directory, {"alone": None, "b": "memory-b"})
     assert "" == recover(directory, {"alone": None}).address
 
@@ -466,7 +466,7 @@ def test_recovery_must_run_as_the_owner_of_the_directory(tmp_path: Path, monkeyp
     directory = make(tmp_path / "a", [put("key", 1)])
     owner = os.geteuid()
     monkeypatch.setattr(os, "geteuid", lambda: owner + 1)
-    with pytest.raises(ConfigurationError, match=f"the user with the id {owner}, and this process runs as {owner + 1}"):
+    with pytest.raises(ConfigurationError, match=f"owned by uid {owner}, but this process runs as uid {owner + 1}"):
         recover(directory, {"a": None})
 
 

@@ -94,7 +94,7 @@ def test_a_kept_directory_is_never_overwritten(tmp_path: Path) -> None:
     fill(tmp_path / "a", "old")
     replacement = Replacement(FILES, tmp_path / "a", "T")
     replacement.kept.mkdir()
-    with pytest.raises(StorageError, match="exists already"):
+    with pytest.raises(StorageError, match="already exists"):
         replacement.swap()
     assert "old" == (tmp_path / "a" / "content").read_text()
 

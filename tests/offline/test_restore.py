@@ -206,7 +206,7 @@ def test_a_non_empty_directory_is_rejected(backup: Path, tmp_path: Path) -> None
         restore(backup, tmp_path / "peer", "b")
     (tmp_path / "home").mkdir()
     (tmp_path / "home" / "letter").write_text("dear")
-    with pytest.raises(ConfigurationError, match="is not empty, it has 'letter' in it"):
+    with pytest.raises(ConfigurationError, match=r"is not empty \(it contains 'letter'\)"):
         restore(backup, tmp_path / "home", "a")
     assert ["letter"] == os.listdir(tmp_path / "home")
     with pytest.raises(ConfigurationError, match="is not a directory"):
@@ -229,7 +229,7 @@ def test_empty_and_unfinished_directories_are_accepted(backup: Path, tmp_path: P
     [
         ("d", MEMBERS, r"'d' is not among the members \['a', 'b', 'c'\]"),
         ("a", {"a": "x", "b": "x"}, "two members have the same address"),
-        ("a", {"a": "x", "b": ""}, "'b' has no address, and the other members have to dial it"),
+        ("a", {"a": "x", "b": ""}, "'b' has no address, but the other members need to dial it"),
         ("", None, "a member has no node id"),
     ],
 )

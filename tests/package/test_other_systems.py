@@ -85,7 +85,7 @@ def test_peers_share_a_map_and_keep_it(system: str, tmp_path: Path) -> None:
     program = tmp_path / "peers.py"
     program.write_text(PEERS, "utf-8")
     assert "30 True\n" == run(system, program, tmp_path)
-    assert run(system, "-m", "replikv", "verify", tmp_path / "b").endswith("Sound.\n")
+    assert run(system, "-m", "replikv", "verify", tmp_path / "b").endswith("Intact.\n")
     assert "RECOVERED" in run(system, "-m", "replikv", "recover", tmp_path / "b", "--members", "b", "--yes")
     restored = tmp_path / "restored"
     said = run(system, "-m", "replikv", "restore", tmp_path / "backup", "--data-dir", restored, "--node-id", "x")
@@ -96,7 +96,7 @@ def test_peers_share_a_map_and_keep_it(system: str, tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_the_demo_runs() -> None:
     """Its processes are started, killed and started again."""
-    assert "all three replicas are equal" in run("windows", "-m", "replikv", "demo")
+    assert "all three replicas are identical" in run("windows", "-m", "replikv", "demo")
 
 
 @pytest.mark.slow

@@ -187,7 +187,7 @@ def test_the_doctor_gets_the_reason_for_a_blocked_upgrade() -> None:
     leader.tick()
     assert {
         "b": "knows commands of version 0 only: restart it with a newer replikv",
-        "c": "has no StateMachine: start it with the machine= of the others",
+        "c": "has no StateMachine; start it with the same machine= as the other members",
     } == leader.settings_keeper.blocking_members()
 
 
@@ -235,10 +235,10 @@ def test_limits_wait_for_the_first_upgrade() -> None:
 @pytest.mark.parametrize(
     ("attributes", "words"),
     [
-        ({}, "the new peer knows 0"),
-        (knowing(0, 2), "version 1 of replikv's commands, and the new peer knows 0"),
-        (knowing(1, 1), "version 2 of its StateMachine, and the newcomer has 1"),
-        (knowing(1), "version 2 of its StateMachine, and the newcomer has none"),
+        ({}, "the new peer supports only 0"),
+        (knowing(0, 2), "version 1 of replikv's commands, but the new peer supports only 0"),
+        (knowing(1, 1), "version 2 of its StateMachine, but the new peer has 1"),
+        (knowing(1), "version 2 of its StateMachine, but the new peer has none"),
         (knowing(1, 2), None),
         (knowing(2, 3), None),
     ],

@@ -140,7 +140,7 @@ def test_a_replica_that_differs_from_the_majority_stops(odd: str) -> None:
     own, theirs = (str(members[node_id].replica.digests.get(INTERVAL)) for node_id in (odd, others[0]))
     assert own != theirs
     words = str(members[odd].error)
-    assert f"the replica of {odd} has diverged: at position {INTERVAL} its digest is {own}, and a majority" in words
+    assert f"the replica of {odd} has diverged: at position {INTERVAL} its digest is {own}, but a majority" in words
     assert f"of the voters ({', '.join(others)}) has {theirs}" in words
 
     for node_id in others:

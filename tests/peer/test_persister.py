@@ -367,5 +367,5 @@ async def test_a_failed_kernel_sync_ends_the_persister_and_completes_nothing(dis
             persister.submit(sized(1, 100))
             persister.submit(sized(2, 100))
             await trio.sleep_forever()
-    assert caught.group_contains(StorageError, match="a failed sync is not repeated|cannot sync")
+    assert caught.group_contains(StorageError, match="a failed sync cannot be retried|cannot sync")
     assert [] == persister.completed

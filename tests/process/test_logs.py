@@ -123,7 +123,7 @@ def test_a_logging_failure_does_not_reach_the_caller(
     logger.warning("second")
     told = capsys.readouterr().err
     assert 1 == told.count("BrokenPipeError: closed")
-    assert "a log line of replikv was lost by this error: first" in told
+    assert "this error caused a replikv log line to be lost: first" in told
 
 
 class WithoutLevels(structlog.BoundLoggerBase):
@@ -188,7 +188,7 @@ def test_no_exception_of_logging_ends_the_thread_of_the_peers(
     records.addFilter(fail)
     with blocking.Cluster("a") as cluster:
         assert 1 == cluster.store.put("key", 1)
-    assert (kind is not structlog.DropEvent) == ("a log line of replikv was lost" in capsys.readouterr().err)
+    assert (kind is not structlog.DropEvent) == ("a replikv log line to be lost" in capsys.readouterr().err)
 
 
 def test_an_exit_during_a_line_of_the_main_thread_is_not_lost(records: Records) -> None:

@@ -55,4 +55,4 @@ async def test_only_the_main_thread_gets_signals() -> None:
     thread.start()
     await trio.to_thread.run_sync(thread.join)
     (refusal,) = refusals
-    assert refusal.startswith("stop_on_signal() works in the main thread only")
+    assert refusal.startswith("stop_on_signal() must be called from the main thread")

@@ -249,7 +249,7 @@ async def test_asyncio_in_the_same_thread_is_refused() -> None:
     """A task that calls asyncio.run blocks the event loop, for which the call would wait."""
     with trio.fail_after(PATIENCE_S):
         async with holding() as held:
-            with pytest.raises(WrongThreadError, match="another event loop"):
+            with pytest.raises(WrongThreadError, match="a different event loop"):
                 by_asyncio(CALLS["Store.put"], held)
             await held.store.put("key", 3)
 
@@ -295,7 +295,7 @@ async def test_a_health_check_reports_a_blocked_loop() -> None:
 
     def look() -> None:
         told.extend(cluster.doctor())
-        with pytest.raises(UnavailableError, match="blocks it"):
+        with pytest.raises(UnavailableError, match="is blocking it"):
             cluster.status()
 
     async with Cluster("a") as cluster:
@@ -303,7 +303,7 @@ async def test_a_health_check_reports_a_blocked_loop() -> None:
         thread.start()
         thread.join(PATIENCE_S)  # a mistake of the application
         assert not thread.is_alive()
-        assert ["has not answered for 1 s" in sentence for sentence in told] == [True]
+        assert ["has not responded for 1 s" in sentence for sentence in told] == [True]
         await cluster.store.put("key", 1)
 
 

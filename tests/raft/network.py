@@ -133,7 +133,7 @@ class Peer:
     def read(self, context: int) -> bool:
         """Ask for a read position; whether anything will come of it."""
         if self.invariants is not None:
-            self.invariants.read_requested(self.id, context)
+            self.invariants.read_asked(self.id, context)
         return self.node.read_index(context)
 
     def beat(self) -> None:

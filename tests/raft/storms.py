@@ -240,7 +240,7 @@ class Storm:
         self._number += 1
         self._time(node)
         self.trace.append(f"{node.id} reads {self._number} at {self.committed}")
-        self.invariants.read_requested(node.id, self._number)
+        self.invariants.read_asked(node.id, self._number)
         raft = node.node.raft
         self.seen["reads under a lease"] += raft.role is Role.LEADER and raft.lease.holds(raft.now)
         node.node.read_index(self._number)

@@ -13,7 +13,7 @@ from replikv.errors import InternalError
 from replikv.raft import replication
 from replikv.raft.core import Raft
 from replikv.raft.entries import Entry, EntryKind, HardState
-from replikv.raft.invariants import Invariants, quorums_overlap
+from replikv.raft.invariants import Invariants, majorities_meet
 from replikv.raft.membership import ChangeKind, MemberChange, Membership, MembershipChange
 from replikv.raft.messages import AppendEntriesResponse, Heartbeat, Message, RequestVote, RequestVoteResponse
 from replikv.raft.reads import ReadState
@@ -84,7 +84,7 @@ def test_a_vote_forgotten_in_a_crash_is_detected(network: Network) -> None:
     broken(invariants, Peer("2", storage=storage_with(terms(1, 1, 1), term=1)).raft, "one vote per term")
 
     again = RequestVoteResponse(to="3", sender="2", term=1)
-    with pytest.raises(InternalError, match=r"^one vote per term: 2 votes for 3 in term 1, after 1"):
+    with pytest.raises(InternalError, match=r"^one vote per term: 2 votes for 3 in term 1, after voting for 1"):
         invariants.observe_sent(again, storage_with(term=1, vote="3"))
 
 
@@ -153,7 +153,7 @@ def test_a_wrongly_applied_entry_is_detected(network: Network, entry: Entry) -> 
 def test_linearizable_reads(network: Network, index: int) -> None:
     """A read that misses what was committed when it was asked for, or sees what is not (thesis 6.4, etcd#7331)."""
     invariants = watcher(network)
-    invariants.read_requested("2", 7)
+    invariants.read_asked("2", 7)
 
     with pytest.raises(InternalError, match=r"^linearizable reads: 2 answers read 7 at"):
         invariants.read_answered("2", ReadState(7, index))
@@ -162,11 +162,11 @@ def test_linearizable_reads(network: Network, index: int) -> None:
 def test_reads_of_crashed_clients_are_not_checked(network: Network) -> None:
     """A late answer to a client that is gone with its node, or to one that nobody knows of, serves nobody."""
     invariants = watcher(network)
-    invariants.read_requested("2", 7)
+    invariants.read_asked("2", 7)
     invariants.restarted("2")
 
     assert not invariants.read_answered("2", ReadState(7, 1))
-    invariants.read_requested("2", 8)
+    invariants.read_asked("2", 8)
     assert invariants.read_answered("2", ReadState(8, 3))
 
 
@@ -355,7 +355,7 @@ def test_only_voters_campaign() -> None:
 )
 def test_majorities_meet(one: Membership, other: Membership, meet: bool) -> None:
     """In both directions alike."""
-    assert meet == quorums_overlap(one, other) == quorums_overlap(other, one)
+    assert meet == majorities_meet(one, other) == majorities_meet(other, one)
 
 
 def test_a_snapshot_is_followed(network: Network) -> None:

@@ -54,7 +54,9 @@ def test_a_second_change_is_refused() -> None:
     peer.lead(acknowledged=False)
     peer.node.propose_membership(change("v3"))
 
-    with pytest.raises(ChangePendingError, match="entry 2 has to be applied first, 0 is") as caught:
+    with pytest.raises(
+        ChangePendingError, match="entry 2 has to be applied first, but the applied index is 0"
+    ) as caught:
         peer.node.propose_membership(change("v4"))
 
     assert 2 == caught.value.index
@@ -238,7 +240,7 @@ def test_a_change_before_its_beginning_is_not_applied() -> None:
     """A node that knows no first configuration would make one up from the changes alone."""
     peer = Peer("4", "")
 
-    with pytest.raises(InternalError, match="without the configuration before it"):
+    with pytest.raises(InternalError, match="the previous configuration is unknown"):
         peer.node.apply_membership(entry_of(change("v4")))
 
 

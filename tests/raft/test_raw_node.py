@@ -86,7 +86,7 @@ def test_a_commit_beyond_the_log_is_a_lost_log() -> None:
         Peer(log=terms(1, 1), term=1, commit=3)
 
     peer = Peer(log=terms(1, 1), term=1)
-    with pytest.raises(InternalError, match="has lost what it had acknowledged"):
+    with pytest.raises(InternalError, match="has lost entries that it had acknowledged"):
         peer.step(Heartbeat(to="1", sender="2", term=1, commit=3))
 
 
@@ -180,10 +180,10 @@ def test_writes_complete_in_order() -> None:
     assert first is not None
     assert second is not None
 
-    with pytest.raises(InternalError, match="in the order they were handed out"):
+    with pytest.raises(InternalError, match="in the order they were issued"):
         node.persisted(second)
     node.persisted(first)
-    with pytest.raises(InternalError, match="in the order they were handed out"):
+    with pytest.raises(InternalError, match="in the order they were issued"):
         node.persisted(first)
 
 

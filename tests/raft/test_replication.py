@@ -248,7 +248,7 @@ def test_a_conflict_with_the_last_committed_entry_is_a_bug() -> None:
     """Committed entries are never replaced, up to the last one: two histories cannot both be kept."""
     for index in (2, 3):
         peer = Peer(log=terms(1, 1, 1), term=1, commit=3)
-        with pytest.raises(InternalError, match=f"another entry {index} than the one that is committed"):
+        with pytest.raises(InternalError, match=f"entry {index} that differs from the one committed"):
             peer.step(
                 AppendEntries(
                     to="1",

@@ -138,7 +138,7 @@ def test_only_a_follower_installs_a_snapshot() -> None:
     peer = Peer("1", "12")
     peer.raft.become_candidate()
 
-    with pytest.raises(InternalError, match="cannot take a snapshot"):
+    with pytest.raises(InternalError, match="cannot install a snapshot"):
         peer.raft.restore(TESTED)
 
     peer = Peer("1", "12")

@@ -34,7 +34,7 @@ async def test_invalid_names_and_stores_are_refused(recipe: str, autojump_clock:
     """A name is a str without a slash. The store must be a Store, not the Cluster."""
     async with Cluster("a") as cluster:
         for name in (5, "", "a/b"):
-            with pytest.raises(ConfigurationError, match=f"a name in {recipe} must be a str.*not {name!r}"):
+            with pytest.raises(ConfigurationError, match=f"names of {recipe} must be non-empty strings.*not {name!r}"):
                 RECIPES[recipe](cluster.store, name)
         with pytest.raises(
             ConfigurationError, match=r"first argument of a recipe must be a store \(cluster\.store\), not <.*Cluster"

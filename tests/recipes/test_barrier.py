@@ -241,7 +241,7 @@ async def test_a_task_is_in_one_block_of_a_barrier() -> None:
         barrier = barrier_of(cluster.store, 1)
         async with barrier as passage:
             assert 0 == passage.index
-            with pytest.raises(RuntimeError, match="holds barriers/job already"):
+            with pytest.raises(RuntimeError, match="already holds or is waiting for barriers/job"):
                 await barrier.wait()
 
 

@@ -93,7 +93,7 @@ async def test_a_lost_claim_raises_lease_expired_error() -> None:
             if value is not None:
                 await cluster.store.put(claim.key, value)
             for ask in (contenders.entry_of, contenders.ahead_of):
-                with pytest.raises(LeaseExpiredError, match=f"{claim.key}' does not exist any more"):
+                with pytest.raises(LeaseExpiredError, match=f"{claim.key}' no longer exists"):
                     ask(claim)
         assert not (await cluster.store.txn([claim.fence], [])).succeeded
 

@@ -42,5 +42,5 @@ async def test_a_counter_can_decrease_and_be_reset() -> None:
         assert ["counters/orders"] == list(cluster.store.keys()) == [counter.key]
         assert 10**30 - 2 == await counter.reset()
         assert (0, 0) == (await counter.reset(), counter.local)
-        with pytest.raises(EncodingError, match="adds an int"):
+        with pytest.raises(EncodingError, match="requires an int"):
             await counter.increment(0.5)  # type: ignore[arg-type]  # the mistake under test

@@ -201,6 +201,6 @@ async def test_a_nested_campaign_raises() -> None:
     async with Cluster("a") as cluster:
         election = election_of(cluster.store)
         async with election.campaign():
-            with pytest.raises(RuntimeError, match="holds elections/job already"):
+            with pytest.raises(RuntimeError, match="already holds or is waiting for elections/job"):
                 async with election.campaign():
                     raise AssertionError("nobody may come here")

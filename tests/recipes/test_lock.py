@@ -72,7 +72,7 @@ async def test_two_names_are_two_locks() -> None:
 async def test_a_name_that_could_be_part_of_another_is_refused(name: str) -> None:
     """A slash is not allowed, because the keys of the lock "a" begin with "a/"."""
     async with Cluster("a") as cluster:
-        with pytest.raises(ConfigurationError, match="has no '/'"):
+        with pytest.raises(ConfigurationError, match="without '/'"):
             Lock(cluster.store, name)
 
 
@@ -100,7 +100,7 @@ async def test_an_attempt_does_not_wait() -> None:
         async with lock.acquire_nowait() as held:
             assert held.key in cluster.store
             keys_and_leases = left_behind(cluster)
-            with pytest.raises(trio.WouldBlock, match="another contender was first"):
+            with pytest.raises(trio.WouldBlock, match="another contender is ahead in the queue"):
                 async with other.acquire_nowait():
                     raise AssertionError("nobody may come here")
             assert keys_and_leases == left_behind(cluster)
@@ -137,7 +137,7 @@ async def test_entering_a_held_lock_again_raises() -> None:
         lock = lock_of(cluster.store)
         for enter in (lambda: lock, lock.acquire_nowait):
             async with lock as held:
-                with pytest.raises(RuntimeError, match=r"this task holds locks/job already"):
+                with pytest.raises(RuntimeError, match=r"this task already holds or is waiting for locks/job"):
                     async with enter():
                         raise AssertionError("nobody may come here")
                 assert [held.key] == list(cluster.store.keys())
@@ -150,7 +150,7 @@ async def test_leaving_a_lock_that_is_not_held_raises() -> None:
         lock = lock_of(cluster.store)
 
         async def leave() -> None:
-            with pytest.raises(RuntimeError, match=r"this task does not hold locks/job: only the task"):
+            with pytest.raises(RuntimeError, match=r"this task does not hold locks/job; only the task"):
                 await lock.__aexit__(None, None, None)
 
         async with lock:

@@ -116,8 +116,8 @@ async def test_queues_differ_by_name_and_scope(autojump_clock: trio.abc.Clock) -
 @pytest.mark.parametrize(
     ("name", "options", "sentence"),
     [
-        ("", {}, "a name in queues must be"),
-        ("a/b", {}, "has no '/', not 'a/b'"),
+        ("", {}, "names of queues must be"),
+        ("a/b", {}, "without '/', not 'a/b'"),
         ("a", {"visibility_s": 0}, "visibility_s must be greater than 0"),
         ("a", {"max_deliveries": 0}, "max_deliveries must be an int of at least 1"),
         ("a", {"retry_after_s": -1}, "retry_after_s must be at least 0"),
@@ -235,7 +235,7 @@ async def test_writes_with_an_acknowledgement_are_atomic(autojump_clock: trio.ab
             async with queue.receive() as delivery:
                 await delivery.acknowledge(Put("done/item", True))
                 assert delivery.acknowledged
-                with pytest.raises(RuntimeError, match="acknowledged already"):
+                with pytest.raises(RuntimeError, match="already acknowledged"):
                     await delivery.acknowledge()
                 raise ValueError("after it")
         item, revision = "queues/mails/items/" + "1".zfill(20), store.entry("done/item").create_revision

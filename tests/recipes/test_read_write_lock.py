@@ -123,6 +123,6 @@ async def test_a_task_that_reads_may_neither_read_nor_write_inside() -> None:
         lock = ReadWriteLock(cluster.store, "job")
         for enter in (lock.read, lock.write):
             async with lock.read():
-                with pytest.raises(RuntimeError, match="holds read-write-locks/job already"):
+                with pytest.raises(RuntimeError, match="already holds or is waiting for read-write-locks/job"):
                     async with enter():
                         raise AssertionError("nobody may come here")

@@ -299,7 +299,7 @@ async def test_the_metadata_can_be_replaced(autojump_clock: trio.abc.Clock) -> N
             assert {"weight": 3} == registration.metadata == registry.resolve("payments")[0].metadata
             async with registry.register("payments", "here", metadata={"weight": 9}):
                 with pytest.raises(
-                    LeaseExpiredError, match="this registration of here for 'payments' is not listed now"
+                    LeaseExpiredError, match="this registration of here for 'payments' is not currently listed"
                 ):
                     await registration.update({"weight": 4})
                 assert {"weight": 9} == registry.resolve("payments")[0].metadata
@@ -343,9 +343,9 @@ async def test_invalid_arguments_are_refused(autojump_clock: trio.abc.Clock) -> 
     async with Cluster("a") as cluster:
         registry = registry_of(cluster)
         for service in ("", "a/b"):
-            with pytest.raises(ConfigurationError, match="a name in services must be"):
+            with pytest.raises(ConfigurationError, match="names of services must be"):
                 registry.resolve(service)
-            with pytest.raises(ConfigurationError, match="a name in services must be"):
+            with pytest.raises(ConfigurationError, match="names of services must be"):
                 async with registry.register(service, "here"):
                     pytest.fail("entered")
         with pytest.raises(EncodingError):

@@ -174,7 +174,7 @@ async def test_a_job_is_paused_run_and_resumed(autojump_clock):
             await steer_job(cluster.store, "work", action)
             await trio.sleep(12)
         assert [0, 12, 29, 34] == work.dues
-        with pytest.raises(ConfigurationError, match="the nearest is 'work'"):
+        with pytest.raises(ConfigurationError, match="the closest match is 'work'"):
             await steer_job(cluster.store, "wrok", "run")
 
 
@@ -211,16 +211,16 @@ def test_a_daily_job_runs_once_when_the_clock_changes(start, expected):
     ("declare", "words"),
     [
         (lambda schedule: schedule.cron("61 * * * *"), "bad minute"),
-        (lambda schedule: schedule.cron("0 0 31 2 *"), "no cron line"),
+        (lambda schedule: schedule.cron("0 0 31 2 *"), "not a valid cron expression"),
         (lambda schedule: schedule.cron("* * *"), "number of fields"),
-        (lambda schedule: schedule.cron("@daily", zone="Europe/Berln"), "no time zone"),
-        (lambda schedule: schedule.cron("@daily", zone="Europe"), "no time zone"),
-        (lambda schedule: schedule.every(), "needs a time"),
+        (lambda schedule: schedule.cron("@daily", zone="Europe/Berln"), "unknown time zone"),
+        (lambda schedule: schedule.cron("@daily", zone="Europe"), "unknown time zone"),
+        (lambda schedule: schedule.every(), "needs an interval"),
         (lambda schedule: schedule.every(hours=-1), "hours must be"),
         (lambda schedule: schedule.every(hours=1, missed="never"), "missed must be"),
         (lambda schedule: schedule.every(hours=1, cut_off=True), "cut_off must be"),
         (lambda schedule: schedule.every(hours=1, name="a/b")(print), "name="),
-        (lambda schedule: schedule.every(hours=1)(lambda a, b: None), "takes nothing or the run"),
+        (lambda schedule: schedule.every(hours=1)(lambda a, b: None), "takes no arguments or a single Run"),
         (lambda schedule: [schedule.every(hours=1)(print) for _ in "ab"], "job 'print' already"),
         (lambda schedule: Schedule(aio.Cluster("a")), "replikv.aio.recipes"),
     ],

@@ -117,7 +117,7 @@ async def test_a_task_takes_one_place() -> None:
     async with Cluster("a") as cluster:
         semaphore = semaphore_of(cluster.store)
         async with semaphore:
-            with pytest.raises(RuntimeError, match="holds semaphores/job already"):
+            with pytest.raises(RuntimeError, match="already holds or is waiting for semaphores/job"):
                 async with semaphore:
                     raise AssertionError("nobody may come here")
 

@@ -72,7 +72,7 @@ def test_a_snapshot_that_the_log_knows_of_must_be_there(newest: int | None) -> N
     """
     assert 4 == assemble(DIRECTORY, log((5, 1), (6, 1), marker=5), at(4)).snapshot.index
     for replay in (log((6, 1), marker=5), log((4, 1), marker=5), log((5, 2), marker=5)):
-        with pytest.raises(CorruptionError, match="needs a snapshot at index 5"):
+        with pytest.raises(CorruptionError, match="requires a snapshot at index 5"):
             assemble(DIRECTORY, replay, None if newest is None else at(newest))
     assert 5 == assemble(DIRECTORY, log((6, 1), marker=5), at(5)).snapshot.index
 
@@ -96,7 +96,7 @@ def test_term_vote_and_commit_never_go_back(known: HardState, expected: HardStat
 def test_a_log_of_another_identity_is_damage(field: str) -> None:
     """A log of another cluster, peer or incarnation is damage. Only the addresses may differ."""
     find_owner(DIRECTORY, dataclasses.replace(IDENTITY, address="elsewhere:1", listen="x:1"), None, log(), 9)
-    with pytest.raises(CorruptionError, match="the log of another peer"):
+    with pytest.raises(CorruptionError, match="another peer's log"):
         find_owner(DIRECTORY, dataclasses.replace(IDENTITY, **{field: "another"}), None, log(), 9)
 
 

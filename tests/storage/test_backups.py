@@ -65,7 +65,7 @@ def test_any_changed_byte_is_damage(tmp_path: Path) -> None:
     for place in range(len(data)):
         for change in (0x01, 0x80, 0xFF):
             path.write_bytes(data[:place] + bytes([data[place] ^ change]) + data[place + 1 :])
-            with pytest.raises(CorruptionError, match="take another copy of it") as caught:
+            with pytest.raises(CorruptionError, match="use another copy of this file") as caught:
                 read(path)
             assert str(path) == caught.value.file
             assert caught.value.offset <= place
@@ -146,7 +146,7 @@ def test_a_crash_keeps_the_previous_backup(tmp_path: Path) -> None:
 
 def test_the_path_must_be_a_file_in_an_existing_directory(tmp_path: Path) -> None:
     """The path of a backup must be a file, in an existing directory."""
-    with pytest.raises(ConfigurationError, match="is a directory: give the name of a file"):
+    with pytest.raises(ConfigurationError, match="is a directory; specify a file name"):
         write(tmp_path)
     with pytest.raises(StorageError, match=r"cannot open .*: No such file or directory"):
         write(tmp_path / "missing" / "backup")
@@ -169,7 +169,7 @@ def test_an_invalid_description_is_damage(tmp_path: Path, body: bytes, monkeypat
     """A description that is invalid is damage, even if its checksum is right."""
     monkeypatch.setattr(Backup, "encode", lambda _: body)
     write(tmp_path / "backup")
-    with pytest.raises(CorruptionError, match="its description is invalid"):
+    with pytest.raises(CorruptionError, match="its metadata is invalid"):
         read(tmp_path / "backup")
 
 

@@ -63,7 +63,7 @@ def test_errors_name_the_file_and_the_attempt(tmp_path: Path) -> None:
         (lambda: FILESYSTEM.rename(missing, plain), "cannot rename", plain),
         (lambda: FILESYSTEM.list_directory(missing), "cannot list", missing),
         (lambda: FILESYSTEM.sync_directory(missing), "cannot sync", missing),
-        (lambda: FILESYSTEM.make_directory(plain / "below"), "cannot make", plain),
+        (lambda: FILESYSTEM.make_directory(plain / "below"), "cannot create", plain),
         (lambda: broken.size(), "cannot read", plain),
         (lambda: broken.pread(1, 0), "cannot read", plain),
         (lambda: broken.pwrite(b"x", 0), "cannot write", plain),

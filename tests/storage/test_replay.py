@@ -146,6 +146,6 @@ def test_a_segment_begins_with_its_identity(headed: bool) -> None:
         scan.read_segment(Path(header.name), data, last=True)
         assert (b"me", 1) == (scan.replay.identity, scan.replay.last_index)
         return
-    with pytest.raises(CorruptionError, match="does not begin with the identity of its peer") as caught:
+    with pytest.raises(CorruptionError, match="does not start with its peer's identity") as caught:
         scan.read_segment(Path(header.name), data, last=True)
     assert SECTOR_BYTES == caught.value.offset

@@ -52,7 +52,7 @@ def test_a_segment_under_another_name_is_damage(tmp_path: Path, name: str) -> No
     """The head has both numbers of the name. If they differ, the segment is damaged."""
     segment, file = supply(tmp_path).allocate(HEAD, 512)
     file.close()
-    with pytest.raises(CorruptionError, match="by its head, its name must be"):
+    with pytest.raises(CorruptionError, match="according to its header, its name must be"):
         SegmentHeader.decode(tmp_path / name, segment.path.read_bytes())
 
 

@@ -46,7 +46,7 @@ async def test_compact_takes_a_revision(store: Store, revision: int) -> None:
     await fill(store, 3)
     with pytest.raises(ConfigurationError):
         await store.compact(revision)
-    with pytest.raises(ConfigurationError, match="revision 4 is in the future: the newest is 3"):
+    with pytest.raises(ConfigurationError, match="revision 4 is in the future; the latest revision is 3"):
         await store.compact(4)
     assert 1 == await store.get("key", revision=1)
 

@@ -124,7 +124,7 @@ async def test_a_lease_is_checked(store: Store, lease: int) -> None:
         store.revoke_lease(lease),
         store.time_to_live(lease),
     ):
-        with pytest.raises(ConfigurationError, match="a lease is what"):
+        with pytest.raises(ConfigurationError, match="expected a lease from"):
             await call
     assert position == store._replicator.replica.position
 
@@ -189,7 +189,7 @@ async def test_a_lease_ends_with_its_block(store: Store) -> None:
     async with store.lease() as lease:
         pass
     position = store._replicator.replica.position
-    with pytest.raises(LeaseExpiredError, match=r"lease 1 is over"):
+    with pytest.raises(LeaseExpiredError, match=r"lease 1 is no longer held"):
         await store.put("key", 1, lease=lease)
     assert position == store._replicator.replica.position
 
@@ -311,7 +311,7 @@ async def test_a_cancelled_body_that_revokes_gets_the_error(
 ) -> None:
     """The body was cancelled before its end: the block raises although the body has revoked the lease."""
     done = False
-    with pytest.raises(LeaseExpiredError, match="lease 1 does not exist any more"):  # noqa: PT012  # the block is the point
+    with pytest.raises(LeaseExpiredError, match="lease 1 no longer exists"):  # noqa: PT012  # the block is the point
         async with store.lease(ttl_s=3) as lease:
             replicator.sweep(commands.encode_revoke(lease.id))
             try:
@@ -363,7 +363,7 @@ async def test_the_process_knows_the_leases_that_its_blocks_hold(store: Store, r
 async def test_a_revoked_lease_ends_its_block(store: Store, autojump_clock: trio.abc.Clock) -> None:
     """If another process has revoked it, the next renewal detects that, after at most a third of the time."""
     started = trio.current_time()
-    with pytest.raises(LeaseExpiredError, match="lease 1 does not exist any more"):  # noqa: PT012  # the block is the point
+    with pytest.raises(LeaseExpiredError, match="lease 1 no longer exists"):  # noqa: PT012  # the block is the point
         async with store.lease(ttl_s=9) as lease:
             await store.revoke_lease(lease.id)
             await trio.sleep_forever()
@@ -493,7 +493,7 @@ async def test_a_lease_that_is_kept_takes_one_depth_of_transactions(store: Store
     for _ in range(14):
         operation = Txn([], [operation])
     assert await store.txn([], [operation])
-    with pytest.raises(ValueTooLargeError, match="more than 16 transactions within each other"):
+    with pytest.raises(ValueTooLargeError, match="transactions are nested more than 16 deep"):
         await store.txn([], [Txn([], [operation])])
 
 
@@ -517,7 +517,7 @@ async def test_an_id_can_be_chosen(store: Store) -> None:
     """Keys can be attached to it, and it can be revoked, by that id."""
     assert 77 == await store.grant_lease(10, id=77)
     await store.put("key", 1, lease=77)
-    with pytest.raises(LeaseExistsError, match="there is a lease 77 already"):
+    with pytest.raises(LeaseExistsError, match="lease 77 already exists"):
         await store.grant_lease(10, id=77)
     assert ("key",) == (await store.time_to_live(77)).keys
     assert await store.revoke_lease(77)

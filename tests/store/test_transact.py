@@ -112,10 +112,12 @@ async def test_transactions_put_and_compare_leases(store: Store) -> None:
             await store.txn([], [Put("c", 1), Put("d", 1, lease=7)])
         assert "c" not in store
     assert not await store.txn([Compare.lease("a", "==", held)], [])
-    with pytest.raises(LeaseExpiredError, match="its block has been left"):
+    with pytest.raises(LeaseExpiredError, match="its 'with' block has exited"):
         await store.txn([], [Put("a", 1, lease=held)])
     for lease in (0, -1, True, "x", 2**64):
-        with pytest.raises(ConfigurationError, match=r"a lease is what .*store\.lease\(\).* or grant_lease\(\) gave"):
+        with pytest.raises(
+            ConfigurationError, match=r"expected a lease from store\.lease\(\) or a lease ID from grant_lease\(\)"
+        ):
             await store.txn([], [Put("c", 1, lease=lease)])  # type: ignore[arg-type]  # that is the mistake
 
 
@@ -128,7 +130,7 @@ async def test_transactions_put_and_compare_leases(store: Store) -> None:
         (lambda: Compare.version("k", "==", -1), "an int of at least 0"),
         (lambda: Compare.mod_revision("k", "==", 1.0), "an int of at least 0"),  # type: ignore[arg-type]
         (lambda: Compare.mod_revision("k", "==", 2**64), "below 2"),
-        (lambda: Compare.value("k", "<", ABSENT), "less or greater than ABSENT"),
+        (lambda: Compare.value("k", "<", ABSENT), "ABSENT cannot be ordered"),
     ],
 )
 def test_invalid_comparisons_are_refused(make: Callable[[], Compare], words: str) -> None:
@@ -142,11 +144,11 @@ def test_invalid_comparisons_are_refused(make: Callable[[], Compare], words: str
     [
         ((Compare.version("k", "==", 0), []), ConfigurationError, "compares takes a list of comparisons"),
         (([], Put("k", 1)), ConfigurationError, "then takes a list of operations"),
-        (([], [], ["put"]), ConfigurationError, "otherwise takes a list of operations .* has a str in it"),
-        (([Put("k", 1)], []), ConfigurationError, "compares takes a list of comparisons .* has a Put in it"),
+        (([], [], ["put"]), ConfigurationError, "otherwise takes a list of operations .* contains a str"),
+        (([Put("k", 1)], []), ConfigurationError, "compares takes a list of comparisons .* contains a Put"),
         (([], [Put("k", 1), Txn([], [], [Delete("k")])]), DuplicateKeyError, "the key 'k' twice"),
         (([], [GetRange(limit=-1)]), ConfigurationError, "limit must be an int"),
-        (([], [Put(NO_KEY, 1)]), EncodingError, "keys are str"),
+        (([], [Put(NO_KEY, 1)]), EncodingError, "keys must be str"),
         (([], [Get("\ud800")]), EncodingError, "lone surrogate"),
         (([], [Put("k", object())]), EncodingError, "not plain data"),
         (([], [Put("k", b"." * 2000)]), ValueTooLargeError, "value_bytes_max"),
@@ -408,7 +410,7 @@ async def test_a_transaction_ends_with_its_function(store: Store) -> None:
         lambda: kept.delete("a"),
     ]
     for call in calls:
-        with pytest.raises(ConfigurationError, match="has ended"):
+        with pytest.raises(ConfigurationError, match="has finished"):
             call()
 
 
@@ -423,7 +425,7 @@ async def test_invalid_calls_raise_inside_the_function(store: Store) -> None:
     def put(tx: Transaction, key: Any, value: Any) -> None:
         with pytest.raises(EncodingError):
             tx.put(key, value)
-        with pytest.raises(ConfigurationError, match="a lease is what"):
+        with pytest.raises(ConfigurationError, match="expected a lease from"):
             tx.put("k", 1, lease="x")  # type: ignore[arg-type]  # that is the mistake
 
     for key, value in ((1, 1), ("k", object()), ("k", b"." * 2000), ("k" * 200, 1), ("\ud800", 1)):

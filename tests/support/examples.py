@@ -9,7 +9,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 EXPECTED = {
     "backup_and_restore.py": [
         r"backup: 2 keys at revision 1",
-        r"monday\.backup is whole\.",
+        r"monday\.backup is intact\.",
         r"exported: users/bob \{'name': 'Bob', 'key': \{'\$bytes': 'AP8='\}\}",
         r"restored: \{'name': 'Bob', 'key': b'\\x00\\xff'\}",
         r"its next revision is 1000000002",
@@ -18,24 +18,24 @@ EXPECTED = {
         r"tea was 3, and is 4",
         r"missed: coffee went from 5 to 6",
         r"the history begins at revision 3",
-        r"CompactedError: revision 1 is no longer held",
-        r"present values are not affected: \{'coffee': 6, 'tea': 4\}",
+        r"CompactedError: revision 1 has been compacted",
+        r"current values are not affected: \{'coffee': 6, 'tea': 4\}",
     ],
     "limits.py": [
         r"refused: the map has 3 keys, and no room for 1 more with at most 3 \(keys_max\)",
         r"there is room: \{'a': 'changed', 'c': 3, 'd': 4\}",
-        r"the doctor: the map has 3 of 3 keys",
+        r"doctor: the map has 3 of 3 keys",
     ],
     "custom_machine.py": [
         r"ann has 5",
         r"refused by every replica: the state machine raised ValueError",
-        r"a runs version 2\. c blocks newer commands that a knows: it has a StateMachine of version 1",
+        r"a runs version 2\. c blocks newer commands that a supports: it has a StateMachine of version 1",
         r"version 2 is in use: ann has 3",
     ],
     "barrier.py": [
         r"all have finished load",
         r"all have finished compute",
-        r"cleo has cleaned up\n(\w+ ends after all have cleaned up\n){3}",
+        r"cleo has cleaned up\n(\w+ exits after all have cleaned up\n){3}",
     ],
     "counter.py": [
         r"300 orders, numbered 1 to 300",
@@ -48,21 +48,21 @@ EXPECTED = {
     ],
     "job_queue.py": [
         r"[abc]: done ant.png, delivery 1",
-        r"[abc] was ended by SIGKILL, and is started again",
+        r"[abc] was killed by SIGKILL; restarting it",
         r"[abc]: done bear.png, delivery 2",
         r"[abc]: set aside broken.png after 3 deliveries",
         r"all jobs are done or set aside: \['ant.png', 'bear.png', 'broken.png', 'cat.png', 'dog.png', 'eel.png'\]",
     ],
     "leading.py": [
         r"a leads, with token \d+",
-        r"a does not lead any more: the leadership 'bookkeeper' was lost",
+        r"a is no longer the leader: the leadership 'bookkeeper' was lost",
         r"[bc] leads, with token \d+",
         r"a late write with a's token is refused",
     ],
     "leases.py": [
         r"a sees presence/c: at work",
-        r"b has left its block: presence/b is deleted",
-        r"c stops: lease \d could not be kept alive.*\nc was cut off, and stopped before this: presence/c is deleted",
+        r"b has released its lease: presence/b is deleted",
+        r"c stops: lease \d could not be kept alive.*\nc was partitioned and stopped first: presence/c is deleted",
     ],
     "lock.py": [
         r"a has the lock, with token \d",
@@ -77,7 +77,7 @@ EXPECTED = {
         r"a does not start: 0000000000000001-0000000000000001\.wal is damaged at byte \d+",
         r"replikv verify: 1 Damaged\.",
         r"b and c continue",
-        r"a has joined again: \{'jobs/1': 'ready', 'jobs/2': 'ready'\}",
+        r"a has rejoined: \{'jobs/1': 'ready', 'jobs/2': 'ready'\}",
     ],
     "quickstart.py": [
         r"leader: [abc]",
@@ -97,8 +97,8 @@ EXPECTED = {
         r"c was replaced\nd was stopped\ne was stopped\nf was stopped\n$",
     ],
     "semaphore.py": [
-        r"crawler 0 works; at work: \[0(, 1)?\]",
-        r"crawler 5 works; at work: \[(\d, )?5\]",
+        r"crawler 0 is running; current holders: \[0(, 1)?\]",
+        r"crawler 5 is running; current holders: \[(\d, )?5\]",
         r"the licence is in use",
     ],
     "service_registry.py": [
@@ -107,7 +107,7 @@ EXPECTED = {
     ],
     "secure_cluster.py": [
         r"b reads True over (TLS|sealed frames)",
-        r"d without credentials was refused: .*configure both alike",
+        r"d without credentials was refused: .*configure both the same way",
         r"d with a stolen certificate was refused: .*",
         r"members: \['a', 'b', 'c'\]",
     ],
@@ -119,7 +119,7 @@ EXPECTED = {
         r"a: workers is now 4",
     ],
     "split_brain.py": [
-        r"put on [a-e]: OutcomeUnknownError: .* may have been applied, or may yet be: .*cluster\.outcome",
+        r"put on [a-e]: OutcomeUnknownError: .* may have been applied, or may still be applied: .*cluster\.outcome",
         r"get on [a-e]: UnavailableError: .*no leader; 3 of 5 voters cannot be reached",
         r"put on [a-e]: UnavailableError: .*no leader; 3 of 5 voters cannot be reached",
         r"[a-e] has stepped down: a follower of [a-e], in term \d",
@@ -129,12 +129,12 @@ EXPECTED = {
         r"stored: \{'schema-version': 1, 'name': 'Ann Lee', 'role': 'admin'\}",
         r"the new release reads User\(first='Ann', last='Lee', role=<Role\.ADMIN: 'admin'>, email=None\)",
         r"stored: \{'schema-version': 2, 'first': 'Ann', .*'email': 'ann@example\.org'\}",
-        r"the old release: .*it is of schema version 2, and this process knows 1",
-        r"not put: 'bob' cannot be put: User\.role: expected a value of Role, found str 'owner'",
+        r"the old release: .*it has schema version 2, but this process supports only up to 1",
+        r"rejected: 'bob' cannot be stored: User\.role: expected a value of Role, found str 'owner'",
     ],
     "transactions.py": [
         r"still open",
-        r"20 orders, 10 times sold out",
+        r"20 orders, 10 rejected as sold out",
         r"tickets left, orders: \(0, 20\)",
         r"refused: customer 0 has only \d+",
         r"^closed",
@@ -152,9 +152,9 @@ EXPECTED = {
     "unknown_outcome.py": [
         r"100: no answer",
         r"the first payment: applied=False, it was not applied before this call, and never will be",
-        r"paid again, in all: 100",
+        r"paid again, total: 100",
         r"the second payment: applied=True",
-        r"not paid again, in all: 150",
+        r"not paid again, total: 150",
     ],
 }
 """Example -> what it prints, among other things."""

@@ -94,7 +94,7 @@ async def test_an_unexpected_end_is_reported(tmp_path: Path) -> None:
         await node.ended.wait()
         assert "down" == node.state
         (failure,) = nodes.failures
-        assert "n1 ended with 1: StorageError" in failure
+        assert "n1 exited with code 1: StorageError" in failure
         nursery.cancel_scope.cancel()
 
 
@@ -111,7 +111,7 @@ def test_a_run_that_has_no_end_is_not_judged(tmp_path: Path, capsys: pytest.Capt
     """An incomplete run gives exit code 2 and the name of the missing file."""
     Options(directory=tmp_path).save()
     assert 2 == main(["chaos", "--judge", str(tmp_path)])
-    assert "no final.json: its run did not come to an end" in capsys.readouterr().err
+    assert "no final.json: the run did not finish" in capsys.readouterr().err
 
 
 @pytest.mark.long

@@ -45,8 +45,8 @@ def test_effects_that_match_the_answers_pass(right: list[Operation]) -> None:
     ("wrong", "changes", "why"),
     [
         ([operation("put", value="v", status="fail")], [PUT], "reported as failed"),
-        ([operation("put", value="v", rev=4)], [PUT, HistoryChange(4, "k", "put", "w")], "reported to take effect"),
-        ([operation("update", None, value={"register/1": "w"}, rev=5)], [PUT], "reported to take effect"),
+        ([operation("put", value="v", rev=4)], [PUT, HistoryChange(4, "k", "put", "w")], "reported revision"),
+        ([operation("update", None, value={"register/1": "w"}, rev=5)], [PUT], "reported revision"),
         ([], [PUT, HistoryChange(7, "register/1", "put", "v")], "2 times"),
     ],
 )
@@ -119,9 +119,9 @@ def test_consecutive_holders_pass() -> None:
     [
         ([hold(2, 1.0, 2.1), hold(5, 2.0, 3.0)], [], [], "at once"),
         ([hold(2, 1.0, 4.0), hold(5, 4.5, 5.0), hold(7, 3.0, 6.0)], [], [], "at once"),
-        ([hold(2, 1.0, 2.1)], [Deletion("key/2", 4, 2.0)], [], "was gone"),
-        ([], [], [fenced(6, 5), fenced(7, 2)], "after a later one"),
-        ([], [], [created(2), deleted(4, 2), fenced(6, 2)], "not held"),
+        ([hold(2, 1.0, 2.1)], [Deletion("key/2", 4, 2.0)], [], "was deleted at"),
+        ([], [], [fenced(6, 5), fenced(7, 2)], "after a newer token"),
+        ([], [], [created(2), deleted(4, 2), fenced(6, 2)], "after its lock was lost"),
     ],
 )
 def test_holders_that_overlap_are_reported(

@@ -350,25 +350,25 @@ def test_a_violation_shows_the_longest_valid_order() -> None:
     history = [put((0, 1), "x", 1), put((2, 3), "x", 2), get((4, 5), "x", 2), get((6, 7), "x", 9), get((8, 9), "x", 2)]
     verdict = check(history)
     assert (("x",), tuple(history[:3]), (history[3],)) == (verdict.keys, verdict.placed, verdict.stuck)
-    assert "'x' is 2, and must be 9" in verdict.explanation
+    assert "'x' is 2, but must be 9" in verdict.explanation
     assert str(verdict) == f"violation: {verdict.explanation}"
 
 
 @pytest.mark.parametrize(
     ("history", "reason"),
     [
-        (BAD["a stale read"], "'x' is 1, and would not be again for 1: get 'x' -> 1 [4 .. 5]"),
-        (BAD["a lost update"], "'x' is 1, and must be 0"),
-        (BAD["an increment that starts again"], "'x' is 5, and must be absent"),
-        (BAD["a cas that failed without a reason"], "'x' is 1, and must not equal 1"),
-        (BAD["a delete of something that was nothing"], "'x' is absent, and must not equal absent"),
+        (BAD["a stale read"], "'x' is 1, and overwriting it would rule out 1: get 'x' -> 1 [4 .. 5]"),
+        (BAD["a lost update"], "'x' is 1, but must be 0"),
+        (BAD["an increment that starts again"], "'x' is 5, but must be absent"),
+        (BAD["a cas that failed without a reason"], "'x' is 1, but must not equal 1"),
+        (BAD["a delete of something that was nothing"], "'x' is absent, but must not equal absent"),
         (
             [put((0, 9), "x", 1), put((0, 1), "x", 2), get((2, 3), "x", 1), get((10, 11), "x", 2)],
-            "'x' would not be 2 for 1: get 'x' -> 2 [10 .. 11], but overwritten by 1: put 'x' 1 [0 .. 9]",
+            "'x' must be 2 for 1: get 'x' -> 2 [10 .. 11], but would be overwritten by 1: put 'x' 1 [0 .. 9]",
         ),
         (
             [increment(0, "x", by=5), get((1, 2), "x", 5), get((3, 4), "x", 6)],
-            "'x' is 5, and must be 6",
+            "'x' is 5, but must be 6",
         ),
     ],
 )
@@ -416,7 +416,7 @@ def test_a_search_that_takes_too_long_has_an_unknown_verdict() -> None:
     ticks = itertools.count()
     verdict = check(history, timeout_s=20, clock=lambda: next(ticks))
     assert ("unknown", ("x",)) == (verdict.outcome, verdict.keys)
-    assert "after 1 of 2 parts" in verdict.explanation
+    assert "after 1 of 2 partitions" in verdict.explanation
 
 
 # -- the model ---------------------------------------------------------------------------------------------------------
@@ -426,17 +426,17 @@ def test_a_search_that_takes_too_long_has_an_unknown_verdict() -> None:
     ("malformed", "words"),
     [
         (operation((0, 1), "swap", "x"), "no operation 'swap'"),
-        (operation((0, 1), "put", value=1), "without a key"),
+        (operation((0, 1), "put", value=1), "needs a key"),
         (get((0, 1), "x", b"bytes"), "not a JSON value"),
         (get((0, 1), "x", float("nan")), "not a JSON value"),
-        (delete((0, 1), "x", None), "is a bool"),
-        (increment((0, 1), "x", None), "is an int"),
-        (operation((0, 1), "increment", "x", value=0.5, result=1), "adds an int"),
-        (setdefault((0, 1), "x", 1, ABSENT), "leaves a value"),
+        (delete((0, 1), "x", None), "must be a bool"),
+        (increment((0, 1), "x", None), "result of an increment must be an int"),
+        (operation((0, 1), "increment", "x", value=0.5, result=1), "amount of an increment must be an int"),
+        (setdefault((0, 1), "x", 1, ABSENT), "cannot be ABSENT"),
         (operation((0, 1), "update", value=[1]), "expected a mapping"),
-        (txn((0, 1), {"compares": [["x", "<", 1]]}, True), "a compare is"),
+        (txn((0, 1), {"compares": [["x", "<", 1]]}, True), "a compare must be"),
         (txn((0, 1), {"reads": ["x"]}, True), "with the requested keys"),
-        (txn((0, 1), {"then": {"x": 1}}, False), "without compares succeeds"),
+        (txn((0, 1), {"then": {"x": 1}}, False), "without compares must succeed"),
     ],
 )
 def test_an_invalid_operation_is_refused(malformed: Operation, words: str) -> None:
@@ -516,7 +516,7 @@ def test_the_order_of_revisions_is_given_as_the_reason() -> None:
 @pytest.mark.parametrize(
     ("history", "code", "words"),
     [
-        (GOOD["a chain of unknown operations"], 0, "ok: 1 operations in 1 parts"),
+        (GOOD["a chain of unknown operations"], 0, "ok: 1 operations in 1 partitions"),
         (BAD["a stale read"], 1, "violation: no order explains the operations on 'x'"),
     ],
 )
@@ -539,17 +539,17 @@ def test_the_command_gives_up_in_time(tmp_path: Path, capsys: pytest.CaptureFixt
     """Without a verdict, the exit code is 2."""
     write_history(GOOD["a chain of unknown operations"], tmp_path / "history.jsonl")
     assert 2 == main([str(tmp_path / "history.jsonl"), "--timeout", "0"])
-    assert "unknown: time ran out" in capsys.readouterr().out
+    assert "unknown: timed out" in capsys.readouterr().out
 
 
 def test_the_command_refuses_an_invalid_history(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """An invalid line gives exit code 2 and the number of the line."""
     (tmp_path / "history.jsonl").write_text("\n{}\n")
     assert 2 == main([str(tmp_path / "history.jsonl")])
-    assert "line 2 is no operation: without call, client, op, status" in capsys.readouterr().err
+    assert "line 2 is not a valid operation: missing call, client, op, status" in capsys.readouterr().err
     (tmp_path / "history.jsonl").write_text("\n")
     assert 2 == main([str(tmp_path / "history.jsonl")])
-    assert "there is no operation in it" in capsys.readouterr().err
+    assert "the history contains no operations" in capsys.readouterr().err
 
 
 def test_the_command_runs_as_a_module() -> None:

@@ -83,35 +83,35 @@ def test_unknown_fields_and_empty_lines_are_ignored() -> None:
     ("change", "words"),
     [
         ({"status": "maybe"}, "ok, fail or unknown"),
-        ({"status": None}, "status is None"),
-        ({"call": "1"}, "call is '1'"),
-        ({"call": True}, "call is True"),
-        ({"call": float("nan")}, "was called at nan"),
-        ({"return": 0}, "was called at 1"),
-        ({"return": None}, "no time of return"),
-        ({"key": 1}, "key is 1"),
-        ({"client": None}, "client is None"),
-        ({"rev": 1.5}, "rev is 1.5"),
+        ({"status": None}, "invalid status: None"),
+        ({"call": "1"}, "invalid call: '1'"),
+        ({"call": True}, "invalid call: True"),
+        ({"call": float("nan")}, "invalid times: called nan"),
+        ({"return": 0}, "invalid times: called 1"),
+        ({"return": None}, "no return time"),
+        ({"key": 1}, "invalid key: 1"),
+        ({"client": None}, "invalid client: None"),
+        ({"rev": 1.5}, "invalid rev: 1.5"),
     ],
 )
 def test_an_invalid_operation_is_refused(change: dict[str, Any], words: str) -> None:
     """The error has the number of the line and the reason."""
     good = {"client": 1, "op": "get", "key": "x", "call": 1, "return": 2, "status": "ok", "result": 1}
-    with pytest.raises(ValueError, match=f"line 2 is no operation: .*{words}"):
+    with pytest.raises(ValueError, match=f"line 2 is not a valid operation: .*{words}"):
         read_history([json.dumps(good), json.dumps(good | change)])
 
 
 @pytest.mark.parametrize("line", ["[1]", "{", '"x"', "[" * 100_000])
 def test_a_line_that_is_not_a_json_object_is_refused(line: str) -> None:
     """This includes an incomplete line, which a killed process leaves behind."""
-    with pytest.raises(ValueError, match="line 1 is no operation"):
+    with pytest.raises(ValueError, match="line 1 is not a valid operation"):
         read_history([line])
 
 
 def test_a_get_without_a_result_is_refused() -> None:
     """A missing result would count as null."""
     line = '{"client": 1, "op": "get", "key": "x", "call": 1, "return": 2, "status": "ok"}'
-    with pytest.raises(ValueError, match="an ok get without result"):
+    with pytest.raises(ValueError, match="a successful get must have a result"):
         read_history([line])
 
 
@@ -192,7 +192,7 @@ def test_events_of_one_instant_stay_in_order() -> None:
 
 
 def test_an_error_after_the_answer_changes_nothing() -> None:
-    """The operation has its answer already, so a later error is not part of it."""
+    """The operation already has a response, so a later error is not part of it."""
     recorder = Recorder(iter(range(9)).__next__)
     with contextlib.suppress(KeyError), recorder.call(1, "get", "x") as op:
         op.ok(3)
@@ -213,10 +213,10 @@ def test_the_written_value_can_be_given_with_the_answer() -> None:
 def test_a_block_without_an_answer_is_a_mistake() -> None:
     """A block without an answer raises an error. So does a second answer, and the first one counts."""
     recorder = Recorder(iter(range(9)).__next__)
-    with pytest.raises(RuntimeError, match="ended without an answer"), recorder.call(1, "get", "x"):
+    with pytest.raises(RuntimeError, match="no response was recorded"), recorder.call(1, "get", "x"):
         pass
     with recorder.call(1, "get", "x") as op:
         op.ok(1)
-        with pytest.raises(RuntimeError, match="has its answer already"):
+        with pytest.raises(RuntimeError, match="already has a response"):
             op.ok(2)
     assert [("unknown", None), ("ok", 1)] == [(each.status, each.result) for each in recorder.history()]

@@ -74,7 +74,7 @@ async def test_partitions_can_be_nested(peers: Peers, autojump_clock: MockClock)
 
 async def test_a_partition_of_an_unknown_peer_is_refused(peers: Peers, autojump_clock: MockClock) -> None:
     """A misspelt name would cut nothing, and the test would pass without its fault."""
-    with pytest.raises(ValueError, match=r"there are no peers \['d'\]: the peers are a, b, c"), peers.partition("d"):
+    with pytest.raises(ValueError, match=r"unknown peers \['d'\]; the peers are a, b, c"), peers.partition("d"):
         pass
 
 

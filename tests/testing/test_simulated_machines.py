@@ -107,9 +107,9 @@ def test_a_machine_that_keeps_the_contract_passes() -> None:
         (Clock, r"Clock\.apply calls time\.time\(\) at test_simulated_machines\.py:\d+"),
         (Date, r"Date\.apply calls date\.today\(\) at test_simulated_machines\.py:\d+"),
         (Dice, r"Dice\.apply calls the random module at test_simulated_machines\.py:\d+"),
-        (Numbered, r"apply depends on more than the commands"),
-        (Sharing, r"Sharing\.snapshot shares state with the machine"),
-        (Forgetful, r"Forgetful has another snapshot after restore"),
+        (Numbered, r"apply must depend only on the commands"),
+        (Sharing, r"Sharing\.snapshot shares state with the state machine"),
+        (Forgetful, r"state of Forgetful after restore differs from the snapshot"),
     ],
 )
 def test_a_mistake_is_found_and_named(machine: type[StateMachine], reason: str) -> None:
@@ -134,8 +134,8 @@ def test_the_command_shows_the_seed_of_a_mistake(capsys: pytest.CaptureFixture[s
         ("bank", "", "expected MODULE:NAME"),
         ("no_such_module:Bank", "", "cannot be imported"),
         ("random:Random", "", "must be a subclass of StateMachine"),
-        ("replikv:StateMachine", "", "there are no commands for replikv:StateMachine"),
-        ("replikv:StateMachine", "random:random", "the function for commands raised TypeError"),
+        ("replikv:StateMachine", "", "no command generator for replikv:StateMachine"),
+        ("replikv:StateMachine", "random:random", "the command generator raised TypeError"),
         ("replikv:StateMachine", "builtins:str", "must return bytes, not str"),
     ],
 )

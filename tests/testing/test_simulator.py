@@ -274,12 +274,12 @@ def test_wrong_arguments_are_rejected(capsys: pytest.CaptureFixture[str]) -> Non
     wrong = {
         "wether=bad": "'wether=bad'",
         "loss": "'loss'",
-        "peers=many": "peers is a whole number, not 'many'",
-        "peers=0": "peers is between 1 and 7, not 0",
-        "peers=8": "peers is between 1 and 7, not 8",
-        "loss=1.5": "loss is between 0 and 1, not 1.5",
-        "crashes=nan": "crashes is 0 or more, not nan",
-        "reorder=perhaps": "reorder is true or false, not 'perhaps'",
+        "peers=many": "peers must be a whole number, not 'many'",
+        "peers=0": "peers must be between 1 and 7, not 0",
+        "peers=8": "peers must be between 1 and 7, not 8",
+        "loss=1.5": "loss must be between 0 and 1, not 1.5",
+        "crashes=nan": "crashes must be 0 or more, not nan",
+        "reorder=perhaps": "reorder must be true or false, not 'perhaps'",
         "heartbeat_s=0": "heartbeat_interval_s",
     }
     for value, told in wrong.items():
@@ -449,7 +449,7 @@ def test_the_summary_has_operations_and_faults_by_kind(capsys: pytest.CaptureFix
     told = capsys.readouterr().out
 
     assert told.startswith("2 seeds, 0 failed; 0.0")
-    operations, faults = told.index("operations of clients\n"), told.index("faults\n")
+    operations, faults = told.index("client operations\n"), told.index("faults\n")
     assert operations < told.index(" increment\n") < faults < told.index(" partitions\n")
 
 

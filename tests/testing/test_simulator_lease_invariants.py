@@ -44,7 +44,7 @@ def test_a_lease_must_not_end_early(world: World, lease_invariants: LeaseInvaria
     lease_invariants.record_grant(1, 4.0, 0.0)
     lease_invariants.record_grant(1, 4.0, 1.0)
     world.now = 4.5
-    with pytest.raises(InvariantViolationError, match=r"leases last: lease 1 of 4\.0 s was ended 3\.5"):
+    with pytest.raises(InvariantViolationError, match=r"leases last: lease 1 with a TTL of 4\.0 s expired only 3\.5"):
         lease_invariants.ended(1, by_leader=True)
 
 
@@ -98,7 +98,7 @@ def test_one_holder_follows_the_other(world: World, lease_invariants: LeaseInvar
 def test_two_holders_at_a_time_are_reported(world: World, lease_invariants: LeaseInvariants) -> None:
     """Two holders overlap even if the first one has little time left."""
     lease_invariants.acquired("k", held(world, 0, 1, 0.01), 10)
-    with pytest.raises(InvariantViolationError, match=r"lock exclusivity: .* takes k by lease 2"):
+    with pytest.raises(InvariantViolationError, match=r"lock exclusivity: .* acquired k with lease 2"):
         lease_invariants.acquired("k", held(world, 1, 2, 4.0), 11)
 
 

@@ -381,7 +381,7 @@ def test_check_trace_accepts_a_simulated_trace(tmp_path: Path, capsys: pytest.Ca
     simulate = ["simulate", "--seeds", "2", "--trace", str(file), "--set", "chaos_s=1"]
     assert main(simulate) == 0
     assert main(["check-trace", str(file)]) == 0
-    assert "lines, all of them steps" in capsys.readouterr().out
+    assert "lines, all valid steps" in capsys.readouterr().out
 
     lines = file.read_text("utf-8").splitlines()
     place = next(place for place, line in enumerate(lines) if '"Commit"' in line)

@@ -183,9 +183,9 @@ def test_the_last_revision_of_a_stream_may_be_a_part_only() -> None:
 
 def test_streams_that_contradict_each_other_are_rejected() -> None:
     """Streams that filter changes are also rejected as a history."""
-    with pytest.raises(ValueError, match="two histories"):
+    with pytest.raises(ValueError, match="conflicting changes"):
         ChangeHistory.of_streams([stream(ALL), stream(altered(0, value=7))])
-    with pytest.raises(ValueError, match="not of all changes"):
+    with pytest.raises(ValueError, match="is filtered"):
         ChangeHistory.of_streams([stream([], prefix="a")])
 
 
@@ -216,7 +216,7 @@ def test_streams_round_trip(tmp_path: Path) -> None:
 def test_invalid_lines_are_rejected(line: str) -> None:
     """The error has the number of the line."""
     begin = '{"watcher": "v", "stream": 1, "event": "begin", "since": 0}\n'
-    with pytest.raises(ValueError, match="line 2 does not fit"):
+    with pytest.raises(ValueError, match="line 2 is not a valid stream event"):
         read_streams([begin, line, "\n"])
 
 
@@ -288,7 +288,7 @@ def test_streams_of_some_keys_alone_are_not_judged(tmp_path: Path, capsys: pytes
     for streams in ([], [RIGHT["a prefix"]]):
         write_streams(streams, path)
         assert 2 == main([str(path)])
-        assert "nothing to hold" in capsys.readouterr().err
+        assert "nothing to check" in capsys.readouterr().err
 
 
 def test_a_history_round_trips_through_a_stream() -> None:

@@ -136,7 +136,7 @@ def test_a_wrong_or_missing_secret_is_refused(ours: Secret, theirs: Secret, purp
     assert (True, True) == (one.unauthenticated, other.unauthenticated)
     assert one.refusal == other.refusal
     assert one.refusal is not None
-    assert one.refusal.endswith("configure both alike")
+    assert one.refusal.endswith("configure both the same way")
 
 
 @pytest.mark.parametrize(
@@ -395,7 +395,7 @@ def test_tags_are_compared_in_constant_time(monkeypatch: pytest.MonkeyPatch) -> 
     compare.equal = False
     assert ours.shared(transcript, several) is None
     assert ours.known(Label.DIALER, transcript, proof) is None
-    with pytest.raises(ProtocolError, match="seal is invalid"):
+    with pytest.raises(ProtocolError, match="MAC is invalid"):
         MacFrameDecoder(40, KEY).feed(sealed)
 
 
@@ -456,7 +456,7 @@ def test_the_mechanism_of_a_later_version_is_refused() -> None:
     """An unknown mechanism of a later version is refused with a sentence."""
     other = accepter()
     other.receive(changed(bodies(dialer().start())[0], auth="ed25519"))
-    assert "b authenticates by 'hmac-sha256', a by 'ed25519': configure both alike" == other.refusal
+    assert "b authenticates by 'hmac-sha256', a by 'ed25519': configure both the same way" == other.refusal
 
 
 @given(data=st.data())
@@ -536,7 +536,7 @@ def test_frames_that_are_repeated_left_out_or_moved_are_detected(order: list[int
     """A frame is valid only at its position in its connection."""
     sealer, decoder = MacFrameEncoder(KEY), MacFrameDecoder(40, KEY)
     sealed = [sealer.encode([b"same"]) for _ in range(3)]
-    with pytest.raises(ProtocolError, match="seal is invalid"):
+    with pytest.raises(ProtocolError, match="MAC is invalid"):
         decoder.feed(b"".join(sealed[number] for number in order))
 
 
@@ -547,7 +547,7 @@ def test_frames_of_the_other_direction_are_refused() -> None:
     assert one.keys is not None
     (ours, theirs) = one.keys
     assert [b"frame"] == MacFrameDecoder(40, ours).feed(MacFrameEncoder(ours).encode([b"frame"]))
-    with pytest.raises(ProtocolError, match="seal is invalid"):
+    with pytest.raises(ProtocolError, match="MAC is invalid"):
         MacFrameDecoder(40, theirs).feed(MacFrameEncoder(ours).encode([b"frame"]))
 
 
@@ -565,5 +565,5 @@ def test_the_frame_limit_excludes_the_seal(length: int, allowed: bool) -> None:
 def test_a_frame_too_short_for_a_seal_is_refused() -> None:
     """A frame without a seal is invalid, also an empty one."""
     for frame in (b"", b"x" * 15):
-        with pytest.raises(ProtocolError, match="seal is invalid"):
+        with pytest.raises(ProtocolError, match="MAC is invalid"):
             MacFrameDecoder(40, KEY).feed(encode_frames([frame]))

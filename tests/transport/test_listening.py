@@ -65,7 +65,7 @@ async def test_a_taken_port_raises_address_error(autojump_clock: trio.abc.Clock)
     assert isinstance(caught.value, OSError)
     assert errno.EADDRINUSE == caught.value.errno
     assert f"cannot listen on {HOST}:{port}: the port is taken" in str(caught.value)
-    assert "give this peer another port" in str(caught.value)
+    assert "give this peer a different port" in str(caught.value)
 
 
 async def test_binding_a_busy_port_is_retried() -> None:
@@ -115,8 +115,8 @@ async def test_waiting_for_the_host_name_can_be_cancelled(names: LateNames) -> N
     ("host", "error", "mends", "words"),
     [
         ("db1", socket.gaierror(socket.EAI_NONAME, "unknown"), True, "the name db1 cannot be resolved"),
-        ("db1", OSError(errno.EADDRNOTAVAIL, "no"), True, "this machine does not have that address"),
-        ("10.0.0.1", OSError(errno.EADDRNOTAVAIL, "no"), False, "set listen= to an address of this machine"),
+        ("db1", OSError(errno.EADDRNOTAVAIL, "no"), True, "this host does not have that address"),
+        ("10.0.0.1", OSError(errno.EADDRNOTAVAIL, "no"), False, "set listen= to one of this host's addresses"),
         ("db1", OSError(errno.EADDRINUSE, "taken"), False, "the port is taken"),
         ("db1", OSError(errno.EACCES, "denied"), False, "choose a port from 1024 up"),
         ("db1", OSError(errno.EMFILE, "Too many open files"), False, "Too many open files"),

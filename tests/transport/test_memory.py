@@ -257,7 +257,7 @@ def test_chances_out_of_range_are_refused(faults: dict[str, float]) -> None:
 @pytest.mark.parametrize("delay_s", [(-1.0, 1.0), (2.0, 1.0), (0.0, float("inf"))])
 def test_delays_out_of_range_are_refused(delay_s: tuple[float, float]) -> None:
     """The shortest delay must not be above the longest, and neither may be negative or infinite."""
-    with pytest.raises(ConfigurationError, match="shortest and the longest"):
+    with pytest.raises(ConfigurationError, match="minimum and maximum"):
         MemoryNetwork().set_faults(delay_s=delay_s)
 
 
@@ -363,7 +363,7 @@ async def test_callers_at_once_are_bounded(autojump_clock: trio.testing.MockCloc
             for _ in range(2 * NON_MEMBER_CALLS_MAX):
                 nursery.start_soon(call)
         assert (NON_MEMBER_CALLS_MAX, NON_MEMBER_CALLS_MAX) == (len(channels), len(refusals))
-        assert all(f"{NON_MEMBER_CALLS_MAX} strangers are being served already" in refusal for refusal in refusals)
+        assert all(f"{NON_MEMBER_CALLS_MAX} non-members are already being served" in refusal for refusal in refusals)
         await trio.testing.wait_all_tasks_blocked()
         assert NON_MEMBER_CALLS_MAX == len(peers["a"].receiver.strangers)
 

@@ -103,7 +103,9 @@ async def test_a_joiner_with_wrong_credentials_gets_authentication_error(
     async with three(kind) as peers:
         await peers[0].store.put("key", 1)
         for given in strangers:
-            with pytest.raises(AuthenticationError, match=r"no call to .*(secret|authenticates|certificate|TLS)"):
+            with pytest.raises(
+                AuthenticationError, match=r"cannot connect to .*(secret|authenticates|certificate|TLS)"
+            ):
                 async with joining(peers[0], TcpTransport(**given)):
                     pass
         await peers[1].store.put("key", 2)

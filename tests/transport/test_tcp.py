@@ -312,7 +312,7 @@ async def test_sending_an_oversized_frame_is_an_internal_error() -> None:
                 transport.send("b", bytes(SETTINGS.frame_bytes_max + 1))
     async with serving() as (transport, _, _), serving_as("b") as (_, address):
         channel = await transport.call(address, STRANGER, SETTINGS)
-        with pytest.raises(InternalError, match="for a channel is over"):
+        with pytest.raises(InternalError, match=r"a channel frame of .* exceeds the limit"):
             await channel.send(bytes(SETTINGS.frame_bytes_max + 1))
         await channel.aclose()
 
@@ -413,7 +413,7 @@ async def test_channels_of_a_peer_are_bounded() -> None:
         streams = [
             await stack.enter_async_context(await dial_admitted(address, CHANNEL)) for _ in range(CHANNELS_PER_PEER_MAX)
         ]
-        with pytest.raises(RefusedError, match="channels open already"):
+        with pytest.raises(RefusedError, match=r"already has .* channels open"):
             await dial_admitted(address, CHANNEL)
         async with await dial_admitted(address, CHANNEL, dataclasses.replace(STRANGER, node_id="another")):
             pass
@@ -480,7 +480,7 @@ async def test_callers_at_once_are_bounded() -> None:
             for _ in range(2 * NON_MEMBER_CALLS_MAX):
                 nursery.start_soon(call)
         assert (NON_MEMBER_CALLS_MAX, NON_MEMBER_CALLS_MAX) == (len(channels), len(refusals))
-        assert all(f"{NON_MEMBER_CALLS_MAX} strangers are being served already" in refusal for refusal in refusals)
+        assert all(f"{NON_MEMBER_CALLS_MAX} non-members are already being served" in refusal for refusal in refusals)
         for purpose in (FRAMES, CHANNEL):  # as a member
             async with await dial_admitted(address, purpose):
                 pass
@@ -498,7 +498,7 @@ async def test_callers_take_no_room_from_members(monkeypatch: pytest.MonkeyPatch
         await dial_admitted(address),
         await dial_admitted(address, CALL),
     ):
-        with pytest.raises(RefusedError, match="1 connections are open already"):
+        with pytest.raises(RefusedError, match="1 connections are already open"):
             await dial_admitted(address, CHANNEL)
 
 
@@ -506,7 +506,7 @@ async def test_a_call_to_another_version_fails() -> None:
     """A call without a common version raises OSError with the sentence of the responder."""
     async with serving() as (transport, receiver, address):
         future = dataclasses.replace(STRANGER, protocol_min=8, protocol_max=9)
-        with pytest.raises(OSError, match=f"no call to {address}: .*1 to 1.*8 to 9"):
+        with pytest.raises(OSError, match=f"cannot connect to {address}: .*1 to 1.*8 to 9"):
             await transport.call(address, future, SETTINGS)
         assert [] == receiver.strangers
 

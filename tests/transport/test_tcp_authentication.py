@@ -104,15 +104,15 @@ MISMATCHES: dict[str, tuple[dict[str, Any], dict[str, Any], str]] = {
     "another secret": ({"secret": SECRET}, {"secret": OTHER}, "do not know the same secret"),
     "no secret here": ({}, {"secret": SECRET}, "authenticates by 'hmac-sha256'"),
     "no secret there": ({"secret": SECRET}, {}, "authenticates by 'none'"),
-    "certificate of another authority here": ({"tls": FOREIGN}, {"tls": contexts()}, "rejects our certificate"),
+    "certificate of another authority here": ({"tls": FOREIGN}, {"tls": contexts()}, "rejected our certificate"),
     "certificate of another authority there": ({"tls": contexts()}, {"tls": FOREIGN}, "unable to get local issuer"),
-    "another authority is trusted here": ({"tls": TRUSTING_OTHERS}, {"tls": contexts()}, "the other side is rejected"),
-    "expired here": ({"tls": EXPIRED}, {"tls": contexts()}, "rejects our certificate.*EXPIRED"),
+    "another authority is trusted here": ({"tls": TRUSTING_OTHERS}, {"tls": contexts()}, "certificate was rejected"),
+    "expired here": ({"tls": EXPIRED}, {"tls": contexts()}, "rejected our certificate.*EXPIRED"),
     "expired there": ({"tls": contexts()}, {"tls": EXPIRED}, "certificate has expired"),
-    "not yet valid here": ({"tls": NOT_YET}, {"tls": contexts()}, "rejects our certificate"),
+    "not yet valid here": ({"tls": NOT_YET}, {"tls": contexts()}, "rejected our certificate"),
     "not yet valid there": ({"tls": contexts()}, {"tls": NOT_YET}, "not yet valid"),
     "no certificate here": ({"tls": anonymous_contexts()}, {"tls": contexts()}, "CERTIFICATE_REQUIRED"),
-    "no certificate there": ({"tls": contexts()}, {"tls": anonymous_contexts()}, "rejects our certificate, or our"),
+    "no certificate there": ({"tls": contexts()}, {"tls": anonymous_contexts()}, "rejected our certificate or our"),
     "TLS is right, the secret is not": (
         {"tls": contexts(), "secret": SECRET},
         {"tls": contexts(), "secret": OTHER},
@@ -126,7 +126,7 @@ MISMATCHES: dict[str, tuple[dict[str, Any], dict[str, Any], str]] = {
     "the secret is right, TLS is not": (
         {"tls": FOREIGN, "secret": SECRET},
         {"tls": contexts(), "secret": SECRET},
-        "rejects our certificate",
+        "rejected our certificate",
     ),
 }
 
@@ -138,10 +138,10 @@ async def test_wrong_expired_and_missing_credentials_are_refused(name: str) -> N
     """
     ours, theirs, words = MISMATCHES[name]
     async with serving("a", **ours) as (a, receiver, _), serving("b", **theirs) as (_, other, address):
-        with pytest.raises(AuthenticationError, match=rf"no call to {address}: .*{words}"):
+        with pytest.raises(AuthenticationError, match=rf"cannot connect to {address}: .*{words}"):
             await a.call(address, STRANGER, SETTINGS)
         a.set_peer("b", address)
-        with pytest.raises(AuthenticationError, match=f"no channel to b: .*{words}"):
+        with pytest.raises(AuthenticationError, match=f"cannot open a channel to b: .*{words}"):
             await a.open_channel("b")
         await receiver.wait_event("refused", "b")
         assert not a.send("b", b"frame")
@@ -165,7 +165,7 @@ async def test_wrong_expired_and_missing_credentials_are_refused(name: str) -> N
 async def test_tls_on_one_side_only_fails_with_a_reason(ours: dict[str, Any], theirs: dict[str, Any]) -> None:
     """If only one side uses TLS, the connection fails, and the dialer gets an understandable reason."""
     async with serving("a", **ours) as (a, _, _), serving("b", **theirs) as (_, other, address):
-        with pytest.raises(AuthenticationError, match=f"no call to {address}: .*(uses TLS|rejects .* our TLS)"):
+        with pytest.raises(AuthenticationError, match=f"cannot connect to {address}: .*(uses TLS|rejected .* our TLS)"):
             await a.call(address, STRANGER, SETTINGS)
         assert ([], [], []) == (other.hellos, other.strangers, other.events)
 
@@ -209,13 +209,13 @@ async def test_a_certificate_is_valid_only_for_its_node_id() -> None:
         a.set_peer("b", b_address)
         await receiver.wait_event("connected", "b")
         liar.set_peer("b", b_address)
-        await lied.wait_event("refused", "b", "'liar' has sent a certificate for a, localhost, not for 'liar'")
+        await lied.wait_event("refused", "b", "'liar' sent a certificate for a, localhost, not for 'liar'")
         with pytest.raises(OSError, match="not for 'liar'"):
             await liar.open_channel("b")
         with pytest.raises(OSError, match="not for 'stranger'"):
             await liar.call(b_address, STRANGER, SETTINGS)
         b.set_peer("liar", a_address)  # a answers there, with a certificate for another name
-        with pytest.raises(OSError, match="dialed as liar and is a"):
+        with pytest.raises(OSError, match="dialed as liar but is a"):
             await b.open_channel("liar")
         assert "liar" not in {hello.node_id for hello in other.hellos}
 
@@ -239,7 +239,7 @@ async def test_a_certificate_without_a_name_is_refused() -> None:
     async with serving("a", tls=contexts("a"), tls_names=True) as (_, receiver, address):
         async with Connection(await trio.open_tcp_stream(*parse_address(address))) as connection:
             await connection.start_tls(TlsContexts(single_context(), names=False).dial("127.0.0.1"))
-            with pytest.raises(RefusedError, match="'stranger' has sent a certificate for no name"):
+            with pytest.raises(RefusedError, match="'stranger' sent a certificate for no name"):
                 await connection.do_handshake(Initiator(STRANGER, FRAMES, lambda theirs: None))
         assert [] == receiver.hellos
 
@@ -247,7 +247,7 @@ async def test_a_certificate_without_a_name_is_refused() -> None:
 @pytest.mark.parametrize("host", ["", ".b"])
 def test_a_host_name_that_tls_rejects_fails_the_dial(host: str) -> None:
     """A host name that TLS does not accept is a failed dial, not another exception."""
-    with pytest.raises(UnauthenticatedError, match="no certificate can be for the name"):
+    with pytest.raises(UnauthenticatedError, match="no certificate can match the name"):
         TlsContexts(contexts(), names=False).dial(host)
 
 
@@ -260,7 +260,7 @@ async def test_a_responder_with_the_certificate_of_another_node_is_refused() -> 
         serving("b", tls=contexts("x")) as (_, _, address),
     ):
         a.set_peer("b", address)
-        with pytest.raises(OSError, match="'b' has sent a certificate for x, localhost, not for 'b'"):
+        with pytest.raises(OSError, match="'b' sent a certificate for x, localhost, not for 'b'"):
             await a.open_channel("b")
         assert [] == receiver.hellos
 
@@ -320,9 +320,9 @@ def lax(side: int) -> tuple[ssl.SSLContext, ssl.SSLContext]:
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        ({"tls": contexts()[0]}, "PROTOCOL_TLS_SERVER for the dialing side"),
-        ({"tls": contexts()[1]}, "PROTOCOL_TLS_CLIENT for the accepting side"),
-        ({"tls": contexts()[::-1]}, "PROTOCOL_TLS_CLIENT for the accepting side"),
+        ({"tls": contexts()[0]}, "PROTOCOL_TLS_SERVER context for the dialing side"),
+        ({"tls": contexts()[1]}, "PROTOCOL_TLS_CLIENT context for the accepting side"),
+        ({"tls": contexts()[::-1]}, "PROTOCOL_TLS_CLIENT context for the accepting side"),
         ({"tls": lax(0)}, "accepting context of tls has verify_mode CERT_OPTIONAL"),
         ({"tls": lax(1)}, "dialing context of tls has verify_mode CERT_NONE"),
         ({"tls": contexts() + contexts()}, "or a tuple of two"),

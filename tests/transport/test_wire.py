@@ -53,7 +53,7 @@ def test_a_frame_over_the_limit_is_refused_at_its_header(length: int, allowed: b
     if allowed:
         assert [bytes(length)] == decoder.feed(header + bytes(length))
     else:
-        with pytest.raises(ProtocolError, match=f"has the length {length}, but the limit is 100"):
+        with pytest.raises(ProtocolError, match=f"declares a length of {length}, but the limit is 100"):
             decoder.feed(header)
 
 

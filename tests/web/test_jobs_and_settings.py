@@ -49,8 +49,8 @@ def test_the_shell_shows_and_controls_jobs(runs, directory, capfd):
     assert json.loads(jobs("pause", "rates", "--json"))["paused"]
     assert "paused" in jobs()
     assert not json.loads(jobs("resume", "rates", "--json"))["paused"]
-    assert "the nearest is 'rates'" in jobs("run", "rats", code=1)
-    assert "name the job" in jobs("run", code=2)
+    assert "the closest match is 'rates'" in jobs("run", "rats", code=1)
+    assert "missing job name" in jobs("run", code=2)
     jobs("run", "rates")
     assert "rates" == runs.get(timeout=60).name
 
@@ -84,7 +84,7 @@ def test_jobs_settings_and_locks_in_a_browser(cluster, runs, directory, tmp_path
         pass
     with served(directory, "--private", "--write") as address, Browser(tmp_path) as browser:
         browser.show(address.partition("#")[0], 1400)
-        browser.until("document.body.innerText.includes('This page is private')")
+        browser.until("document.body.innerText.includes('This dashboard is private')")
         browser.run(f"location.hash = '#token={TOKEN}'")
         browser.until("document.querySelector('#jobs').innerText.includes('<b id=injected> no rates')")
         text = browser.run("document.body.innerText")

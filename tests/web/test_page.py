@@ -123,11 +123,11 @@ def test_the_page_puts_and_deletes_keys(browser, cluster, address):
     cluster.store["new/a"] = 1
     fill(browser, "form textarea", "2")
     press(browser, "Save")
-    browser.until("document.querySelector('dialog .bad')?.textContent.includes('changed meanwhile')")
+    browser.until("document.querySelector('dialog .bad')?.textContent.includes('changed since you loaded it')")
     assert cluster.store["new/a"] == 1
     press(browser, "Cancel")
     press(browser, "Delete")
-    press(browser, "Delete for good")
+    press(browser, "Delete permanently")
     browser.until("document.querySelector('dialog').textContent.includes('does not exist')")
     assert "new/a" not in cluster.store
     browser.console.clear()  # the refused requests are in it
@@ -139,15 +139,15 @@ def test_the_page_reports_an_absent_peer_and_reconnects(browser, tmp_path):
     with served(tmp_path / "a") as address:
         assert "#" not in address
         browser.show(address, 1400)
-        browser.until("document.querySelector('#health').innerText.includes('no peer listens')")
+        browser.until("document.querySelector('#health').innerText.includes('no peer is listening')")
         with running(tmp_path / "a") as cluster:
             cluster.store["a"] = 1
-            browser.until("document.querySelector('#health').innerText.includes('All is well')")
+            browser.until("document.querySelector('#health').innerText.includes('found no problems')")
             browser.until("!!document.querySelector('#keys a')")
             # Without --write, no token is right.
             assert browser.run("document.querySelector('#new').hidden")
             assert ask(address, "POST", "/api/delete", '{"key": "a"}', Authorization=f"Bearer {TOKEN}")[0] == 401
             assert cluster.store["a"] == 1
-        browser.until("document.querySelector('#health').innerText.includes('no peer listens')")
-    browser.until("document.querySelector('#health').innerText.includes('Start it again')")
+        browser.until("document.querySelector('#health').innerText.includes('no peer is listening')")
+    browser.until("document.querySelector('#health').innerText.includes('Restart it with')")
     browser.console.clear()  # the failed requests are in it

@@ -70,7 +70,7 @@ class Observer(ObservedNode):
                 f"{self.node_id} reused a read context, so it could accept a late response meant for its previous"
                 " process",
             )
-        self.oracle.core.read_requested(self.node_id, context)
+        self.oracle.core.read_asked(self.node_id, context)
 
     @_check
     def read_confirmed(self, read: ReadState) -> None:

@@ -97,7 +97,7 @@ async def test_an_old_disk_counts_for_no_majority_even_after_a_restart(
             await peers.restart(node_id)
         with pytest.raises(UnavailableError):
             await peers["c"].store.get("key")
-        assert "went back in time" in peers["b"].doctor()[0]
+        assert "was rolled back" in peers["b"].doctor()[0]
         await peers.restart("a")
         assert "acknowledged" == await peers["b"].store.get("key")
         await peers.roles("abc")
@@ -160,7 +160,7 @@ async def test_a_crash_during_recovery_founds_no_cluster(autojump_clock: trio.ab
         with contextlib.closing(QuickDisk(tmp_path / "a", segment_bytes=65536, snapshots_kept=2)) as disk:
             disk.mark_outdated()
             disk.clear()
-        with pytest.raises(ConfigurationError, match="stopped while it joined its cluster again"):
+        with pytest.raises(ConfigurationError, match="stopped while rejoining its cluster"):
             await peers.make("a").run()
 
 
@@ -244,7 +244,7 @@ async def test_a_disk_from_the_founding_joins_only_its_own_cluster(
         await peers["a"].store.put("key", 1)
         await set_back(peers, disks, "c")
         await trio.sleep(4)
-        assert "went back in time" in peers["c"].doctor()[0]
+        assert "was rolled back" in peers["c"].doctor()[0]
     if not own:
         async with running(disks=tmp_path / "other") as peers:
             await led_by(peers, "a")
@@ -258,5 +258,5 @@ async def test_a_disk_from_the_founding_joins_only_its_own_cluster(
         else:
             await peers["a"].store.put("other", 1)
             await trio.sleep(8)
-            assert "does not know the data of 'c'" in peers["c"].doctor()[0]
+            assert "does not recognize the data of 'c'" in peers["c"].doctor()[0]
             assert "other" not in peers["c"].store

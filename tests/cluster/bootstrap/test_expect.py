@@ -60,7 +60,7 @@ async def test_too_few_founders_wait_and_report_it(pods, autojump_clock):
     """The third completes the cluster."""
     pods.start("xy")
     await trio.sleep(20)
-    assert "2 of the 3 expected processes are there" in pods.clusters["x"].doctor()[0]
+    assert "2 of the 3 expected processes are present" in pods.clusters["x"].doctor()[0]
     pods.start("z")
     await pods.cluster_id()
 

@@ -303,8 +303,8 @@ async def test_a_joiner_with_a_taken_address_is_refused(autojump_clock: trio.abc
         leader = await peers.leader()
         await leader.store.put("k", 1)
         joining = peers.make_joining("d", address="memory-b", listen="memory-d")
-        await refused(joining, ConfigurationError, "the address 'memory-b' is that of 'b': give 'd' its own")
-        with pytest.raises(ConfigurationError, match="the address 'memory-b' is that of 'b'"):
+        await refused(joining, ConfigurationError, "the address 'memory-b' belongs to 'b': give 'd' its own")
+        with pytest.raises(ConfigurationError, match="the address 'memory-b' belongs to 'b'"):
             await leader.add_member("d", "memory-b", learner=True)
         assert {*"abc"} == set(leader.status().members)
 
@@ -324,7 +324,7 @@ async def test_a_wiped_peer_joins_only_after_its_removal(
         await refused(
             make("b", data_dir=wiped),
             WrongClusterError,
-            r"'b' is (known|a member) with another data directory.*bring its disk back, or remove 'b'",
+            r"'b' is (registered|already a member) with a different data directory.*bring its disk back, or remove 'b'",
         )
         leader = await peers.leader()
         await leader.remove_member("b")
@@ -437,8 +437,8 @@ async def test_a_joiner_says_how_long_it_waits_and_for_what(autojump_clock: trio
     with trio.move_on_after(5):
         await joiner.join(VolatileStorage(), lambda: ["m-a"])
     assert joiner.diagnosis() == (
-        "joining for 5.0 s: no call to 'm-a': no peer listens on 'm-a'; join= needs a running cluster: to found"
-        " one, give members= or expect="
+        "joining for 5.0 s: cannot connect to 'm-a': no peer listens on 'm-a'; join= needs a running cluster: to"
+        " bootstrap one, pass members= or expect="
     )
 
 

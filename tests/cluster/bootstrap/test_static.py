@@ -54,7 +54,7 @@ async def test_a_majority_begins_without_the_third_after_a_while(autojump_clock,
         begun = trio.current_time()
         assert peers["b"].doctor() == []
         await trio.sleep(4)
-        assert f"has not heard for 4.0 s whether {absent} has any" in peers["b"].doctor()[0]
+        assert f"has waited 4.0 s to hear from {absent}:" in peers["b"].doctor()[0]
         await peers["b"].store.put("k", 1)
         took_s = trio.current_time() - begun
         assert part * peers.settings.founding_timeout_s <= took_s < peers.settings.request_timeout_s
@@ -72,7 +72,7 @@ async def test_with_join_a_cluster_begins_with_all_only(autojump_clock, tmp_path
         await trio.sleep(100)
         with pytest.raises(UnavailableError):
             await peers["a"].store.put("k", 1)
-        assert "the cluster begins when all listed members are there" in peers["a"].doctor()[0]
+        assert "the cluster starts once all listed members are running" in peers["a"].doctor()[0]
         await start_all(peers, "abc"[len(first) :])
         await peers["a"].store.put("k", 1)
         await peers.roles("abc")
@@ -252,7 +252,7 @@ async def test_a_cluster_does_not_begin_without_a_name_service(autojump_clock, t
             await trio.sleep(60)
             with pytest.raises(UnavailableError):
                 await again.store.put("k", 2)
-            assert "no host name of join= or address= can be resolved" in again.doctor()[0]
+            assert "none of the host names in join= or address= can be resolved" in again.doctor()[0]
         peers.network.heal()
         assert 1 == await again.store.get("k")
         await peers.roles("abc")

@@ -100,8 +100,8 @@ async def test_the_doctor_names_a_link_that_loses_large_frames(
         await peers["a"].store.put("key", bytes(2000))
         await trio.sleep(7)
         (sentence,) = peers["a"].doctor()
-        assert "no large" in sentence
-        assert breaks == ("its connection has ended" in sentence)
+        assert ("dropping large ones" if breaks else "drops large frames") in sentence
+        assert breaks == ("it has disconnected" in sentence)
 
 
 async def test_a_listed_non_member_is_logged_once(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:

@@ -112,7 +112,7 @@ async def test_the_last_voter_stays(autojump_clock: trio.abc.Clock) -> None:
         await peers.join("b", learner=True)
         with pytest.raises(ConfigurationError, match="all voters"):
             await peers["b"].remove_member("a")
-        with pytest.raises(ConfigurationError, match="no member"):
+        with pytest.raises(ConfigurationError, match="not a member"):
             await peers["b"].remove_member("x")
 
 
@@ -161,7 +161,7 @@ async def test_a_live_voter_is_not_removed_while_others_are_down(autojump_clock:
         gone, other = map(id_of, await peers.followers())
         await peers.kill(gone)
         leader = await peers.leader()
-        with pytest.raises(UnavailableError, match="cost the quorum"):
+        with pytest.raises(UnavailableError, match="lose the quorum"):
             await leader.remove_member(other)
         await leader.remove_member(gone)
         await leader.store.put("k", 2)

@@ -84,7 +84,7 @@ async def test_a_peer_that_lost_its_disk_is_refused(
         await trio.sleep(wait_s)
         victim = id_of(peers["b"])
         await peers.shutdown(victim)
-        with pytest.raises(WrongClusterError, match=r"'b' is known with another data directory.*remove 'b'"):
+        with pytest.raises(WrongClusterError, match=r"'b' is registered with a different data directory.*remove 'b'"):
             async with peers.make(victim, data_dir=tmp_path / "wiped") as wiped:
                 await wiped.store.put("key", "from the dead")
         rest = peers.all
@@ -122,7 +122,9 @@ async def test_a_binding_counts_on_a_follower_from_the_append_on(autojump_clock:
         await trio.sleep(0.01)
         assert ("", False) == records(follower)["c"]
         claim = Hello(cluster_id=follower.status().cluster_id, node_id="c", incarnation="c2")
-        assert "known with another data directory" in str(peer_of(follower).supervisor.connections.admit(claim))
+        assert "registered with a different data directory" in str(
+            peer_of(follower).supervisor.connections.admit(claim)
+        )
 
 
 async def test_a_peer_bound_to_another_disk_is_ignored(autojump_clock: trio.abc.Clock) -> None:
@@ -154,7 +156,7 @@ async def test_a_peer_that_lost_its_disk_has_no_vote_before_the_log_is_applied(
         await peers.shutdown("a")
         await peers.shutdown("b")
         await peers.start("c")
-        with trio.fail_after(60.0), pytest.raises(WrongClusterError, match="'b' is known with another"):  # noqa: PT012
+        with trio.fail_after(60.0), pytest.raises(WrongClusterError, match="'b' is registered with a"):  # noqa: PT012
             async with peers.make("b", data_dir=tmp_path / "b-wiped"):
                 await peers["c"].wait_leader()
                 pytest.fail("the vote of a peer that lost its disk has counted")

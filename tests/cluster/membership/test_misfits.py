@@ -32,7 +32,7 @@ async def test_a_peer_of_another_cluster_is_reported(autojump_clock: trio.abc.Cl
         else:
             await peers.start("c", members={"a": "memory-a", "c": "memory-c", "d": "memory-b"})
         for cluster in peers.all:
-            await told(cluster, "c is the one that differs from a")
+            await told(cluster, "c is configured differently from a")
 
 
 async def test_both_sides_report_differing_secrets() -> None:
@@ -51,7 +51,7 @@ async def test_both_sides_report_differing_secrets() -> None:
             for node_id in members
         ]
         for cluster in peers:
-            await told(cluster, "c is the one that differs from a, b: give c the secret of the others")
+            await told(cluster, "c is configured differently from a, b: give c the secret that the others use")
 
 
 async def test_a_second_process_with_a_taken_node_id_ends(

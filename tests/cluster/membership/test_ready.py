@@ -91,7 +91,7 @@ async def test_a_refused_removal_does_not_transfer_leadership(autojump_clock: tr
         gone, other = (id_of(cluster) for cluster in await peers.followers())
         await peers.shutdown(gone)
         await trio.sleep(1.5)
-        with pytest.raises(UnavailableError, match="cost the quorum"):
+        with pytest.raises(UnavailableError, match="lose the quorum"):
             await peers[other].remove_member(id_of(leader))
         assert leader.is_leader
 

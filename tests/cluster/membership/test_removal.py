@@ -153,7 +153,7 @@ async def test_a_learner_can_be_removed_but_a_non_member_cannot(autojump_clock: 
         await peers["d"].remove_member("d")
         await trio.sleep(5)
         assert ["d"] == list(peers.removed)
-        with pytest.raises(ConfigurationError, match="'d' is no member of this cluster: a, b, c are"):
+        with pytest.raises(ConfigurationError, match="'d' is not a member of this cluster; the members are a, b, c"):
             await peers["b"].remove_member("d")
 
 
@@ -221,7 +221,7 @@ async def test_a_second_change_meanwhile_is_refused(autojump_clock: trio.abc.Clo
             nursery.start_soon(add_absent)
             await trio.sleep(0.02)
             for cluster in (leader, follower):
-                with pytest.raises(UnavailableError, match="another change of the membership is under way: try again"):
+                with pytest.raises(UnavailableError, match="another membership change is in progress: try again"):
                     await cluster.remove_member("e")
         assert {*"abcde"} == set(leader.status().members)
         await leader.promote("d")
@@ -289,7 +289,7 @@ async def test_a_change_without_a_quorum_has_a_correct_outcome(autojump_clock: t
             peers.network.isolate(node_id)
         peers.network.cut(id_of(follower), id_of(leader))
         started = trio.current_time()
-        with pytest.raises(OutcomeUnknownError, match="it may change yet"):
+        with pytest.raises(OutcomeUnknownError, match="it may still take effect"):
             await leader.remove_member("x", force=True)
         assert trio.current_time() - started <= 5.0
         with pytest.raises(UnavailableError, match="nothing was changed"):
@@ -330,7 +330,7 @@ async def test_a_change_can_be_repeated_after_a_lost_answer(
         await follower.remove_member("x")
         assert 2 == served
         assert {*"abc"} == set(follower.status().members)
-        with pytest.raises(ConfigurationError, match="no member"):
+        with pytest.raises(ConfigurationError, match="not a member"):
             await follower.remove_member("x")
 
 
@@ -349,7 +349,7 @@ async def test_a_change_that_may_still_commit_is_not_reported_as_failed(
                 await channel.send(encode_answer(Denied(Denial.LATER, "another change is under way")))
 
         monkeypatch.setattr(peer_of(leader).supervisor.runtime.membership_changes, "serve", say_nothing_and_then_no)
-        with pytest.raises(OutcomeUnknownError, match="it may change yet"):
+        with pytest.raises(OutcomeUnknownError, match="it may still take effect"):
             await peers.without(leader)[0].remove_member(id_of(peers.without(leader)[1]))
         assert served > 1
 
@@ -364,7 +364,7 @@ async def test_a_lagging_caller_does_not_report_its_change_as_failed(autojump_cl
         follower = (await peers.followers())[0]
         driver = peer_of(follower).supervisor.runtime.driver
         take, driver._handle_frames = driver._handle_frames, lambda: None  # type: ignore[method-assign]  # deaf to the log
-        with pytest.raises(OutcomeUnknownError, match=r"the membership was changed, but .* has not applied entry"):
+        with pytest.raises(OutcomeUnknownError, match=r"the membership was changed, but .* did not apply entry"):
             await follower.remove_member("x")
         assert {*"abc"} == set(leader.status().members)
         driver._handle_frames = take  # type: ignore[method-assign]

@@ -110,7 +110,7 @@ async def test_a_new_command_waits_for_the_end_of_a_rolling_upgrade(
             assert b"unknown" == await upgraded.propose(b"double")
             assert 1 == upgraded.machine_version == upgraded.status().machine_version
             assert [
-                f"{other} blocks newer commands that {node_id} knows: it has a StateMachine of version 1:"
+                f"{other} blocks newer commands that {node_id} supports: it has a StateMachine of version 1:"
                 " restart it with the newer program"
                 for other in ("bc" if node_id == "a" else "c")
             ] == upgraded.doctor()
@@ -150,9 +150,9 @@ async def test_an_old_program_that_comes_back_stops(
         await trio.sleep(1)
 
         words = await stops(peers.make("d", machine=One()))
-        assert "version 2 of its StateMachine, and this peer has 1" in words
-        assert "its data on disk is undamaged" in words
-        assert ("the snapshot is of a cluster" in words) == ("snapshot" in source)
+        assert "version 2 of its StateMachine, but this peer has 1" in words
+        assert "its data on disk is intact" in words
+        assert ("the snapshot is from a cluster" in words) == ("snapshot" in source)
         again = await stops(peers.make("d", machine=One()))
         assert "version 2 of its StateMachine" in again
 
@@ -204,7 +204,7 @@ async def test_a_lost_member_blocks_an_upgrade_until_it_is_removed(
         await trio.sleep(5)
         assert {1} == {cluster.machine_version for cluster in peers.all}
         assert any(
-            "c blocks newer commands that a knows: it has a StateMachine of version 1" in words
+            "c blocks newer commands that a supports: it has a StateMachine of version 1" in words
             for words in peers["a"].doctor()
         )
         await peers["a"].remove_member("c")
@@ -242,7 +242,9 @@ async def test_a_machine_can_be_added_by_a_rolling_restart(autojump_clock, tmp_p
             with pytest.raises(UnavailableError) as caught:
                 await upgraded.propose(b"add")
             for other in without:
-                assert f"{other} has no StateMachine: start it with the machine= of the others" in str(caught.value)
+                assert f"{other} has no StateMachine; start it with the same machine= as the other members" in str(
+                    caught.value
+                )
             assert 0 == upgraded.machine_version
             await peers.converge()
         await peers.shutdown("c")
@@ -279,8 +281,8 @@ async def test_a_member_that_comes_back_without_the_machine_stops(autojump_clock
         await peers.shutdown("c")
         for _ in range(2):
             words = await stops(peers.make("c"))
-            assert "version 1 of its StateMachine, and" in words
-            assert "machine= of the others" in words
+            assert "version 1 of its StateMachine, but" in words
+            assert "same machine= as the other members" in words
         await peers.start("c", machine=One())
         assert b"2" == await peers["c"].propose(b"add")
         await peers.converge()
@@ -291,7 +293,7 @@ async def test_a_tool_without_the_machine_is_refused_the_directory(tmp_path):
     settings = Settings(trailing_entries=1, snapshots_kept=1)
     async with Cluster("a", data_dir=tmp_path, settings=settings, machine=One()) as cluster:
         await cluster.propose(b"add")
-    assert "start this peer with the machine= of the others" in await stops(Cluster(data_dir=tmp_path))
+    assert "start this peer with the same machine= as the other members" in await stops(Cluster(data_dir=tmp_path))
     async with Cluster(data_dir=tmp_path, settings=settings, machine=One()) as cluster:
         assert b"2" == await cluster.propose(b"add")
 
@@ -334,7 +336,7 @@ async def test_chosen_lease_ids_need_support_from_every_member(
             await peers.start(node_id)
         await all_told(peers)
         store = peers["a"].store
-        with pytest.raises(UnavailableError, match="c knows commands of version 1 only"):
+        with pytest.raises(UnavailableError, match="c supports only command version 1"):
             await store.grant_lease(10, id=77)
         granted = await store.grant_lease(10)
         await peers.shutdown("c")

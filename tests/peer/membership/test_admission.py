@@ -81,7 +81,7 @@ def test_strangers_and_doubles_are_refused(told: Hello, refused: Refused | None)
 def test_refusals_name_both_sides_and_give_advice() -> None:
     """Both sides are named, and what to look at."""
     admission = Admission(US, membership())
-    assert "check members= and Settings.cluster_name" in str(admission.admit(hello(cluster_id="other")))
+    assert "check members=, Settings.cluster_name" in str(admission.admit(hello(cluster_id="other")))
     assert "reached itself" in str(admission.admit(hello("a", "a1")))
     assert "give each its own node id" in str(admission.admit(hello("a", "a2")))
     assert "with an empty data_dir and join=" in str(admission.admit(hello("d")))

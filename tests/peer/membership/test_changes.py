@@ -60,13 +60,13 @@ def test_a_request_is_fulfilled_when_its_target_state_holds(changes: list[Member
 @pytest.mark.parametrize(
     ("changes", "match"),
     [
-        ([MemberChange(REMOVE, "x")], "'x' is no member of this cluster: a, b, c, d, e are"),
-        ([MemberChange(ADD_VOTER, "x")], "'x' is no member of this cluster, so it can only be added, with its address"),
-        ([MemberChange(ADD_LEARNER, "x", "m-b")], "the address 'm-b' is that of 'b': give 'x' its own"),
-        ([MemberChange(ADD_LEARNER, "x", "m-b", "x1")], "the address 'm-b' is that of 'b'"),
-        ([MemberChange(ADD_VOTER, "d", "elsewhere")], "'d' is a member already, at 'm-d' and not at 'elsewhere'"),
-        ([MemberChange(ADD_LEARNER, "a")], "'a' votes already: remove it first"),
-        ([MemberChange(ADD_VOTER, "d"), MemberChange(REMOVE, "x")], "'x' is no member"),
+        ([MemberChange(REMOVE, "x")], "'x' is not a member of this cluster; the members are a, b, c, d, e"),
+        ([MemberChange(ADD_VOTER, "x")], "'x' is not a member of this cluster: to add it, specify its address"),
+        ([MemberChange(ADD_LEARNER, "x", "m-b")], "the address 'm-b' belongs to 'b': give 'x' its own"),
+        ([MemberChange(ADD_LEARNER, "x", "m-b", "x1")], "the address 'm-b' belongs to 'b'"),
+        ([MemberChange(ADD_VOTER, "d", "elsewhere")], "'d' is already a member at 'm-d', not at 'elsewhere'"),
+        ([MemberChange(ADD_LEARNER, "a")], "'a' is already a voter: remove it first"),
+        ([MemberChange(ADD_VOTER, "d"), MemberChange(REMOVE, "x")], "'x' is not a member"),
     ],
 )
 def test_invalid_changes_are_refused_with_advice(changes: list[MemberChange], match: str) -> None:

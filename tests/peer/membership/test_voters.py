@@ -214,67 +214,70 @@ def test_voters_are_spread_over_the_zones(states: Sequence[MemberState], voters_
         pytest.param(
             (voter("a"), voter("b"), dataclasses.replace(voter("c"), caught_up=False)),
             "ac",
-            "the change would cost the quorum, which needs c to store new entries: check for a disk that hangs or is"
-            " full, wait until it has caught up, or use force=True",
+            "the change would lose the quorum, which needs c to store new entries: check for a hung or full disk,"
+            " wait until it has caught up, or use force=True",
             id="the quorum would need one that lags",
         ),
         pytest.param(
             (*THREE, learner("d", 3.21)),
             "abcd",
-            "d cannot be reached: nothing was heard of it for 3.2 s: bring it back first, or use force=True",
+            "d cannot be reached: nothing was heard from it for 3.2 s: bring it back first, or use force=True",
             id="promote one that is silent",
         ),
         pytest.param(
             THREE,
             "abcd",
-            "d cannot be reached: nothing was ever heard of it: bring it back first, or use force=True",
+            "d cannot be reached: nothing was ever heard from it: bring it back first, or use force=True",
             id="promote one that nobody knows",
         ),
         pytest.param(
             (*THREE, learner("d", math.inf)),
             "abcd",
-            "d cannot be reached: nothing was ever heard of it: bring it back first, or use force=True",
+            "d cannot be reached: nothing was ever heard from it: bring it back first, or use force=True",
             id="promote one never heard of",
         ),
         pytest.param(
             (*THREE, learner("d", caught_up=False)),
             "abcd",
-            "d lags behind the leader's log, and a quorum that needs it would wait until it has caught up:"
-            " wait for that first, or use force=True",
+            "d lags behind the leader's log, so a quorum that depends on it would stall: wait until it has caught"
+            " up, or use force=True",
             id="promote one that lags",
         ),
         pytest.param(
             (voter("a"), voter("b"), voter("c", 9.0)),
             "ac",
-            "the change would cost the quorum: after it 1 of 2 voters are alive where 2 must be, and c is down"
-            " (nothing was heard of c for 9.0 s): first start the members that are down, or use force=True",
+            "the change would lose the quorum: afterwards, 1 of 2 voters are alive (2 needed), and c is down"
+            " (nothing was heard from c for 9.0 s): first start the members that are down, or use force=True",
             id="remove a live one while another is down",
         ),
         pytest.param(
             (*THREE, voter("d", 9.0), voter("e", math.inf)),
             "abde",
-            "the change would cost the quorum: after it 2 of 4 voters are alive where 3 must be, and d, e are down"
-            " (nothing was heard of d for 9.0 s; nothing was ever heard of e): first start the members that are down,"
-            " or use force=True",
+            "the change would lose the quorum: afterwards, 2 of 4 voters are alive (3 needed), and d, e are down"
+            " (nothing was heard from d for 9.0 s; nothing was ever heard from e): first start the members that are"
+            " down, or use force=True",
             id="remove a live one while two of five are down",
         ),
         pytest.param(
             (voter("a"), voter("b", 9.0), voter("c", math.inf)),
             "ab",
-            "no change can be committed, not even with force=True: 1 of 3 voters are alive where 2 must be, and b, c"
-            " are down (nothing was heard of b for 9.0 s; nothing was ever heard of c): bring back at least 1 of them"
-            " first",
+            "no change can be committed, not even with force=True: 1 of 3 voters are alive (2 needed), and b, c are"
+            " down (nothing was heard from b for 9.0 s; nothing was ever heard from c): bring back at least 1 of"
+            " them first",
             id="no quorum now",
         ),
         pytest.param(
             (voter("a"), voter("b", 9.0)),
             "a",
-            "no change can be committed, not even with force=True: 1 of 2 voters are alive where 2 must be, and b is"
-            " down (nothing was heard of b for 9.0 s): bring back at least 1 of them first",
+            "no change can be committed, not even with force=True: 1 of 2 voters are alive (2 needed), and b is down"
+            " (nothing was heard from b for 9.0 s): bring back at least 1 of them first",
             id="no quorum now, also to remove a member that is down",
         ),
         pytest.param(
-            THREE, "", "the change leaves no voter, and a cluster needs at least one: keep one", id="no voter left"
+            THREE,
+            "",
+            "the change would leave no voters, but a cluster needs at least one: keep one voter",
+            id="no voter left",
         ),
     ],
 )

@@ -173,8 +173,8 @@ def test_a_healthy_peer_has_no_findings(observations: Observations) -> None:
         ),
         pytest.param(
             having(LEADERLESS, leader_since_s=12.04, contacts=contacts(well="bc")),
-            "no leader for 12.0 s although 3 of 3 voters can be reached: no election succeeds, or the leader cannot"
-            " reach a; call cluster.doctor() on the others, and if disks or event loops are slow, raise"
+            "no leader for 12.0 s although 3 of 3 voters can be reached: elections keep failing, or the leader"
+            " cannot reach a; call cluster.doctor() on the others, and if disks or event loops are slow, raise"
             " Settings.election_timeout_s (1.0) on every peer",
             id="elections that fail",
         ),
@@ -191,7 +191,7 @@ def test_a_healthy_peer_has_no_findings(observations: Observations) -> None:
         ),
         pytest.param(
             having(LEADERLESS, node_id="d", role="follower", voters=(), contacts=()),
-            "no leader: d knows of no voter, so it has joined no cluster yet; check join=",
+            "no leader: d knows of no voters, so it has not joined a cluster yet; check join=",
             id="a joiner that knows nobody",
         ),
     ],
@@ -206,34 +206,34 @@ def test_causes_of_a_missing_leader_are_distinguished(observations: Observations
     [
         pytest.param(
             having(LEADER, contacts=contacts(cut="b", silent="c", silent_s=1.5)),
-            "no quorum: a leads, but 2 of 3 voters are unreachable for 1.5 s: b, c; nothing is committed; start them,"
-            " or repair the network between them and a",
+            "no quorum: a is the leader, but 2 of 3 voters have been unreachable for 1.5 s: b, c; nothing can be"
+            " committed; start them, or repair the network between them and a",
             id="a leader alone",
         ),
         pytest.param(
             having(LEADER, outgoing=("a", "d"), contacts=contacts(cut="d", well="bc")),
-            "no quorum: a leads, but 1 of 2 outgoing voters are unreachable for 9.0 s: d; nothing is committed; start"
-            " it, or repair the network between it and a",
+            "no quorum: a is the leader, but 1 of 2 outgoing voters have been unreachable for 9.0 s: d; nothing can"
+            " be committed; start it, or repair the network between it and a",
             id="a leader without the outgoing half",
         ),
         pytest.param(
             having(LEADER, contacts=contacts(silent="c", silent_s=2.04, well="b")),
-            "c is connected to a, but has sent nothing for 2.0 s: its process is stopped or busy, or the network"
-            " loses its messages; look at c",
+            "c is connected to a, but has sent nothing for 2.0 s: its process is stopped or busy, or the network is"
+            " dropping its messages; check c",
             id="a follower that is silent",
         ),
         pytest.param(
             having(WELL, contacts=contacts(silent="b", silent_s=1.3, well="c")),
-            "b is connected to a, but has sent nothing for 1.3 s: its process is stopped or busy, or the network"
-            " loses its messages; look at b",
+            "b is connected to a, but has sent nothing for 1.3 s: its process is stopped or busy, or the network is"
+            " dropping its messages; check b",
             id="a leader that is silent",
         ),
         pytest.param(
             having(WELL, contacts=(*contacts(silent="b", silent_s=1.3), *contacts(cut="c"))),
-            "b is connected to a, but has sent nothing for 1.3 s: its process is stopped or busy, or the network"
-            " loses its messages; look at b\n"
-            "a cannot reach c: no connection for 9.0 s; start c, remove it if it will not return,"
-            " or check its address and the network between them",
+            "b is connected to a, but has sent nothing for 1.3 s: its process is stopped or busy, or the network is"
+            " dropping its messages; check b\n"
+            "a cannot reach c: no connection for 9.0 s; start c, remove it if it will not return, or check its"
+            " address and the network between them",
             id="a follower counts no quorum: whom it cannot reach the leader may",
         ),
         pytest.param(
@@ -244,8 +244,8 @@ def test_causes_of_a_missing_leader_are_distinguished(observations: Observations
         ),
         pytest.param(
             having(WELL, contacts=(Contact(node_id="b", silent_s=0.1, connected=False), *contacts(well="c"))),
-            "a cannot reach b, which reaches a (its last message came 0.1 s ago): check the address of b, and"
-            " firewalls on the way to it",
+            "a cannot reach b, although b can reach a (its last message arrived 0.1 s ago): check the address of b,"
+            " and any firewalls in between",
             id="cut in one direction",
         ),
         pytest.param(
@@ -268,7 +268,7 @@ def test_unreachable_members_are_named_once(observations: Observations, reasons:
 
 
 NO_SECRET = "a and {} do not know the same secret: configure both alike"
-GIVE_SECRET = "give {} the secret of the others (secret=, or REPLIKV_SECRET); " + NO_SECRET
+GIVE_SECRET = "give {} the secret that the others use (secret=, or REPLIKV_SECRET); " + NO_SECRET
 
 
 @pytest.mark.parametrize(
@@ -276,7 +276,7 @@ GIVE_SECRET = "give {} the secret of the others (secret=, or REPLIKV_SECRET); " 
     [
         pytest.param(
             having(WELL, contacts=contacts(well="b", cut="c"), refused_by=rejections({"c": NO_SECRET.format("c")})),
-            ["c is the one that differs from a, b: " + GIVE_SECRET.format("c", "c")],
+            ["c is configured differently from a, b: " + GIVE_SECRET.format("c", "c")],
             id="another one",
         ),
         pytest.param(
@@ -286,8 +286,8 @@ GIVE_SECRET = "give {} the secret of the others (secret=, or REPLIKV_SECRET); " 
                 refused_by=rejections({"b": NO_SECRET.format("b"), "c": NO_SECRET.format("c")}),
             ),
             [
-                "a is the one that differs from b, c: " + GIVE_SECRET.format("a", "b"),
-                "no leader: 2 of 3 voters unreachable for 4.1 s: b, c; they run, but do not match a",
+                "a is configured differently from b, c: " + GIVE_SECRET.format("a", "b"),
+                "no leader: 2 of 3 voters unreachable for 4.1 s: b, c; they are up but do not match a",
             ],
             id="this one",
         ),
@@ -302,10 +302,10 @@ GIVE_SECRET = "give {} the secret of the others (secret=, or REPLIKV_SECRET); " 
             ),
             [
                 (
-                    "no quorum: a leads, but 1 of 2 voters are unreachable for 9.0 s: b; nothing is committed; it"
-                    " runs, but does not match a"
+                    "no quorum: a is the leader, but 1 of 2 voters have been unreachable for 9.0 s: b; nothing can"
+                    " be committed; it is up but does not match a"
                 ),
-                "a and b do not match, and one of them is wrong: TLS",
+                "a and b do not match, so one of them is misconfigured: TLS",
             ],
             id="nobody can tell which",
         ),
@@ -317,11 +317,11 @@ GIVE_SECRET = "give {} the secret of the others (secret=, or REPLIKV_SECRET); " 
             ),
             [
                 (
-                    "a is the one that differs from b: start a with the members= and the cluster_name of the others,"
-                    " and not on a data_dir of another cluster; wrong-cluster: b is of another one"
+                    "a is configured differently from b: start a with the same members= and cluster_name as the"
+                    " others, and not with another cluster's data_dir; wrong-cluster: b is of another one"
                 ),
-                "no leader: 2 of 3 voters unreachable for 4.1 s: b, c; they run, but do not match a",
-                "a has a wrong address for c: m:1 was dialed as c and is b; check members= of a, or where c runs",
+                "no leader: 2 of 3 voters unreachable for 4.1 s: b, c; they are up but do not match a",
+                "a has the wrong address for c: m:1 was dialed as c and is b; check members= on a, or where c runs",
             ],
             id="other members= on this one",
         ),
@@ -361,18 +361,19 @@ STUCK = SnapshotSending(since_s=61.0, bytes_sent=3 * 1024 * 1024, stalled_s=12.0
         pytest.param(
             following(lag_entries=1234, stalled_s=8.0),
             "b lags: 1,234 entries behind, without progress for 8.0 s; check whether the disk of b is full or slow"
-            " (its doctor tells), or whether the network passes heartbeats but no large frames (MTU, proxies)",
+            " (call cluster.doctor() there), or whether the network delivers heartbeats but drops large frames (MTU,"
+            " proxies)",
             id="behind, not moving",
         ),
         pytest.param(
             following(lag_entries=BEHIND_ENTRIES + 1, stalled_s=0.1),
-            "b lags: 5,001 entries behind, and catching up; wait, and do not stop other voters meanwhile",
+            "b lags: 5,001 entries behind, and catching up; wait, and do not stop other voters in the meantime",
             id="far behind, moving",
         ),
         pytest.param(
             following(lag_entries=10**6, stalled_s=61.0, snapshot=STUCK),
             "the snapshot for b is stuck: 3.0 MiB sent in 61.0 s, none for 12.0 s; check whether the disk of b is"
-            " full, and the network between them",
+            " full, and check the network between them",
             id="a stuck snapshot",
         ),
         pytest.param(
@@ -383,7 +384,7 @@ STUCK = SnapshotSending(since_s=61.0, bytes_sent=3 * 1024 * 1024, stalled_s=12.0
         ),
         pytest.param(
             having(WELL, unapplied_entries=12345, unapplied_s=6.0),
-            "a does not keep up: 12,345 committed entries are not applied yet, and its replica has been behind for"
+            "a is not keeping up: 12,345 committed entries are not applied yet, and its replica has been behind for"
             " 6.0 s; give the process more CPU time, or send fewer commands",
             id="a replica that does not keep up",
         ),
@@ -415,7 +416,7 @@ def test_a_lagging_member_is_reported(observations: Observations, reasons: str) 
         ),
         pytest.param(
             having(WELL, membership_change_s=5.0),
-            "a membership change has been under way for 5.0 s; call cluster.doctor() on the leader",
+            "a membership change has been in progress for 5.0 s; call cluster.doctor() on the leader",
             id="a change of one",
         ),
     ],
@@ -430,15 +431,15 @@ def test_a_stuck_membership_change_is_reported(observations: Observations, reaso
     [
         pytest.param(
             having(WELL, stall_s=1.26, stall_ago_s=20.0),
-            "the event loop of a stood still for 1.3 s, 20.0 s ago: a call blocked it or kept the interpreter lock, or"
-            " the process was stopped; a leader that is stalled for Settings.election_timeout_s (1.0 s) is replaced;"
-            " run blocking calls in a thread, and C functions that keep the lock in another process",
+            "the event loop of a stalled for 1.3 s, 20.0 s ago: a call blocked it or held the GIL, or the process"
+            " was paused; a leader that is stalled for Settings.election_timeout_s (1.0 s) is replaced; run blocking"
+            " calls in a thread, and C functions that hold the GIL in another process",
             id="a stalled process",
         ),
         pytest.param(
             having(WELL, clock_jump_s=3600.0, clock_jump_ago_s=5.0),
-            "the wall clock of a jumped ahead by 3600.0 s, 5.0 s ago (it was set, or the machine slept or was moved):"
-            " replikv does not depend on it, but your timestamps may; check the time synchronization",
+            "the wall clock of a jumped ahead by 3600.0 s, 5.0 s ago (it was set, or the host was suspended or"
+            " migrated): replikv does not depend on it, but your timestamps may; check the time synchronization",
             id="a clock jumps ahead",
         ),
         pytest.param(
@@ -450,19 +451,19 @@ def test_a_stuck_membership_change_is_reported(observations: Observations, reaso
         pytest.param(
             having(WELL, clock_jump_s=0.2, clock_jump_ago_s=5.0, lease_reads=True),
             "lease reads depend on clocks, and the wall clock of a jumped ahead by 0.2 s, 5.0 s ago (it was set, or"
-            " the machine slept or was moved): reads may have been stale then; unless the wall clock was set by hand,"
-            " turn Settings.lease_reads off on every peer",
+            " the host was suspended or migrated): reads may have been stale at that time; unless the wall clock was"
+            " set manually, turn Settings.lease_reads off on every peer",
             id="a clock jumps, with lease reads",
         ),
         pytest.param(
             having(WELL, disk_full=True, disk_free_bytes=512, disk_needed_bytes=1 << 30),
-            "the disk of a is full (512 bytes free): a acknowledges nothing; free some space, and it continues by"
-            " itself",
+            "the disk of a is full (512 bytes free): a cannot acknowledge writes; free some space, and it will"
+            " resume automatically",
             id="a full disk",
         ),
         pytest.param(
             having(WELL, disk_full=True),
-            "the disk of a is full: a acknowledges nothing; free some space, and it continues by itself",
+            "the disk of a is full: a cannot acknowledge writes; free some space, and it will resume automatically",
             id="a full disk of unknown room",
         ),
         pytest.param(
@@ -472,20 +473,20 @@ def test_a_stuck_membership_change_is_reported(observations: Observations, reaso
         ),
         pytest.param(
             having(WELL, disk_free_bytes=1536, disk_needed_bytes=3 << 29),
-            "the disk of a is about to be full: 1.5 KiB free, and the next log segment and snapshot take 1.5 GiB;"
-            " free some space",
+            "the disk of a is almost full: 1.5 KiB free, but the next log segment and snapshot need 1.5 GiB; free"
+            " some space",
             id="a full disk ahead",
         ),
         pytest.param(
             having(WELL, snapshot_failure="[Errno 28] No space left on device"),
             "the last snapshot of a failed: [Errno 28] No space left on device; until one succeeds, the log grows:"
-            " remove the cause, and call cluster.snapshot()",
+            " fix the cause, and call cluster.snapshot()",
             id="a snapshot that failed",
         ),
         pytest.param(
             having(WELL, proposals_in_flight=2048, proposals_max=2048),
-            "2,048 operations of a are in flight, the maximum: further ones wait; send fewer at once, or raise"
-            " Settings.proposals_max",
+            "2,048 operations are in flight on a, which is the limit, so new ones must wait; send fewer"
+            " concurrently, or raise Settings.proposals_max",
             id="as many operations as may be",
         ),
     ],
@@ -520,7 +521,7 @@ def test_findings_are_sorted_by_severity() -> None:
         "c refuses a",
         "the disk of a is full",
         "a membership change",
-        "a does not keep up",
+        "a is not keeping up",
         "the event loop",
         "the last snapshot",
         "1 operations",
@@ -545,30 +546,30 @@ def diverged(node_id: str, *, outvoted: bool) -> Divergence:
     [
         pytest.param(
             having(WELL, divergences=[diverged("c", outvoted=True)]),
-            "the replica of c has diverged from a majority: at position 64 the digest of a is 0a, that of c 0b; c"
-            " stops by itself",
+            "the replica of c has diverged from the majority: at position 64 the digest is 0a on a but 0b on c; c"
+            " will stop automatically",
             id="another one has diverged",
         ),
         pytest.param(
             having(WELL, divergences=[diverged("c", outvoted=False), diverged("b", outvoted=False)]),
             "\n".join(
-                f"the replicas of a and {other} differ, and it is not known which one is right: at position 64 the"
-                f" digest of a is 0a, that of {other} 0b; restart both, one after the other; if they differ again,"
-                " remove the one that is wrong and let it join again"
+                f"the replicas of a and {other} differ, and it is not known which one is correct: at position 64 the"
+                f" digest is 0a on a but 0b on {other}; restart them one at a time; if they differ again, remove the"
+                " faulty one and let it join again"
                 for other in "bc"
             ),
             id="nobody can tell who has",
         ),
         pytest.param(
             having(WELL, blocked_by={"c": "has never told its versions: start it once, or remove it"}),
-            "c blocks newer commands that a knows: it has never told its versions: start it once, or remove it",
+            "c blocks newer commands that a supports: it has never told its versions: start it once, or remove it",
             id="an upgrade is held back",
         ),
         pytest.param(
             having(WELL, state_bytes=9 << 30, state_bytes_max=10 << 30, keys=1_800_000, keys_max=2_000_000),
-            "the map takes 9.0 GiB of 10.0 GiB: puts that make it larger will be refused; delete some keys, or raise"
-            " Settings.state_bytes_max on every peer\n"
-            "the map has 1,800,000 of 2,000,000 keys: puts of new ones will be refused; delete some, or raise"
+            "the map uses 9.0 GiB of 10.0 GiB: puts that exceed the limit will be refused; delete some keys, or"
+            " raise Settings.state_bytes_max on every peer\n"
+            "the map has 1,800,000 of 2,000,000 keys: new keys will be refused at the limit; delete some, or raise"
             " Settings.keys_max on every peer",
             id="a map that is nearly full",
         ),

@@ -112,7 +112,7 @@ def test_a_reassembled_message_equals_the_sent_one(data: st.DataObject) -> None:
 def test_kept_parts_are_bounded() -> None:
     """At most one message of each sender is kept, within its limit, and only for a limited time."""
     receiver = FragmentReceiver({"a": 10, "b": 10}.__getitem__)
-    with pytest.raises(MalformedFrameError, match="a sends a message of 11 bytes, and may send 10"):
+    with pytest.raises(MalformedFrameError, match="a sent a message of 11 bytes, but its limit is 10"):
         receiver.add("a", Fragment(1, 11, 0, b"12345"), 1)
     first, second = fragments(b"1234567890", 5)
     for sender, ticks in (("a", 1), ("b", 2)):

@@ -80,11 +80,11 @@ def test_a_recorded_answer_gives_the_outcome(answer: bytes, expected: Outcome) -
 
 
 @pytest.mark.parametrize(
-    ("status", "words"), [(ResultStatus.UNKNOWN_SESSION, "evicted"), (ResultStatus.STALE, "has received")]
+    ("status", "words"), [(ResultStatus.UNKNOWN_SESSION, "evicted"), (ResultStatus.STALE, "has already received")]
 )
 def test_a_forgotten_outcome_raises_with_token_and_reason(status: ResultStatus, words: str) -> None:
     """If the session was evicted or the command acknowledged, the error has the token and the reason."""
-    with pytest.raises(OutcomeUnknownError, match=f"it is not known any more.*{words}") as caught:
+    with pytest.raises(OutcomeUnknownError, match=f"it is no longer known.*{words}") as caught:
         outcome_of((7, 3), bytes([status]))
     assert (7, 3) == caught.value.token
 

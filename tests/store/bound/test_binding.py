@@ -94,7 +94,7 @@ async def test_the_last_right_value_stays(autojump_clock, caplog):
         await peers.converge()
         late = peers["c"].bind("s/", Shop())
         assert Shop(discount=15, low=5, high=6, mail=Mail(host="mx")) == early == late
-        for words in ("s/discount: at most 90", "s/low: low is above high", "the nearest is s/discount"):
+        for words in ("s/discount: at most 90", "s/low: low is above high", "the closest match is s/discount"):
             assert words in caplog.text
             assert words in " ".join(peers["b"].doctor())
         await store.compact(store.revision)
@@ -237,7 +237,7 @@ def shop(tmp_path, monkeypatch):
 def test_the_shell_reports_an_invalid_value(shop, capfd):
     """The running process knows the class."""
     assert [0, 1, 1] == [main(["put", *words.split()]) for words in ("s/discount 15", "s/discount 95", "s/mail/hots x")]
-    expected = ["s/discount: at most 90", "s/mail/hots: Shop has no such field; the nearest is s/mail/host"]
+    expected = ["s/discount: at most 90", "s/mail/hots: Shop has no such field; the closest match is s/mail/host"]
     assert (expected, 15) == (capfd.readouterr().err.splitlines(), shop.discount)
 
 

@@ -86,15 +86,18 @@ def test_models_round_trip(kind: Any, part: Any) -> None:
 @pytest.mark.parametrize(
     ("fields", "reason"),
     [
-        ({}, "refuses it"),
-        ({"name": 5}, "refuses it"),
-        ({"name": "a", "count": "5"}, r"count|refuses it"),
-        ({"name": "a", "count": True}, r"count|refuses it"),
-        ({"name": "a", "parts": [{"size": "2"}]}, r"parts\[0\]|refuses it"),
+        ({}, "rejected the value"),
+        ({"name": 5}, "rejected the value"),
+        ({"name": "a", "count": "5"}, r"count|rejected the value"),
+        ({"name": "a", "count": True}, r"count|rejected the value"),
+        ({"name": "a", "parts": [{"size": "2"}]}, r"parts\[0\]|rejected the value"),
         ({"name": "a", "more": 1}, r"{kind}\.more: {kind} has no such field"),
         ({"name": "a", "parts": [{"more": 1}]}, r"{kind}\.parts\[0\]\.more: {kind} has no such field"),
-        ({"name": "a", "when": "2024-02-29T12:00:00Z"}, r"when: expected datetime, found str|refuses it"),
-        ({"name": "a", "id": "00000000-0000-0000-0000-000000000005"}, r"id: expected UUID, found str|refuses it"),
+        ({"name": "a", "when": "2024-02-29T12:00:00Z"}, r"when: expected datetime, found str|rejected the value"),
+        (
+            {"name": "a", "id": "00000000-0000-0000-0000-000000000005"},
+            r"id: expected UUID, found str|rejected the value",
+        ),
     ],
 )
 def test_mismatched_values_are_not_converted(kind: Any, part: Any, fields: dict[str, Any], reason: str) -> None:
@@ -114,7 +117,7 @@ def test_unknown_fields_may_be_ignored_and_versions_upgraded(kind: Any, part: An
 @kinds
 def test_objects_of_other_classes_are_refused(kind: Any, part: Any) -> None:
     """Objects of subclasses and other classes are rejected."""
-    with pytest.raises(SchemaError, match=f"'key' cannot be put: expected {kind.__name__}, found {part.__name__}"):
+    with pytest.raises(SchemaError, match=f"'key' cannot be stored: expected {kind.__name__}, found {part.__name__}"):
         schema(kind).encode("key", part())
 
 
@@ -142,9 +145,9 @@ class Unchecked(pydantic.BaseModel):
 @pytest.mark.parametrize(
     ("value", "reason"),
     [
-        (Positional("a"), "Positional becomes list of 1, and a dict of its fields can be stored"),
-        (Computed(name="a"), "Computed refuses it: ValidationError"),
-        (Unchecked.model_construct(name=5), "Unchecked refuses it|does not become plain data"),
+        (Positional("a"), "Positional converts to list of 1, not to a dict of its fields"),
+        (Computed(name="a"), "Computed rejected the value: ValidationError"),
+        (Unchecked.model_construct(name=5), "Unchecked rejected the value|cannot be converted to plain data"),
         (Renamed(5), "a field cannot be stored as 'schema-version'"),
     ],
 )
@@ -169,5 +172,5 @@ def test_pydantic_1_models_are_refused() -> None:
     class Old(pydantic.v1.BaseModel):
         name: str
 
-    with pytest.raises(ConfigurationError, match="Old is a model of pydantic 1"):
+    with pytest.raises(ConfigurationError, match="Old is a pydantic 1 model"):
         schema(Old)

@@ -227,7 +227,8 @@ def test_attrs_classes_keep_their_aliases_and_validators() -> None:
     assert value == returned(Machine, value)
     assert {"name", "_secret", "parts", "volts", VERSION_ENTRY} == schema(Machine).encode("key", value).keys()
     with pytest.raises(
-        SchemaError, match=r"is no Machine: Machine\.parts\[0\]: Machine refuses it: ValueError: 'volts'"
+        SchemaError,
+        match=r"is not a valid Machine: Machine\.parts\[0\]: Machine rejected the value: ValueError: 'volts'",
     ):
         schema(Machine).decode("m", {VERSION_ENTRY: 1, "name": "a", "parts": [{"name": "b", "volts": -1}]})
 
@@ -237,7 +238,7 @@ def test_recursive_classes_are_supported() -> None:
     tree = Node("root", [Node("a", [Node("b")]), Node("c")])
     assert tree == returned(Node, tree)
     tree.children[0].parent = tree
-    with pytest.raises(SchemaError, match="'t' cannot be put: the Node contains itself, or is too deep"):
+    with pytest.raises(SchemaError, match="'t' cannot be stored: the Node contains itself or is nested too deeply"):
         schema(Node).encode("t", tree)
 
 
@@ -264,7 +265,7 @@ def test_floats_are_numbers() -> None:
     assert math.isclose(1.0, returned(Everything, Everything("", ratio=1)).ratio)
     assert isinstance(returned(Everything, Everything("", ratio=1)).ratio, float)
     for number in (2**53 + 1, 10**400):
-        with pytest.raises(SchemaError, match="an int that no float is equal to"):
+        with pytest.raises(SchemaError, match="an int that a float cannot represent"):
             schema(Everything).encode("key", Everything("", ratio=number))
 
 
@@ -295,7 +296,7 @@ def test_floats_are_numbers() -> None:
         ({"text": "", "by_name": {"a b": 1}}, "by_name['a b']", "expected Address, found int 1"),
         ({"text": "", "by_level": {3: []}}, "by_level[3]", "expected a value of Level, found int 3"),
         ({"text": "", "visited": {1}}, "visited", "expected set, found set of 1"),
-        ({"text": "", "visited": [{"street": ""}] * 2}, "visited", "expected a set, found equal elements in it"),
+        ({"text": "", "visited": [{"street": ""}] * 2}, "visited", "expected a set, found duplicate elements"),
         ({"text": "", "colours": {"pink"}}, "colours[an element]", "expected a value of Colour, found str 'pink'"),
         ({"text": "", "pair": [1]}, "pair", "expected tuple of 2, found list of 1"),
         ({"text": "", "pair": [1, 2]}, "pair[1]", "expected Address, found int 2"),
@@ -308,7 +309,7 @@ def test_a_mismatched_stored_value_is_reported_in_detail(fields: dict[Any, Any],
     stored = {VERSION_ENTRY: 1, **fields}
     with pytest.raises(SchemaError) as caught:
         schema(Everything).decode("ann", stored)
-    assert f"what is stored under 'ann' is no Everything: Everything.{field}: {reason}" == str(caught.value)
+    assert f"the value of 'ann' is not a valid Everything: Everything.{field}: {reason}" == str(caught.value)
     assert ("ann", field, stored) == (caught.value.key, caught.value.field, caught.value.value)
     assert isinstance(caught.value, EncodingError)
 
@@ -316,7 +317,7 @@ def test_a_mismatched_stored_value_is_reported_in_detail(fields: dict[Any, Any],
 @pytest.mark.parametrize("stored", [None, [], "text", 5])
 def test_a_stored_non_dict_is_reported_with_its_type(stored: object) -> None:
     """The error has the type of the stored value."""
-    with pytest.raises(SchemaError, match="under 'k' is no User: expected a dict of its fields, found"):
+    with pytest.raises(SchemaError, match="of 'k' is not a valid User: expected a dict of its fields, found"):
         schema(User).decode("k", stored)
 
 
@@ -332,7 +333,7 @@ def test_a_stored_non_dict_is_reported_with_its_type(stored: object) -> None:
 )
 def test_a_put_checks_the_annotations(value: Any, reason: str) -> None:
     """The put checks the annotations, so that no later read fails."""
-    with pytest.raises(SchemaError, match=f"'ann' cannot be put: {reason}") as caught:
+    with pytest.raises(SchemaError, match=f"'ann' cannot be stored: {reason}") as caught:
         schema(User).encode("ann", value)
     assert value is caught.value.value
 
@@ -341,7 +342,7 @@ def test_an_object_without_one_of_its_fields_is_refused() -> None:
     """The field was deleted from the object, or never set."""
     ann = User("Ann")
     del ann.name
-    with pytest.raises(SchemaError, match=r"'ann' cannot be put: User\.name: expected str, found nothing"):
+    with pytest.raises(SchemaError, match=r"'ann' cannot be stored: User\.name: expected str, found nothing"):
         schema(User).encode("ann", ann)
 
 
@@ -376,10 +377,13 @@ def test_older_versions_become_the_present_one() -> None:
 @pytest.mark.parametrize(
     ("stored", "reason"),
     [
-        ({VERSION_ENTRY: 4, "name": ""}, "it is of schema version 4, and this process knows 3"),
-        ({VERSION_ENTRY: 1, "name": ""}, r"it is of schema version 1; give upgrade=\{1: ...\} to make version 2 of it"),
-        ({"name": ""}, r"without 'schema-version': no typed map has put it; give upgrade=\{0: ...\}"),
-        ({VERSION_ENTRY: 2}, "the upgrade of version 2 failed: KeyError: 'first'"),
+        ({VERSION_ENTRY: 4, "name": ""}, "it has schema version 4, but this process supports only up to 3"),
+        (
+            {VERSION_ENTRY: 1, "name": ""},
+            r"it has schema version 1; pass upgrade=\{1: ...\} to convert it to version 2",
+        ),
+        ({"name": ""}, r"no 'schema-version', so no typed map wrote it; pass upgrade=\{0: ...\}"),
+        ({VERSION_ENTRY: 2}, "the upgrade from version 2 failed: KeyError: 'first'"),
         ({VERSION_ENTRY: 2, "first": "", "last": "", "age": ""}, r"User\.age: expected int, found str ''"),
         ({VERSION_ENTRY: "1"}, "schema-version: expected an int of at least 1, found str '1'"),
         ({VERSION_ENTRY: True}, "schema-version: expected an int of at least 1, found True"),
@@ -394,7 +398,7 @@ def test_versions_that_do_not_fit_are_refused(stored: dict[str, Any], reason: st
 
 def test_an_upgrade_that_returns_no_dict_is_an_error() -> None:
     """For example one that changes the fields in place, and returns None."""
-    with pytest.raises(SchemaError, match="the upgrade of version 1 must return a dict, not None"):
+    with pytest.raises(SchemaError, match="the upgrade from version 1 must return a dict, not None"):
         schema(User, version=2, upgrade={1: lambda _: None}).decode("key", {VERSION_ENTRY: 1})
 
 
@@ -403,8 +407,8 @@ def test_an_upgrade_that_returns_no_dict_is_an_error() -> None:
     [
         (0, {}, "version must be an int of at least 1, not 0"),
         (True, {}, "not True"),
-        (2, {2: full_name}, "upgrade has 2: it goes from a version to the next, up to 2"),
-        (3, {1: full_name}, "upgrade has 1, and no 2: that never becomes version 3"),
+        (2, {2: full_name}, "upgrade has the key 2: each key must be a version below 2"),
+        (3, {1: full_name}, "upgrade has 1 but not 2, so it cannot reach version 3"),
         (2, {1: "function"}, r"upgrade\[1\] must be callable"),
         (2, [full_name], "upgrade must be a dict"),
     ],
@@ -421,7 +425,7 @@ def test_invalid_versions_are_refused(version: int, upgrade: Any, reason: str) -
 @pytest.mark.parametrize(
     ("annotation", "reason"),
     [
-        (complex, "Made.field is annotated <class 'complex'>, which cannot be stored: use None, bool, int"),
+        (complex, "Made.field is annotated as <class 'complex'>, which cannot be stored: use None, bool, int"),
         (datetime.timedelta, "cannot be stored"),
         (OrderedDict[str, int], "cannot be stored"),
         (Pair, "cannot be stored"),
@@ -430,11 +434,11 @@ def test_invalid_versions_are_refused(version: int, upgrade: Any, reason: str) -
         (Colour | str, "a value of Colour and str are both stored as str, so a stored value could be either"),
         (User | Address, "User and Address are both stored as dict"),
         (list[int] | tuple[int, ...], "list and tuple are both stored as list"),
-        (dict[Address, int], "a Address cannot be the key of a dict that is stored"),
-        (set, r"add the type of the items, as in set\[str\]"),
+        (dict[Address, int], "a Address cannot be a key in a stored dict"),
+        (set, r"specify the item type, as in set\[str\]"),
         (Unstorable, "the values of Unstorable cannot be stored"),
         (Empty, "the values of Empty cannot be stored"),
-        (Literal[Colour.RED], "a Literal that is stored has"),
+        (Literal[Colour.RED], "a stored Literal can contain only"),
     ],
 )
 def test_a_field_that_cannot_be_stored_is_refused(annotation: Any, reason: str) -> None:
@@ -474,11 +478,11 @@ class Unannotated:
 @pytest.mark.parametrize(
     ("record_class", "reason"),
     [
-        (NoRecord, "NoRecord is no dataclass, attrs class, msgspec Struct or pydantic model"),
-        (int, "int is no dataclass"),
+        (NoRecord, "NoRecord is not a dataclass, attrs class, msgspec Struct or pydantic model"),
+        (int, "int is not a dataclass"),
         ("User", "a typed map needs a class, not 'User'"),
-        (Initialized, "Initialized.. needs given=, which is no field of it"),
-        (ByHand, "ByHand.. takes no name="),
+        (Initialized, "Initialized.. requires given=, which is not a field"),
+        (ByHand, "ByHand.. does not accept name="),
         (Unannotated, "Unannotated.name has no annotation"),
     ],
 )
@@ -557,5 +561,5 @@ def test_a_naive_datetime_is_refused_for_a_field_with_a_zone() -> None:
     class Wrong:
         when: Annotated[datetime.datetime | None, BERLIN]
 
-    with pytest.raises(ConfigurationError, match=r"Wrong\.when: one time zone belongs to one datetime"):
+    with pytest.raises(ConfigurationError, match=r"Wrong\.when: annotate a datetime with one time zone"):
         Schema(Wrong, 1, {}, False)

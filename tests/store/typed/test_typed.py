@@ -107,7 +107,7 @@ async def test_nothing_is_proposed_that_does_not_fit(store: Store, users: TypedS
         users.compare_and_set("k", wrong, ANN),
         users.update({"a": ANN, "k": wrong}),
     ):
-        with pytest.raises(SchemaError, match=r"'k' cannot be put: User\.name: expected str, found int 5"):
+        with pytest.raises(SchemaError, match=r"'k' cannot be stored: User\.name: expected str, found int 5"):
             await attempt
     with pytest.raises(EncodingError, match="update takes a mapping"):
         await users.update([])  # type: ignore[arg-type]  # the point
@@ -127,7 +127,7 @@ async def test_an_object_that_is_far_too_large_is_refused_at_once(store: Store) 
     for heap in (Heap(far), Heap([far]), Heap(names=dict.fromkeys(map(str, range(len(far)))))):  # type: ignore[arg-type]  # the point
         with pytest.raises(ValueTooLargeError, match=r"a value for 'k' cannot be stored: a .* of 1048577 items takes"):
             await heaps.put("k", heap)
-    with pytest.raises(ValueTooLargeError, match="an update of 2000 keys"):
+    with pytest.raises(ValueTooLargeError, match="the update has 2000 keys"):
         await heaps.update({str(number): far for number in range(2000)})
 
 
@@ -135,7 +135,7 @@ async def test_a_mismatched_stored_value_raises_and_can_be_corrected(store: Stor
     """Readers of the value get an error. The key can be listed, and the value corrected."""
     await store.put("users/bad", {VERSION_ENTRY: 1, "name": 5})
     await users.put("good", ANN)
-    bad = "what is stored under 'bad' is no User"
+    bad = "the value of 'bad' is not a valid User"
     with pytest.raises(SchemaError, match=bad):
         users["bad"]
     with pytest.raises(SchemaError, match=bad):
@@ -203,8 +203,8 @@ async def test_on_error_skips_mismatched_values(store: Store, users: TypedStore[
     users.subscribe(lambda change: told.append(change.key), since=0, on_error=lambda error: errors.append(error))  # type: ignore[arg-type]  # of this kind here
     await settle()
     assert ["ann", "bob"] == told
-    assert [("ben", "it is of schema version 2")] * 5 == [
-        (error.key, str(error).partition(": ")[2][:25]) for error in errors
+    assert [("ben", "it has schema version 2")] * 5 == [
+        (error.key, str(error).partition(": ")[2][:23]) for error in errors
     ]
 
 
@@ -223,7 +223,7 @@ async def test_an_on_error_that_raises_ends_the_loop(store: Store, users: TypedS
         with pytest.raises(LookupError, match="bad"):
             await anext(changes)
     for call in (users.items, users.values, users.watch):
-        with pytest.raises(ConfigurationError, match="on_error must be a plain function"):
+        with pytest.raises(ConfigurationError, match=r"on_error must be a regular \(non-async\) function"):
             call(on_error=wait)
 
 
@@ -360,7 +360,7 @@ async def test_two_schema_versions_coexist_during_an_upgrade(store: Store, repli
     await old.put("ann", ANN)
     assert Person("Ann") == new["ann"]
     await new.put("ann", new["ann"])
-    with pytest.raises(SchemaError, match="it is of schema version 2, and this process knows 1"):
+    with pytest.raises(SchemaError, match="it has schema version 2, but this process supports only up to 1"):
         old["ann"]
 
 

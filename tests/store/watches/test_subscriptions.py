@@ -367,7 +367,7 @@ async def test_a_revision_that_does_not_exist_ends_the_subscription(store: Store
     with structlog.testing.capture_logs() as logs:
         store.subscribe(notes.changes.append, since=100, on_error=notes.errors.append)
         await settle()
-    assert ["revision 100 is in the future: the newest is 1"] == [str(error) for error in notes.errors]
+    assert ["revision 100 is in the future; the latest revision is 1"] == [str(error) for error in notes.errors]
     assert [FutureRevisionError] == [type(error) for error in notes.errors]
     assert ["warning"] == [line["log_level"] for line in logs]
     await store.put("key", 2)

@@ -297,7 +297,7 @@ async def test_a_bookmark_of_another_peer_is_waited_for(
 async def test_a_revision_that_does_not_exist_is_refused(store: Store) -> None:
     """As by ``get(revision=)``. The newest revision is accepted."""
     await store.put("key", 1)
-    with pytest.raises(ConfigurationError, match="revision 2 is in the future: the newest is 1"):
+    with pytest.raises(ConfigurationError, match="revision 2 is in the future; the latest revision is 1"):
         async with store.watch(since=2):
             pytest.fail("entered")
     async with store.watch(since=1) as changes:
