@@ -56,9 +56,9 @@ class Store(Map[replikv.Store, Any]):
     such as ``store[key]`` and :meth:`items`, are served from this process's replica. They may lag behind the latest
     committed state, but they always reflect the operations that this process has completed.
 
-    All other operations go through the cluster, and work on any peer. Unless documented otherwise, a write returns once
-    a majority has it on disk and this replica has applied it. It takes effect only once, however often the network
-    fails, and it can raise these errors:
+    All other operations work on any peer. Unless documented otherwise, a write returns once a majority has it on disk
+    and this replica has applied it. It takes effect only once, however often the network fails, and it can raise these
+    errors:
 
     - EncodingError or ValueTooLargeError: the key or value cannot be stored. Nothing was proposed.
     - LeaseExpiredError: the given lease has expired or was revoked. Nothing was changed.

@@ -147,7 +147,7 @@ class Startup:
         """Prepare the first start by generating an incarnation and writing the identity and initial membership."""
         node_id = self._config.node_id
         if node_id is None:
-            raise ConfigurationError(f"node_id is missing: {self._data_dir} is empty, so it cannot be read from there")
+            raise ConfigurationError(f"node_id is missing: {self._data_dir} is empty, and the first start needs one")
         address = self._config.address or (self._config.members[node_id] if self._config.members else "")
         if self._config.members is None:
             cluster_id = SYSTEM.get().new_id()

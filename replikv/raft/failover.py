@@ -5,9 +5,9 @@ then applies these rules:
 
 1.  A voter that receives such a report forgets its leader, and so stops ignoring candidates (thesis 4.2.3). The next
     message from a leader reverts this.
-2.  The voter with the lowest node id requests pre-votes immediately. If the next voter rejects that request because its
-    own log is longer, it requests pre-votes itself. Otherwise the voters campaign one after another, staggered over a
-    few ticks to avoid a split vote.
+2.  The remaining voter with the lowest node id requests pre-votes immediately. If the next voter rejects that request
+    because its own log is longer, it requests pre-votes itself. Otherwise the voters campaign one after another,
+    staggered over a few ticks to avoid a split vote.
 3.  A request that was ignored because it arrived before the report is answered when the report arrives.
 4.  These rules stop applying when the term changes, or after an election timeout. The regular election timer keeps
     running throughout.

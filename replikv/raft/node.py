@@ -245,7 +245,7 @@ class RawNode:
         return reconfiguration.apply(self.raft, entry)
 
     def applied(self, entries: tuple[Entry, ...] | list[Entry]) -> None:
-        """Report that these entries have been applied. Entries must be reported in the order ``ready`` returns them."""
+        """Report that these entries were applied. They must be the next ones that ``ready`` returned, in order."""
         if entries:
             self.raft.applied_to(entries[-1].index)
             if self.raft.role is Role.LEADER:

@@ -234,7 +234,7 @@ def test_calls_of_trio_name_the_api_for_asyncio() -> None:
             ):
                 with pytest.raises(ConfigurationError, match=r"from replikv\.aio"):
                     make(cluster.store, "name")
-            with pytest.raises(ConfigurationError, match=r"of replikv\.aio"):
+            with pytest.raises(ConfigurationError, match=r"if you use replikv\.aio"):
                 replikv.Contenders(cluster.store, "name/", 10.0)  # type: ignore[arg-type]
             with pytest.raises(WrongThreadError, match=r"from replikv\.aio"):
                 blocking.Cluster("b").start()

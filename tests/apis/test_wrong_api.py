@@ -17,7 +17,7 @@ from replikv import ConfigurationError, aio, blocking
 @pytest.mark.parametrize("api", [replikv, aio])
 def test_a_plain_with_names_the_api_for_threads(api):
     """A script that imports its Cluster from the wrong package gets the right one's name."""
-    with pytest.raises(TypeError, match=r"needs 'async with': .* replikv\.blocking"), api.Cluster("a"):
+    with pytest.raises(TypeError, match=r"needs 'async with'[:;] .* replikv\.blocking"), api.Cluster("a"):
         pass
 
 

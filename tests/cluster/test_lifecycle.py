@@ -629,7 +629,7 @@ async def test_a_directory_that_is_a_file_is_refused(tmp_path: Path) -> None:
         ({"node_id": "a", "members": {"a": ""}}, "address"),
         ({"node_id": "a", "members": {"a": 5}}, "address"),
         ({"node_id": "a", "members": {"a": "x", "b": "x"}}, "same address"),
-        ({"node_id": "a", "members": {"a": "x"}, "address": "y"}, "contradicts"),
+        ({"node_id": "a", "members": {"a": "x"}, "address": "y"}, "conflicts with"),
         ({"node_id": "a", "members": ["a", "b"]}, r"members must be a dict.*not \['a', 'b'\]"),
         ({"node_id": "a", "settings": {"zone": "b"}}, "settings must be a Settings.*not {'zone': 'b'}"),
         ({"node_id": "a", "machine": list}, "machine must be an instance of a StateMachine subclass"),

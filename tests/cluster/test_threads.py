@@ -178,7 +178,7 @@ async def test_the_next_address_of_a_name_is_tried() -> None:
     try:
         async with listener, await Dialer().connect("some.name", port) as stream:
             assert ("127.0.0.1", port) == stream.socket.getpeername()
-        with pytest.raises(OSError, match=r"no address of some\.name answers") as caught:
+        with pytest.raises(OSError, match=r"cannot connect to any address of some\.name") as caught:
             await Dialer().connect("some.name", port)
         assert isinstance(caught.value.__cause__, ExceptionGroup)
     finally:

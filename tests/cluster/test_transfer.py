@@ -56,7 +56,7 @@ async def test_only_a_voter_may_lead(autojump_clock: trio.abc.Clock) -> None:
     """The error lists the possible members."""
     async with running() as peers:
         leader, _ = await settled(peers)
-        with pytest.raises(ConfigurationError, match="'x' is not a voter of this cluster: choose one of a, b, c"):
+        with pytest.raises(ConfigurationError, match="'x' is not a voter of this cluster; choose one of a, b, c"):
             await leader.transfer_leadership("x")
 
 

@@ -163,7 +163,7 @@ def test_a_member_that_never_connected_blocks_every_upgrade_but_the_first() -> N
     leader.meet("c", knowing(1, 3))
     assert [] == leader.tick()
     assert {
-        "b": "has never announced its versions: start it once, or remove it"
+        "b": "has never announced its versions; start it once, or remove it"
     } == leader.settings_keeper.blocking_members()
     leader.meet("b", knowing(1, 3))
     assert [Versions(1, 3)] == leader.tick()
@@ -177,7 +177,7 @@ def test_versions_in_a_hello_override_recorded_ones() -> None:
     leader.tick()
     assert Versions(1, 2) == leader.replica.cluster_settings.versions
     assert {
-        "b": "has a StateMachine of version 2: restart it with the newer program"
+        "b": "has a StateMachine of version 2; restart it with the newer program"
     } == leader.settings_keeper.blocking_members()
 
 
@@ -186,7 +186,7 @@ def test_the_doctor_gets_the_reason_for_a_blocked_upgrade() -> None:
     leader = Leader({"b": knowing(0, 3), "c": knowing(1)}, Machine())
     leader.tick()
     assert {
-        "b": "knows commands of version 0 only: restart it with a newer replikv",
+        "b": "supports only command version 0; restart it with a newer replikv",
         "c": "has no StateMachine; start it with the same machine= as the other members",
     } == leader.settings_keeper.blocking_members()
 

@@ -221,7 +221,7 @@ def test_a_daily_job_runs_once_when_the_clock_changes(start, expected):
         (lambda schedule: schedule.every(hours=1, cut_off=True), "cut_off must be"),
         (lambda schedule: schedule.every(hours=1, name="a/b")(print), "name="),
         (lambda schedule: schedule.every(hours=1)(lambda a, b: None), "takes no arguments or a single Run"),
-        (lambda schedule: [schedule.every(hours=1)(print) for _ in "ab"], "job 'print' already"),
+        (lambda schedule: [schedule.every(hours=1)(print) for _ in "ab"], "already has a job 'print'"),
         (lambda schedule: Schedule(aio.Cluster("a")), "replikv.aio.recipes"),
     ],
 )

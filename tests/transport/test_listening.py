@@ -195,7 +195,7 @@ def test_an_invalid_secret_raises_at_once(variable: pytest.MonkeyPatch) -> None:
     """An invalid secret raises at once, also an empty variable, because without a secret any process could join."""
     with pytest.raises(ConfigurationError, match="secret has 5 bytes"):
         Cluster("a", secret="short")
-    with pytest.raises(ConfigurationError, match="contradict each other"):
+    with pytest.raises(ConfigurationError, match="cannot be combined"):
         Cluster("a", secret=SECRET, transport=TcpTransport())
     for text in ("", "\n"):
         variable.setenv(SECRET_VARIABLE, text)

@@ -6,7 +6,8 @@ event                                       what the peer does
 refused by an unrecognized peer             stays if it has a leader or its cluster has an origin; otherwise as below
 refused before its incarnation is bound     stays if it has a leader (the refusing peer is lagging); otherwise rejoins
 removed for being unreachable               rejoins
-removed on request                          rejoins if its arguments allow that; otherwise fails with RemovedError
+removed on request                          fails with RemovedError if it was running; a later start rejoins if its
+                                            arguments ask for that
 removed for a reason no longer known        rejoins with ``expires`` and configured addresses; otherwise as on request
 its node id is bound to other data          rejoins if it is in-memory, has an empty disk and ``replaces`` is set, has
                                             an older disk, or was interrupted while joining; otherwise fails with

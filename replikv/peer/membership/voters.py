@@ -291,7 +291,7 @@ class VoterManager:
 
     @property
     def settled(self) -> bool:
-        """Whether member liveness is known, because every member has responded or an election timeout has passed."""
+        """Whether this leader knows who is alive: it has heard from every member or led for an election timeout."""
         raft = self._node.raft
         if raft.term != self._term:
             return False

@@ -29,7 +29,7 @@ function next(job, now) {
 function last(run, now) {
   if (!run) return "no runs yet";
   const took = run.duration_s < 2 ? `${Math.round(run.duration_s * 1000)} ms` : duration(run.duration_s);
-  return `started${duration(now - run.started)} ago on ${visible(run.node)}${run.duration_s === null ? "" : `, took ${took}`}`;
+  return `started ${duration(now - run.started)} ago on ${visible(run.node)}${run.duration_s === null ? "" : `, took ${took}`}`;
 }
 
 const moment = (seconds) => (seconds ? new Date(seconds * 1000).toLocaleString() : null);
