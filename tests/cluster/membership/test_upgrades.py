@@ -110,7 +110,7 @@ async def test_a_new_command_waits_for_the_end_of_a_rolling_upgrade(
             assert b"unknown" == await upgraded.propose(b"double")
             assert 1 == upgraded.machine_version == upgraded.status().machine_version
             assert [
-                f"{other} blocks newer commands that {node_id} supports: it has a StateMachine of version 1:"
+                f"{other} blocks newer commands that {node_id} supports: it has a StateMachine of version 1;"
                 " restart it with the newer program"
                 for other in ("bc" if node_id == "a" else "c")
             ] == upgraded.doctor()
