@@ -11,7 +11,10 @@ __all__ = ["Actor"]
 
 
 class Actor(abc.ABC):
-    """A workload that runs as a task in a random process, and moves to another random process when that task ends."""
+    """A workload that runs as a task in a randomly chosen process.
+
+    Whenever the task finishes or its process exits, the workload starts again in a newly chosen process.
+    """
 
     stops_with_faults = False
 

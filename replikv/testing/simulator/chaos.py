@@ -1,4 +1,7 @@
-"""Fault injection. These faults destroy data only if the cluster can tolerate it; see ``disasters.py`` for the rest."""
+"""Fault injection.
+
+These faults destroy data only if the cluster can tolerate the loss. More destructive faults are in ``disasters.py``.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,10 @@ _STATE_CHANGES: Final = frozenset(
         *("snapshot installed", "disk went back in time", "job begun"),
     }
 )
-"""The events that may trigger a targeted fault (an "ambush"). All but the last are log events."""
+"""The events that may trigger an "ambush", which is a fault injected right after the event.
+
+All of them are log events, except for "job begun".
+"""
 
 FAULTS: Final = frozenset(
     {
@@ -135,7 +141,11 @@ class Chaos:
         self._partition_links(between([host], self.site.hosts), seconds, "isolation")
 
     def _straggle(self, straggler: Host, victim: Host) -> Script:
-        """Partition an initial member after its first hellos or its vote, until ``victim`` has lost its data."""
+        """Make an initial member, ``straggler``, miss the rest of the bootstrap.
+
+        It is partitioned right after it has sent its first hellos or cast its vote, and is reconnected once ``victim``
+        has lost its data.
+        """
         world, random, hosts = self.world, self.random, self.site.hosts
         victim.down = random.random() < 0.5
         others = [host for host in hosts if host not in (straggler, victim)]
@@ -169,7 +179,10 @@ class Chaos:
         reconnect()
 
     def _start_twice(self, early: Host, late: Host) -> Script:
-        """Wipe and restart one initial member before the last one starts, when it has no data to lose yet."""
+        """Wipe and restart the initial member ``early`` before the initial member ``late`` has started.
+
+        At that point, ``early`` has no data to lose.
+        """
         late.down = True
         yield 0.6
         early.lose_disk()
@@ -325,7 +338,7 @@ class Chaos:
         if options.lease_reads and not (
             options.holders or options.users or options.jobs or host.workers or options.disposable
         ):
-            # skipped in runs with other leases, whose holders cannot detect a suspend
+            # Simulate a host suspend, unless the run also uses ordinary leases, whose holders cannot detect one.
             self.world.counts["machines suspended"] += 1
             host.offset_s -= seconds * host.rate
             host.asleep_s += seconds * host.rate
@@ -434,7 +447,10 @@ class Chaos:
                 self.world.after(self._draw_duration_s(), self._revert, host, node, copy, index)
 
     def _revert(self, host: Host, node: ObservedNode, copy: Volume, index: int) -> None:
-        """Roll a disk back once the other voters hold all of its entries, which is the case docs/recovery.md covers."""
+        """Roll a disk back to ``copy``, provided that the other voters hold all of the disk's log entries.
+
+        This is the kind of rollback that docs/recovery.md covers.
+        """
         oracle, leader, own = self.site.oracle, self.site.leader(), host.volume.durable
         if self.world.faults_ended or max(oracle.memberships) != index or host.volume.incarnation != node.incarnation:
             return
@@ -476,7 +492,7 @@ class Chaos:
         action = "resume" if job.state.paused else self.random.choice(("run", "pause"))
         due_in_s = job.state.next - job.clock() - 0.03 * self.random.random()
         self.world.after(
-            min(max(0.0, due_in_s), 1.5),  # timed to race with the claim for the job's next run
+            min(max(0.0, due_in_s), 1.5),  # timed to race with the scheduler as it claims the job's next run
             self.operator.call,
             f"{action} {job.name}",
             lambda cluster: steer_job(cluster.store, job.name, action),

@@ -27,7 +27,7 @@ class Deployer:
         """Return whether the processes on these hosts may shut down simultaneously.
 
         If no other faults are injected, it is enough for one other host to be ready. Otherwise the rule is stricter,
-        because a fault can prevent a member from giving up its vote.
+        because a fault can prevent a voter from demoting itself to a learner before it exits.
         """
         site, options = self._site, self._world.options
         if not options.disposable:

@@ -63,7 +63,7 @@ class Disasters:
         return True
 
     def copied(self) -> bool:
-        """Start a second process on a cloned directory. It must exit as soon as it connects to the original."""
+        """Start a second process on a cloned directory, and check that it exits once it connects to the original."""
         options, site, original = self._options, self._site, self._random.choice(self._hosts)
         slow = 12 * (options.delay_s + options.jitter_s + options.turn_s) > site.settings.election_timeout_s
         if options.in_memory or slow or original.volume.flipped:
@@ -87,7 +87,7 @@ class Disasters:
         if self._random.random() < 0.4:
             settings, node_id = dataclasses.replace(settings, cluster_name="other"), "intruder"
         elif self._options.start == "expect":
-            # with expect=, it is allowed to replace a member that lost its disk
+            # with expect=, a new peer is allowed to replace a member that lost its disk
             arguments["expect"] = self._options.peers
         self._expect_rejected(
             "intruders end", Volume(SimulatedDisk(self._random)), node_id=node_id, settings=settings, **arguments
@@ -95,7 +95,10 @@ class Disasters:
         return True
 
     def relisted(self) -> bool:
-        """Start an empty process with its own members= list. It must join the existing cluster that join= points to."""
+        """Start a process with an empty disk and a different ``members=`` list than the cluster's.
+
+        The process must join the existing cluster that ``join=`` points to.
+        """
         if self._options.old_peers or self._options.backup:
             return False
         volume, settings = Volume(SimulatedDisk(self._random)), self._site.settings
@@ -148,13 +151,16 @@ class Disasters:
             process.finish()
 
     def majority(self) -> bool:
-        """Wipe all hosts but one, which is partitioned at first. The wiped hosts must not bootstrap a new cluster."""
+        """Wipe all hosts but one, and check that the wiped hosts do not bootstrap a new cluster.
+
+        The surviving host may be partitioned from them at first.
+        """
         if self._options.start == "members" or len(self._hosts) < 2:
             return False  # with only members=, an empty majority is expected to bootstrap
         survivor = self._random.choice(self._hosts)
         if (
             survivor in self._site.initial_hosts or self._options.start == "expect"
-        ):  # a bootstrap contacts later members, but does not wait for them
+        ):  # bootstrapping peers contact members that joined later, but do not wait for them to respond
             self._site.network.partition(
                 between([survivor], self._hosts), self._random.choice((0.5, 3.0, _OBSERVE_S)), "survivor"
             )
@@ -182,7 +188,7 @@ class Disasters:
             host.start()
         self._world.advance(1.0)
         nodes = [node for host in self._hosts for process in host.processes.values() for node in process.nodes.values()]
-        # a new process joined the old cluster in time
+        # the old cluster survives if one of the new processes joined it in time
         if any(node.driver.admission.origin == self._origin for node in nodes):
             self._expect_writable_or_diagnosed(self._hosts)
         else:
@@ -229,7 +235,10 @@ class Disasters:
         return True
 
     def failover(self) -> bool:
-        """Check that one follower falsely suspecting the leader has no effect, then that real failover is fast."""
+        """Check that the leader stays in office when a single follower wrongly suspects that it has died.
+
+        Then kill the leader, and check that a new one is elected in less than an election timeout.
+        """
         options, site, world = self._options, self._site, self._world
         timeout_s = site.settings.election_timeout_s
         slow = 12 * (options.delay_s + options.jitter_s + options.turn_s + options.write_s) > timeout_s

@@ -55,7 +55,7 @@ class Volume:
         """The writes in progress, which may or may not have reached the disk."""
         self.flipped = False
         self.outdated_incarnation = ""
-        """The incarnation that marked this disk as outdated."""
+        """The incarnation of the peer that found this disk to be rolled back, and marked it as outdated."""
         self.hangs_since = self.hangs_until = 0.0
         self.leases: dict[tuple[Path, str], dict[int, None]] = {}
 
@@ -102,7 +102,7 @@ class Mount:
             file.close()
 
     def delay_s(self) -> float:
-        """Return a random duration for one half of a blocking call."""
+        """Return a random delay to insert before or after a blocking disk call, to simulate the time it takes."""
         return self.process.host.random.random() * self.process.world.options.write_s
 
     @property
@@ -111,7 +111,7 @@ class Mount:
         return self.process.world.now < self.volume.hangs_until and not self.process.exited
 
     async def wait(self) -> None:
-        """Sleep for one half of a blocking call, and then for as long as the disk is hung."""
+        """Sleep for a random disk delay (see :meth:`delay_s`), and then for as long as the disk is hung."""
         await trio.sleep(self.delay_s())
         while self.hangs:  # noqa: ASYNC110
             await trio.sleep(_HANG_POLL_S)
@@ -254,7 +254,7 @@ class SimulatedPersister(Persister):
 
 
 class SimulatedLeaseNotes(LeaseNotes):
-    """Lease notes that are kept in memory, and survive until the host loses power."""
+    """An in-memory record of the leases that a process holds. It survives restarts, but not a power failure."""
 
     def __init__(self, mount: Mount, directory: Path, incarnation: str) -> None:
         self._run = mount.process

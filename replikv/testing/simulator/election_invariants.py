@@ -37,8 +37,8 @@ class ElectionInvariants(Invariants):
         self._leaders_seen: dict[int, str] = {}
         # Maps each node id to the last term in which its election was checked.
         self._elected: dict[str, int] = {}
-        # Maps each node id to the term and configuration in which it is leader, and the tick at which that period
-        # started.
+        # Maps each node id to ((term, membership index), tick). The tick is when the node started leading in that term
+        # with that membership.
         self._leading: dict[str, tuple[tuple[int, int], int]] = {}
 
     def observe(self, raft: Raft) -> None:

@@ -1,7 +1,7 @@
-"""Focused seeds, each of which targets one rule with a light load and the faults that the rule must survive.
+"""Focuses, which are option presets that each target one rule, using a light load and the faults relevant to that rule.
 
-A uniform mix of faults almost never exercises a rule that requires three rare events in a row. Consecutive seeds cycle
-through the focuses, so any sweep of a few dozen seeds covers all of them.
+A uniform mix of faults almost never exercises a rule that requires three rare events in a row. Consecutive random seeds
+cycle through the focuses, so any sweep of a few dozen seeds covers all of them.
 """
 
 from __future__ import annotations
@@ -54,7 +54,11 @@ class Focus:
 
 
 def _deal(seed: int, name: str, choices: tuple[object, ...]) -> object:
-    """Deal one of ``choices`` per cycle of seeds from a shuffled deck, so that even a short sweep covers them all."""
+    """Pick the value of the option ``name`` for a seed from ``choices``.
+
+    Each time a focus comes up again, it gets the next value in a shuffled order, like a card dealt from a deck. This
+    way, even a short range of seeds covers all the choices.
+    """
     cycle, position = divmod(seed, len(_CYCLE))
     deck, card = divmod(cycle, len(choices))
     return Random(f"{name} {position} {deck}").sample(choices, len(choices))[card]  # noqa: S311
@@ -291,7 +295,7 @@ FOCUSES: Final = {
 }
 
 _DOUBLED: Final = ("bootstrap", "deploy", "recovery", "identity", "jobs")
-"""The focuses that get a second seed in each cycle, because they have the most variants."""
+"""The focuses that appear twice in the cycle of focuses, because they have the most variants."""
 _MIXED: Final = (*list(FOCUSES)[:-1], *_DOUBLED)
 _CYCLE: Final = [
     *(name for position, focus in enumerate(_MIXED) for name in (focus, *["none"] * (position % 3 == 0))),
@@ -300,5 +304,8 @@ _CYCLE: Final = [
 
 
 def focus_of(seed: int) -> str:
-    """Return the focus for a seed. About a fifth of all seeds have the focus "none" and draw from all faults."""
+    """Return the name of the focus (the option preset) that a seed uses.
+
+    About a fifth of all seeds have the focus "none", and draw from all faults.
+    """
     return _CYCLE[seed % len(_CYCLE)]

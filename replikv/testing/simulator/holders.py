@@ -166,7 +166,7 @@ class LeaseHolder(Actor):
             await self._wait(held, random.uniform(0.02, 0.2))
 
     async def _use(self, lock: str, token: int, held: HeldLease, should_continue: Callable[[], bool]) -> None:
-        """Make repeated fenced writes of the token while the lock is held."""
+        """Repeatedly write the fencing token to a key while the lock is held. Each write is fenced by that token."""
         store = self._store
         while should_continue():
             await self._wait(held, self.random.expovariate(2 / held.ttl_s))

@@ -72,7 +72,7 @@ class Site:
         self.long_leases: list[tuple[Process, Lease]] = []
         """Leases whose TTL is longer than the waiting period for a quorum recovery."""
         self.has_operator = True
-        """Whether the simulated operator manages this site. False during drills, which manage it themselves."""
+        """Whether the simulated operator manages this site. False during drills (the scenarios in ``drills/``)."""
         self.removals: set[str] = set()
         """The node ids that the operator has asked to remove."""
         # The history of the service's DNS records, as (time of change, addresses) pairs.
@@ -138,15 +138,15 @@ class Host(BaseHost):
         self.deleted = False
         """Whether the host is a deleted pod, which disappears when its last process exits."""
         self.joins = number > options.peers
-        """Whether the host starts with only ``join=`` in runs where the initial members use only ``members=``."""
+        """Whether the host starts with ``join=`` instead of ``members=``. Used only if ``start`` is ``members``."""
         self.learner = False
         """Whether the host joins with ``learner=True``."""
         self.start_mode: Literal["usual", "join", "directory"] = "usual"
-        """Which arguments the next start uses: the run's usual ones, only ``join=``, or only the data directory."""
+        """How the next start locates the cluster: with the usual arguments, by ``join=``, or from the stored data."""
         self.join_override: list[str] = []
         """Addresses to pass as ``join=`` at the next start, instead of the service name."""
         self.errors: list[ReplikvError] | None = None
-        """The list that collects the exit error when a drill expects the process to exit, and None otherwise."""
+        """A list that collects the errors that processes exit with, or None unless a scenario expects such an exit."""
         self.has_lost_disk = False
         """Whether the host has ever lost a disk."""
         self.may_reach_other_cluster = False
@@ -215,7 +215,7 @@ class Host(BaseHost):
         site, random, options = self.site, self.random, self.world.options
         core: dict[str, Any] = {"pre_vote": not options.plain}
         if options.own_limits and (most := random.choice((150, 600, None))):
-            core["entry_bytes_max"] = most  # this peer can replicate larger entries only through a snapshot
+            core["entry_bytes_max"] = most  # entries above this size can be replicated only through a snapshot
         name = f"{self.name}/{slot}" if self.workers else self.name
         process = self.processes[slot] = Process(self, name, self.volume, site.oracle, core=core, old=self.old)
         arguments = process.arguments = self.arguments()
@@ -348,7 +348,7 @@ class Host(BaseHost):
         self.world.after(0.0, self.cut_power)
 
     def _on_exit(self, process: Process, error: BaseException | None) -> None:
-        """Check that a process exited for a legitimate reason, and follow the advice in its error message."""
+        """Check that a process exited for a legitimate reason, and do what its error message tells an operator to."""
         world, options = self.world, self.world.options
         self.kill(process)
         while isinstance(error, BaseExceptionGroup):

@@ -1,4 +1,7 @@
-"""Scheduled jobs, checked against the guarantees in docs/jobs.md by comparing each claimed run with earlier runs."""
+"""Simulated scheduled jobs, which are checked against the guarantees in docs/jobs.md.
+
+Whenever a process claims a run of a job, that run is compared with the job's earlier runs.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ from replikv.testing.simulator.world import EPOCH, SKEW_S, BaseHost, InvariantVi
 __all__ = ["LATE_S", "JobError", "Jobs"]
 
 LATE_S: Final = 1.0
-"""How late a run may be before ``missed="skip"`` skips it. This overrides the real limit of one minute."""
+"""How late a job's run may start before ``missed="skip"`` skips it. This overrides the real limit of one minute."""
 _SLACK_S: Final = 1e-3
 
 
@@ -41,7 +44,7 @@ class _Job:
     state: JobState = dataclasses.field(default_factory=JobState)
     """The job's state at the latest revision."""
     token: int = 0
-    """The revision at which the last run was claimed, or 0 if no claim has been observed."""
+    """The revision at which the job's last run was claimed, or 0 if no claim has been observed."""
     calls: dict[int, RunOutcome] = dataclasses.field(default_factory=dict)
     """Maps the token of each started run to its outcome, which is "cut off" until the job function finishes."""
     active: tuple[Process, Run] | None = None
@@ -59,7 +62,7 @@ class Jobs:
         self._world = world = oracle.world
         self._random = random = world.random("jobs")
         kinds: list[Missed] = random.sample(("once", "all", "skip"), 3)
-        count = 0 if world.options.own_limits else world.options.jobs  # small limits could starve them
+        count = 0 if world.options.own_limits else world.options.jobs  # low per-peer limits could starve the jobs
         self.jobs = [
             _Job(f"j{number}", random.choice((0.5, 1.5)), kinds[number % 3], random.choice(("skip", "repeat")))
             for number in range(count)
@@ -166,8 +169,8 @@ class Jobs:
     def _check_outcome(self, job: _Job, before: JobState) -> None:
         outcome, truth = job.state.outcome, job.calls.get(job.token, "not begun")
         self._world.counts[f"runs recorded as {outcome}"] += 1
-        # A new holder records a run as "cut off" without knowing its real outcome, which only the process that ran it
-        # knows.
+        # A process that takes over a job records the unfinished run as "cut off". Only the process that started that
+        # run knows its real outcome.
         guessed = before.outcome == "running" and outcome == "cut off" and job.state.duration_s < 0
         if outcome != truth and not guessed:
             violated(

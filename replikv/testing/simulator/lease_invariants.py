@@ -65,7 +65,7 @@ class LeaseInvariants:
         self._rate_max = 1 + options.drift
         self._clocks_agree = options.drift <= SAFE_DRIFT_MAX
         self.chosen: dict[int, int] = {}
-        """Maps internal lease numbers to ids, for leases with a client-chosen id. Such ids are never reused."""
+        """For leases with a client-chosen id, maps the internal lease number to that id. These ids are never reused."""
         # Maps each lease to (time the request was sent, granted TTL), in simulated time.
         self._promised: dict[int, tuple[float, float]] = {}
         # Maps each ended lease to (time the first replica applied the revocation, whether a leader initiated it).

@@ -26,7 +26,10 @@ P = ParamSpec("P")
 
 
 def _check(method: Callable[Concatenate[Observer, P], None]) -> Callable[Concatenate[Observer, P], None]:
-    """Decorate a check so that it is skipped in a killed process, and so that the peer cannot catch its failure."""
+    """Decorate a check so that it is skipped in a killed process.
+
+    If the check raises, the exception fails the simulation directly, so that the peer's code cannot catch it.
+    """
 
     @functools.wraps(method)
     def checked(self: Observer, /, *arguments: P.args, **more: P.kwargs) -> None:
@@ -111,7 +114,10 @@ class Observer(ObservedNode):
 
 
 class ObservedApplier(Applier):
-    """An Applier that reports to the oracle, and can pause partway through an entry even if it has few commands."""
+    """An Applier that reports to the oracle.
+
+    It checks the clock after every command, so it can pause partway through even a small log entry.
+    """
 
     commands_per_clock_check = 1
     observer: Observer

@@ -58,7 +58,8 @@ class Operator:
             if len(ids) > 2:
                 self._propose(leader, [MemberChange(ChangeKind.REMOVE, some[0])], Transition.AUTO)
         elif membership.joint:
-            # Always leaving the joint configuration here would mask a leader that fails to leave it (etcd#12136).
+            # If the operator always ended the joint configuration, it would mask a leader that fails to do so
+            # automatically (etcd#12136).
             if not membership.auto_leave:
                 self._propose(leader, [], Transition.AUTO)
         elif spares and random.random() < 0.5:
@@ -143,7 +144,7 @@ class Operator:
     def _may_remove(self, node_ids: list[str]) -> bool:
         """Return whether these members may be removed, and record the request if so.
 
-        If members are disposable, the first one must stay, for the same reason that ``Chaos`` preserves its data.
+        If members are disposable, the first host must remain a member, or the others might bootstrap a new cluster.
         """
         if self.world.options.disposable and self.site.hosts[0].node_id in node_ids:
             return False

@@ -20,7 +20,7 @@ __all__ = ["RATES", "SAFE_DRIFT_MAX", "Options"]
 SAFE_DRIFT_MAX: Final = 0.05
 """The largest clock drift under which leases are safe.
 
-Clock rates within this distance of 1 differ by less than a ninth, which is the safety margin of lease holders.
+With this much drift, any two clock rates differ by less than one ninth, which is the safety margin of lease holders.
 """
 _SAFE_DRIFT_SHARE: Final = 0.8
 _CHOICES: Final = {
@@ -62,14 +62,18 @@ class Options:
 
     seed: int
     focus: str = "none"
-    """The rule that this run targets, which determines how the other options are drawn. See ``focuses.py``."""
+    """The name of the preset that the other options are drawn from. Each targets one rule; see ``focuses.py``."""
     # -- nodes and clients ---------------------------------------------------------------------------------------------
     peers: int = _one_of([1, 2, 3, 3, 3, 3, 4, 5, 5, 7], default=3)
     """The number of initial voters, from 1 to 7."""
     spares: int = _one_of([0, 1, 1, 2], default=1)
     """The number of spare nodes that can join later."""
     start: str = _one_of(["members", "members", "both", "both", "expect"], default="members")
-    """The bootstrap mode: ``members``, ``both`` (which adds ``join=``), or ``expect`` (with random node ids)."""
+    """How the cluster is bootstrapped.
+
+    ``members`` passes ``members=``, ``both`` also passes ``join=``, and ``expect`` passes ``expect=`` and ``join=`` and
+    uses random node ids.
+    """
     late_starts: float = _maybe(0.1, 0.5, 0.2)
     """The probability that a host's first start is delayed."""
     warm: bool = _sometimes(0.5)
@@ -80,14 +84,17 @@ class Options:
     workers: int = _one_of([0, 0, 0, 0, 0, 0, 1, 2], default=0)
     """The number of worker processes on the first host, or on every host if ``start`` is ``expect``."""
     ephemeral: bool = _sometimes(0.5)
-    """Whether disks are deleted with their pods if ``start`` is ``expect``. Such clusters use quorum recovery."""
+    """Whether disks are deleted along with their pods, so that the cluster relies on quorum recovery.
+
+    This applies only if ``start`` is ``expect``.
+    """
     backup: bool = _sometimes(0.2)
     outage: str = _one_of(["none", "none", *_CHOICES["outage"]], default="none")
     """How a minority of voters stays broken after the other faults stop. See ``outages.py``."""
     disaster: str = _one_of(_CHOICES["disaster"], default="none")
     """The disasters that end the run, separated by ``+``. See ``disasters.py`` and ``recoveries.py``."""
     drills: int = 0
-    """The number of drills to run after the faults (see ``drills/``). Drills need the "drills" focus."""
+    """The number of drills (scripted scenarios, see ``drills/``) to run after the faults. Needs ``focus="drills"``."""
     clients: int = _one_of([1, 3, 5, 8], default=4)
     watchers: int = _one_of([1, 2], default=2)
     keys: int = _one_of([1, 3, 6], default=4)
@@ -232,10 +239,10 @@ class Options:
         return drawn._with_safe_drift(random.random())
 
     def _with_safe_drift(self, chance: float) -> Options:
-        """Return options under which clocks usually stay within the bounds that leases require.
+        """Return a copy of these options with clock drift and clock jumps reduced to what leases can tolerate.
 
-        With lease holders or jobs, the drift is usually small. With lease reads it is always small, and clocks never
-        jump.
+        With lease holders or jobs, the drift is reduced in most runs. With lease reads it is always reduced, and clock
+        jumps are disabled.
         """
         drift = self.drift
         if self.lease_reads:
@@ -251,7 +258,7 @@ class Options:
 
     @property
     def disposable(self) -> bool:
-        """Whether members might never come back, and therefore give up their votes when they shut down."""
+        """Whether members might never come back, and therefore demote themselves to learners when they shut down."""
         return self.in_memory or self.pods
 
     @property
@@ -262,7 +269,7 @@ class Options:
 
     @property
     def undisturbed(self) -> bool:
-        """Whether the cluster is fast and sees nothing worse than graceful shutdowns, so it must never lose quorum."""
+        """Whether the cluster must never lose quorum, because it is ``fast`` and faces at worst graceful shutdowns."""
         return (
             self.fast and self.outage == "none" and not any(getattr(self, name) for name in (*_DISTURBANCES, "drills"))
         )
@@ -316,7 +323,7 @@ class Options:
         return dataclasses.replace(base, **changes)
 
     def traceable(self) -> Options:
-        """Return a copy of these options that disables everything a trace cannot represent.
+        """Return a copy of these options that disables everything that a trace for the model checker cannot represent.
 
         The resulting run is short but eventful, because a model checker takes minutes to validate its trace.
         """

@@ -48,7 +48,7 @@ DIGEST_S: Final = 2.0
 
 
 class ObservedNode:
-    """The oracle's view of one runtime of a peer."""
+    """The oracle's view of one Runtime, which is a peer's driver and storage from startup until they stop."""
 
     def __init__(self, mount: Mount, driver: Driver, storage: Storage) -> None:
         assert storage.identity is not None
@@ -66,7 +66,7 @@ class ObservedNode:
         """The revision up to which this node's changes have been checked."""
         self.digested_index = -1
         self.rejections_checked_index = 0
-        """The node's membership index when its admission decisions were last probed."""
+        """The index of the node's membership when the simulator last checked which hellos the node would admit."""
         self.began_at = mount.process.world.now
         self.committed_before = 0
         """The cluster's commit index when this runtime started."""
@@ -91,9 +91,12 @@ class Oracle:
         self.removed: dict[str, bool] = {}
         """Maps the id of each currently removed node to whether it was removed for being unresponsive."""
         self.led_at: dict[str, float] = collections.defaultdict(lambda: -math.inf)
-        """Maps each incarnation to when it was last leader or heard from one. Updated even after checking stops."""
+        """Maps each incarnation to the last time it was leader or heard from a leader.
+
+        This is updated even after invariant checking has stopped.
+        """
         self.settled_at: dict[str, float] = collections.defaultdict(lambda: -math.inf)
-        """Like ``led_at``, but only for leaders that lasted several ticks, since a peer may not notice briefer ones."""
+        """Like ``led_at``, but ignores leaders that lasted only a few ticks, because a peer may not notice them."""
         self.readers: dict[tuple[str, int], object] = {}
         """Maps (node id, read context) to the process that used that context."""
         self.moments = itertools.count(1)
@@ -122,11 +125,11 @@ class Oracle:
         self.map: dict[str, bytes] = {}
         """Maps each key to its record as of ``revision``."""
         self.committed_index = 0
-        # Maps each position to its (command, result).
+        # Maps each position in the sequence of applied commands to its (command, result).
         self._applied: dict[int, tuple[bytes, bytes]] = {}
         # Maps the (session, sequence) of each applied command to its result.
         self._executed: dict[tuple[int, int], bytes] = {}
-        # The last position that was checked.
+        # The position of the last command that was checked.
         self._position = 0
         # Maps a log index to the digest of the snapshot taken at that index.
         self._snapshots: dict[int, bytes] = {}
@@ -176,7 +179,10 @@ class Oracle:
         )
 
     def has_intact_quorum(self, membership: Membership, *without: str) -> bool:
-        """Return whether a majority of voters would still have their data after losing the incarnations ``without``."""
+        """Return whether a majority of voters would still have their data.
+
+        The incarnations in ``without`` are counted as having lost theirs.
+        """
         gone = self.lost.union(without)
         for voters in filter(None, (membership.voters, membership.outgoing)):
             bound = [membership.members[one].incarnation or next(iter(self._logs.get(one, ())), "") for one in voters]
@@ -185,7 +191,10 @@ class Oracle:
         return True
 
     def has_majority(self, *without: str) -> bool:
-        """Return whether :meth:`has_intact_quorum` holds for every membership that an intact voter may be using."""
+        """Return whether :meth:`has_intact_quorum` holds for every membership that may still be in use.
+
+        These are the newest membership, and the memberships of all voters that have not lost their data.
+        """
         intact = [node for node in self.nodes.values() if node.incarnation not in self.lost]
         voters = [node for node in intact if self.membership.is_voter(node.node_id) or not self.memberships]
         return all(

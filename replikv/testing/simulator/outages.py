@@ -92,7 +92,7 @@ class Outage:
         return oracle.has_majority(*incarnations, *(record.incarnation for record in records if record))
 
     def _is_settled(self) -> bool:
-        """Return whether there is a leader, and no pending membership change can cost the healthy voters the quorum."""
+        """Return whether there is a leader, no membership change is pending, and the healthy voters form a quorum."""
         leader = self._site.leader()
         idle = (
             leader
@@ -197,7 +197,10 @@ class Outage:
             self._resumes()
 
     def _stop_voter(self) -> None:
-        """Check that a pod that shuts down gracefully also has a dead pod demoted, so that the rest keep a quorum."""
+        """Shut down a healthy pod gracefully while another pod is dead, and check that the rest keep a quorum.
+
+        This requires the dead pod to be demoted along with the one that shuts down.
+        """
         hosts, options = self._working_voters(), self._world.options
         if not options.fast or options.outage == "hung":
             self._remove_voter()

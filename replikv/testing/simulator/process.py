@@ -91,7 +91,10 @@ class Process(BaseProcess):
 
     @property
     def node(self) -> ObservedNode:
-        """The peer that the application uses. If there are two, this is the worker's peer, which has the longer id."""
+        """The peer that the application uses.
+
+        A worker process may also run the host's peer. In that case this is the worker's own peer, whose id is longer.
+        """
         return self.nodes[max(self.nodes)]
 
     async def main(self) -> None:

@@ -1,4 +1,7 @@
-"""Rare code paths that a sweep must cover, since a passing sweep proves nothing about a rule that never ran."""
+"""Counters for the rare code paths that a range of seeds must cover.
+
+Passing simulations prove nothing about code that never ran.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Read lease invariants: a lease expires before the followers' promises not to vote, and followers keep those promises.
+"""Invariants for the leader's read lease.
+
+A follower that answers a heartbeat promises not to vote for a while. The lease must expire before those promises do,
+and followers must keep them.
 
 An actual stale read requires a partition, an election and a read within a tenth of a second. These checks detect the
 underlying bug without that coincidence.

@@ -45,7 +45,8 @@ def check_recovery(site: Site, node: ObservedNode) -> None:
     newest = max((node, *running), key=lambda one: one.raft.membership_index).raft.membership
     present = {name for name, record in newest.members.items() if record.incarnation in alive}
     quorum = all(2 * len(half & present) > len(half) for half in (newest.voters, newest.outgoing) if half)
-    # empty initial members may be stuck waiting for the member that restores the backup
+    # Recovering despite a quorum is allowed with an empty log, since the initial members may be stuck waiting for the
+    # member that should restore the backup.
     if quorum and node.raft.log.last_index():
         violated(
             "recovery is the last resort",
@@ -144,7 +145,7 @@ class Recoveries(Disasters):
             return True
         for _ in range(random.randint(0, len(victims))):
             site.add_host().enable()
-        # restart the survivors more often than the recovery waiting period
+        # keep restarting the survivors, at intervals shorter than the waiting period for a recovery
         if random.random() < 0.4 and not options.in_memory:
             world.play(self._keep_restarting(survivors, until=world.now + 3 * waited_s))
         foreign = (
@@ -238,7 +239,10 @@ class Recoveries(Disasters):
         return True
 
     def _delete_first_initial_member(self) -> None:
-        """Delete the initial member that should restore the backup before it does. The rest must not start empty."""
+        """Delete the initial member that is responsible for restoring the backup, before it can do so.
+
+        The remaining members must not start the cluster without the backup's data.
+        """
         site, hosts = self._site, self._site.enabled_hosts()
         site.backups.disk.fail(errno.EIO)
         if self._world.advance_until(lambda: len(_nodes(hosts)) == len(hosts), 10.0):
@@ -262,7 +266,10 @@ class Recoveries(Disasters):
                     self._intervals_behind = 2.5
 
     def _start_staging(self) -> None:
-        """Start a second cluster on the same backup location, as if by mistake. The first must reclaim the location."""
+        """Start a second cluster that uses the same backup location, as if by mistake.
+
+        The original cluster must reclaim the location.
+        """
         other = Site(self._site.network, "x")
         other.oracle.closed, other.backups = True, self._site.backups
         self._sites.append(other)
@@ -352,7 +359,7 @@ class Recoveries(Disasters):
         return {key for key, (at, _) in self._acknowledged.items() if self._options.backup and at < now - lag_s}
 
     def _check_data(self, site: Site, kept: set[str], *, renumbered: bool) -> None:
-        """Check the data on every replica, once each has had a write acknowledged."""
+        """Check that the keys in ``kept`` survived, in every process that has had a write acknowledged."""
         issued = max((revision for _, revision in self._acknowledged.values()), default=0)
         for process in (process for process in site.processes() if self._written.get(process)):
             keyspace = process.node.replica.keyspace

@@ -1,4 +1,4 @@
-"""Checks that snapshots are faithful copies of a replica, made at moments when real snapshots are rarely taken."""
+"""Checks that snapshots are faithful copies of a replica. They also cover moments when a peer rarely takes one."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["SnapshotInvariants"]
 
 
 class SnapshotInvariants:
-    """Snapshot checks that leave one snapshot unread while its replica keeps changing, as a slow disk would."""
+    """Snapshot checks that delay reading a snapshot while its replica keeps changing, as happens with a slow disk."""
 
     def __init__(self) -> None:
         self._held: tuple[Replica, Keyspace, list[bytes], Iterator[bytes]] | None = None

@@ -122,7 +122,10 @@ class CheckedStateMachine(StateMachine):
                 )
 
     def snapshot(self) -> Iterator[bytes]:
-        """Return a copy of the snapshot's chunks, and start checking that later commands do not alter a snapshot."""
+        """Return a copy of the snapshot's chunks.
+
+        A second snapshot is taken and read a few commands later, to check that those commands did not alter it.
+        """
         chunks = list(self._machine.snapshot())
         self._pinned = b"".join(chunks), self._machine.snapshot(), _COMMANDS_PINNED
         return iter(chunks)

@@ -38,7 +38,7 @@ class SimulatedTransport(LinkedTransport):
         super().__init__()
         self._network = network
         self._process = process
-        # Maps each connection to the node id of the member that opened it, and its kind. The node id is empty for
+        # Maps each connection to (node id of the member that opened it, connection kind). The node id is empty for
         # channels that this peer opened.
         self._endpoints: dict[Endpoint, tuple[str, bytes]] = {}
         self._non_member_calls = 0
@@ -107,7 +107,9 @@ class SimulatedTransport(LinkedTransport):
             raise OSError(errno.ECONNREFUSED, f"no call to {address}: {exc}") from exc
 
     async def dial(self, kind: bytes, address: str, who: str | Hello, settings: Settings) -> Endpoint:
-        """Connect to the member with node id ``who``, or as a non-member if ``who`` is a hello.
+        """Open a connection to ``address``.
+
+        ``who`` is either the node id of the member to connect to, or the hello to send when calling as a non-member.
 
         Raises PeerConnectionError on failure.
         """

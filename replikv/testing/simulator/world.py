@@ -109,7 +109,10 @@ class BaseHost:
         self.on = True
         """Whether the host has power. Without it, the host neither closes connections nor refuses new ones."""
         self.superseded = False
-        """Whether the host is gone and its address belongs to another host, which resets its old connections."""
+        """Whether the host is gone and another host has taken over its address.
+
+        The new host resets any connections that were made to the old one.
+        """
         self.rate = self.random.uniform(1 - world.options.drift, 1 + world.options.drift)
         """The number of seconds that the host's clock advances per simulated second."""
         self.offset_s = 1000 + self.random.random() * 100
