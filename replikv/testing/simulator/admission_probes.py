@@ -85,7 +85,7 @@ def _check_admissions(admission: Admission, pending: set[str]) -> None:
         if (reason := scratch.admit(hello)) is not None or not scratch.accepts_data_from(node_id):
             violated(
                 "members are admitted",
-                f"{own.node_id} would refuse {node_id}, which was bound at index {index}: {reason}",
+                f"{own.node_id} would refuse {node_id}, whose incarnation was recorded at index {index}: {reason}",
             )
         earlier = dataclasses.replace(hello, incarnation="earlier", bound_index=min(index, admission.applied_index))
         if index < later and not (scratch.replaces(earlier) and scratch._refusal(earlier)):
@@ -95,13 +95,16 @@ def _check_admissions(admission: Admission, pending: set[str]) -> None:
         if admission.origin and not first_time and (admission.other_cluster(unaware) is None) != (index < later):
             violated(
                 "one origin",
-                f"{own.node_id} would misjudge a hello without an origin from {node_id}, which was bound at index"
-                f" {index}",
+                f"{own.node_id} would misjudge a hello without an origin from {node_id}, whose incarnation was recorded"
+                f" at index {index}",
             )
 
 
 def _check_first_hellos(admission: Admission) -> None:
-    """Check that, until a member's incarnation is recorded, only the incarnation in its first hello is admitted."""
+    """Check that the peer admits only the first incarnation it hears from for each member.
+
+    This applies to members whose incarnation has not been recorded in the membership yet.
+    """
     own = admission.hello()
     for node_id in sorted(admission.membership.ids - {own.node_id}):
         if not (admission.known_incarnation(node_id) or admission.is_empty()):
