@@ -345,7 +345,10 @@ def _print_summary(
 
 
 def _grouped(counts: collections.Counter[str]) -> dict[str, list[str]]:
-    """Group counter names into operations, faults, rules and others. Rules are listed even if their count is zero."""
+    """Group counter names into client operations, faults, rules reached and other events, for the summary.
+
+    The rule counters, which count how often a run exercised each rule, are listed even if they are zero.
+    """
     operations = sorted(name for name in counts if name.startswith(_OPERATION))
     faults = sorted(name for name in counts if name in FAULTS)
     others = sorted(counts.keys() - FAULTS - RULES - set(operations))

@@ -223,7 +223,10 @@ class MachineSuite(abc.ABC):
         assert content(activated) == content(not_activated)
 
     def test_every_version_is_the_same_on_every_machine(self) -> None:
-        """Activating a version between two commands has the same effect as activating it before a restore."""
+        """Activating a version on a running state machine is equivalent to activating it on a new one and restoring.
+
+        The new state machine is restored from a snapshot of the running one, and both must then behave identically.
+        """
         commands = self.commands()
         middle = len(commands) // 2
         for version in range(1, self.make_machine().version + 1):
@@ -277,7 +280,10 @@ def content(machine: StateMachine) -> bytes:
 
 
 def sample_positions(count: int) -> list[int]:
-    """Return the positions to test among ``count`` commands: the first, the last and a few in between."""
+    """Return the points at which to test a sequence of ``count`` commands: the start, the end and a few in between.
+
+    Each point is the number of commands that have been applied so far.
+    """
     return sorted({0, 1, count // 3, count // 2, count - 1, count} & set(range(count + 1)))
 
 

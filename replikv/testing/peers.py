@@ -249,7 +249,8 @@ class Peers(Mapping[str, Cluster]):
         try:
             if isinstance(error, trio.Cancelled):
                 return bool(await self._manager.__aexit__(kind, error, traceback))
-            await self._manager.__aexit__(None, None, None)  # passing other errors would wrap them in a group
+            # Do not pass other errors to the nursery, which would wrap them in an exception group.
+            await self._manager.__aexit__(None, None, None)
         except BaseExceptionGroup as group:
             raise sole_error(group) from (None if error is None or is_cancellation(error) else error)
         return False
@@ -263,7 +264,9 @@ class _Host:
         self.random = Random(f"peer {node_id} of {seed}")  # noqa: S311  # must be reproducible
         self.disk = SimulatedDisk(Random(self.random.getrandbits(64)))  # noqa: S311  # likewise
         self.leases: dict[int, None] = {}
-        """The leases held by the process's context managers. Stands in for the data directory's ``leases`` file."""
+        """The IDs of the leases that the process holds through context managers.
+
+        A real peer records these IDs in the ``leases`` file of its data directory."""
         self.process: _Process | None = None
         """The most recently started process."""
         self.write_s = 0.0

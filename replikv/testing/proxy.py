@@ -48,8 +48,8 @@ CHUNKS_MAX: Final = 256
 and the kernel blocks the sender. Reads then return larger chunks, so a long delay does not reduce TCP throughput."""
 
 CONNECTIONS_MAX: Final = 256
-"""The maximum number of concurrent connections. Beyond that, the proxy resets the oldest one. Otherwise connections
-would pile up during a fault, which hides the fact that the remote end has closed."""
+"""The maximum number of concurrent connections. Beyond that, the proxy resets the oldest one. Without a limit,
+connections would pile up during a fault, because the fault prevents the proxy from noticing that they were closed."""
 
 Welcome: TypeAlias = Literal["serve", "hold", "refuse"]
 
@@ -383,7 +383,7 @@ class TcpProxy:
         dialer = pair.streams[0]
         try:
             target = await trio.open_tcp_stream(*self._target)
-        except OSError:  # nothing is listening; once accepted, a reset is the closest thing to a refusal
+        except OSError:  # the target is not listening; it is too late to refuse the dialer, so reset its connection
             pair.reset()
             return
         pair.streams.append(target)
@@ -433,7 +433,7 @@ class TcpProxy:
                 except trio.BrokenResourceError:
                     if not opposite.faults.drop:
                         raise
-                    pair.gap = True  # the opposite direction is dropping, so the sink's reset is lost too
+                    pair.gap = True  # the receiver's reset is lost, because the opposite direction is dropping traffic
                 direction.passed_bytes += len(data)
         if pair.gap:  # the receiver must not notice anything until the fault is cleared
             await trio.sleep_forever()

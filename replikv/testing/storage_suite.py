@@ -89,7 +89,10 @@ class StorageSuite(abc.ABC):
         assert storage.image.snapshot() == ORIGIN
 
     def test_initialize_at_a_snapshot_begins_in_its_term(self, tmp_path: Path) -> None:
-        """The term starts at the snapshot's, which rules out votes in earlier terms, and its entries are committed."""
+        """A storage that is initialized from a snapshot starts in the snapshot's term.
+
+        This prevents the node from voting in earlier terms. The entries that the snapshot covers count as committed.
+        """
         with contextlib.closing(self.open_storage(tmp_path)) as storage:
             take_snapshot(storage, SnapshotMetadata(10, 3, MEMBERSHIP), b"state")
             storage.initialize(IDENTITY, SnapshotMetadata(10, 3, MEMBERSHIP))
@@ -124,7 +127,10 @@ class StorageSuite(abc.ABC):
             storage.move("10.0.0.9:7001", "0.0.0.0:7009")
 
     def test_write_leaves_the_image_to_the_caller(self, storage: Storage) -> None:
-        """``write`` does not touch the image. Only the event loop's thread updates it, once the write is durable."""
+        """``write`` does not update ``storage.image``, the in-memory view of the stored state.
+
+        Only the event loop's thread updates the image, once the write is durable.
+        """
         storage.write([Write(entries=entries(1, 2), hard_state=HardState(1, "a", 0))])
         assert storage.image.last_index() == 0
         assert storage.image.hard_state == HardState()
@@ -169,7 +175,10 @@ class StorageSuite(abc.ABC):
             pass
 
     def test_an_older_snapshot_that_comes_late_changes_nothing(self, storage: Storage) -> None:
-        """The snapshot with the highest index wins, since one may be received while an older one is being taken."""
+        """The snapshot with the highest index wins, even if an older snapshot is committed after it.
+
+        This can happen when a peer receives a snapshot from the leader while it is still taking its own.
+        """
         take_snapshot(storage, SnapshotMetadata(9, 3, MEMBERSHIP), b"nine")
         take_snapshot(storage, SnapshotMetadata(4, 2, MEMBERSHIP), b"four")
         with storage.open_snapshot(9) as (metadata, chunks):
@@ -195,7 +204,7 @@ class StorageSuite(abc.ABC):
             assert list(content) == []
 
     def test_release_asks_for_a_snapshot(self, storage: Storage) -> None:
-        """Entries cannot be released unless a durable snapshot covers them."""
+        """Log entries cannot be released for deletion unless a durable snapshot covers them."""
         write(storage, Write(entries=entries(1, 3)))
         with pytest.raises(InternalError):
             storage.release(2)
@@ -271,7 +280,10 @@ class DurableStorageSuite(StorageSuite):
             assert again.image.hard_state == HardState(2, "", 2)
 
     def test_entries_replace_what_they_overlap(self, storage: Storage, tmp_path: Path) -> None:
-        """An entry truncates the log from its own index onward (Raft paper, 5.3), in the same batch or a later one."""
+        """Writing an entry at an existing index discards the old entries from that index onward (Raft paper, 5.3).
+
+        This holds whether the old entries were written in the same batch or in an earlier one.
+        """
         write(storage, Write(entries=entries(1, 5)))
         write(storage, Write(entries=entries(3, 4, term=2)), Write(entries=entries(4, 4, term=3)))
         expected = [*entries(1, 2), *entries(3, 3, term=2), *entries(4, 4, term=3)]
@@ -314,7 +326,9 @@ class DurableStorageSuite(StorageSuite):
     def test_crash_between_snapshot_and_log(
         self, storage: Storage, tmp_path: Path, term: int, index: int, remaining: tuple[Entry, ...]
     ) -> None:
-        """A durable snapshot is used even if a crash occurred before the log recorded it. Later writes follow on.
+        """A durable snapshot is used after a restart, even if a crash occurred before the log recorded the snapshot.
+
+        Entries can then be appended as usual, and they survive the next restart.
 
         For bugs caused by a gap between snapshot and log, see canonical/raft#199, hashicorp/raft#85 and RATIS-2507.
         """

@@ -31,7 +31,8 @@ from replikv.testing.peers import Peers
 __all__ = ["AsyncioPeers", "ThreadPeers"]
 
 QUICK: Final = Settings(heartbeat_interval_s=0.05, election_timeout_s=0.5)
-"""Short timeouts, because these tests wait for elections in real time. Even a busy host can still meet them."""
+"""Settings with short timeouts, because these tests wait for elections in real time. The timeouts are still long enough
+for a busy host."""
 
 ClusterT = TypeVar("ClusterT")
 ContextT = TypeVar("ContextT")
@@ -157,7 +158,10 @@ class AsyncioPeers(_WrappedPeers[aio.Cluster, AbstractAsyncContextManager[None]]
         self._caller: AsyncioCaller | None = None
 
     def _open_caller(self) -> AsyncioCaller:
-        """Return the bridge from the test's event loop. It is opened lazily, because no loop runs in the fixture."""
+        """Return the bridge that carries calls from the test's asyncio event loop to the peers' thread.
+
+        The bridge is opened on first use, because no event loop is running yet when the fixture is set up.
+        """
         if self._caller is None:
             caller = AsyncioCaller()
             caller.open()
@@ -165,7 +169,7 @@ class AsyncioPeers(_WrappedPeers[aio.Cluster, AbstractAsyncContextManager[None]]
         return self._caller
 
     def close(self) -> None:
-        """Close the bridge from the test's event loop after the peers have stopped."""
+        """Close the bridge between the test's event loop and the peers' thread, once the peers have stopped."""
         if self._caller is not None:
             self._caller.close(self._caller.callback_mailbox())
 

@@ -37,7 +37,8 @@ _OPERATIONS: Final = {
     COUNTERS: ("increment", "increment", "increment", "get"),
     PAIRS: ("update", "txn", "txn", "transact"),
 }
-"""Maps each key prefix to the operations used on its keys. Repeated operations are chosen more often."""
+"""Maps each key prefix to the operations used on its keys. An operation that is listed several times is chosen
+proportionally more often."""
 _KINDS: Final = (REGISTERS, REGISTERS, REGISTERS, COUNTERS, COUNTERS, PAIRS)
 
 _CANCELLED: Final = 0.02

@@ -53,7 +53,8 @@ class Disk:
         self.flag = root / "full"
         """This file exists while the disk is full."""
         self.hangs = path.with_suffix(".hangs")
-        """This file exists while I/O calls are blocked. It is stored outside the disk, because the disk may be full."""
+        """The path of a flag file that exists while I/O calls are blocked. The file is stored outside the test disk,
+        because that disk may be full."""
         self._room = trio.Event()
         self._room.set()
 

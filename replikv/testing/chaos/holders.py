@@ -31,7 +31,7 @@ FENCED: Final = "fenced/"
 LEASED: Final = "leased/"
 """The prefix of the keys that are attached to leases."""
 HELD: Final = (LEADING, LEASED)
-"""The prefixes of the keys that are deleted once their holder is gone."""
+"""The prefixes of the lock and lease keys. Such a key is deleted once the process that holds it is gone."""
 
 _POLL_INTERVAL_S: Final = 0.02
 

@@ -106,7 +106,7 @@ class Member:
         await self.watchers.wait_revision(revision)
 
     async def do_digest(self) -> tuple[int, str]:
-        """Return the current position and a digest of the entire state."""
+        """Return the number of commands that this replica has applied, and a digest of its entire state."""
         return self._cluster.digest()
 
     async def do_transfer(self, to: str | None) -> None:

@@ -1,4 +1,7 @@
-"""The network of a chaos run, with one proxy per ordered pair of nodes and per address of the destination node."""
+"""The network of a chaos run, which routes all traffic between nodes through proxies.
+
+Each combination of source node, destination node and destination address has its own proxy.
+"""
 
 from __future__ import annotations
 
@@ -91,8 +94,9 @@ class Network:
         self.inject([pair for a in one for b in others for pair in ((a, b), (b, a)) if a != b], Faults(drop=True))
 
     def welcome(self, pairs: Iterable[tuple[str, str]], welcome: Welcome) -> None:
-        """For each pair, reset the connections dialed from the first node to the second, and apply ``welcome`` to new
-        connections.
+        """Reset the connections that the first node of each pair dialed to the second, and set how to handle new ones.
+
+        ``welcome`` determines whether new connections are served, held without a response, or refused.
         """
         for pair in pairs:
             self._current_proxy(pair).welcome = welcome

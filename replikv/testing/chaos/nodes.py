@@ -40,7 +40,8 @@ SETTINGS: Final[Mapping[str, Any]] = {
     "snapshot_resume_s": 5.0,
     "watch_progress_interval_s": 0.5,
 }
-"""Timeouts that allow for busy hosts, and small sizes that make new log segments and snapshot transfers frequent."""
+"""The settings for the nodes. The timeouts are long enough for busy hosts, and the size limits are small so that nodes
+often start new log segments and transfer snapshots."""
 
 SIZES: Final[Sequence[Mapping[str, int]]] = (
     {},
@@ -62,7 +63,7 @@ SIZES: Final[Sequence[Mapping[str, int]]] = (
 """Size limits, picked at random on each process start to test that members with different limits interoperate."""
 
 TTL_S: Final = 3.0
-"""The TTL of locks and leases. It is long enough to survive a leader change, but not every partition."""
+"""The TTL of locks and leases. It is long enough to survive a leader change, but some network partitions outlast it."""
 
 EXIT_TIMEOUT_S: Final = 30.0
 """The timeout for a graceful shutdown, which normally takes a second but can take 30 s on an overloaded host."""

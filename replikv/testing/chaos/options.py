@@ -34,8 +34,8 @@ class Options:
     pause_s: float = 0.02
     """A client's pause between operations."""
     rest: float | None = None
-    """A multiplier for the pauses between faults. By default, each fault category picks 1, 2 or 3 at random. Without
-    pauses, few operations would succeed, leaving few that could reveal a bug."""
+    """A multiplier for the pauses between faults. By default, each fault category picks 1, 2 or 3 at random. The pauses
+    are needed because few operations succeed during faults, and it takes successful operations to reveal a bug."""
     mount: bool = True
     """Whether to mount a separate file system for each disk, if the OS allows it."""
     planted: str | None = None

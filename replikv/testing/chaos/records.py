@@ -68,7 +68,10 @@ def _whole_lines(path: Path) -> list[str]:
 
 
 class OperationFile:
-    """Records each operation in two lines, one before the call and one with the response, so SIGKILL loses none."""
+    """A file that records each operation in two lines: one before the call, and one with the response.
+
+    This way, an operation is on record even if the process is killed before the response arrives.
+    """
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("a", encoding="utf-8", buffering=1)
@@ -129,7 +132,10 @@ class Deletion(NamedTuple):
 
 
 def read_holds(directory: Path) -> list[Hold]:
-    """Read all holds, sorted by token, keeping the latest ``believed`` time for each."""
+    """Read the periods during which locks and leases were held, sorted by fencing token.
+
+    Each period is recorded repeatedly while it lasts, so only the record with the latest ``believed`` time is kept.
+    """
     found: dict[tuple[str, int], Hold] = {}
     for path in sorted(directory.glob("*.holds")):
         for line in read_lines(path):

@@ -218,7 +218,7 @@ async def _wait_leases_expired(running: list[Node], within_s: float) -> dict[str
 
 
 async def _digests(running: list[Node], within_s: float) -> dict[str, Any]:
-    """Return each node's digest once all nodes have reached the same position."""
+    """Return each node's state digest, once all nodes have applied the same number of commands."""
     digests: dict[str, Any] = {}
     with trio.move_on_after(within_s):
         while True:

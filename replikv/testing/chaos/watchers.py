@@ -25,9 +25,10 @@ WATCH_DURATION_MAX_S: Final = 2.0
 
 
 class Watchers:
-    """The two watchers of a process: one for all keys and one for pairs. Both restart their watches repeatedly.
+    """The two watchers of a process. One watches all keys, and the other only the keys with the ``pair/`` prefix.
 
-    The all-keys watcher resumes from where the node's previous process was when it was killed.
+    Both restart their watches repeatedly. The all-keys watcher resumes from the revision that the node's previous
+    process had reached when it was killed.
 
     Args:
         directory: the run's directory.

@@ -14,8 +14,8 @@ from replikv.testing.linearizability.verdict import Verdict
 __all__ = ["describe"]
 
 _SHOWN_MAX: Final = 10
-"""How many operations to show from the end of the longest valid prefix. The contradiction is rarely further back, and
-the verdict contains the full prefix."""
+"""How many operations to show from the end of the longest valid sequence that the search found. The cause of a
+violation is rarely further back, and the verdict contains the full list."""
 
 
 def describe(partition: Partition, search: Search) -> Verdict:
@@ -43,7 +43,10 @@ def describe(partition: Partition, search: Search) -> Verdict:
 
 
 def _replay(partition: Partition, path: list[tuple[bool, int, int]]) -> dict[str, Any]:
-    """Replay the path to recover the actual values, which the search state represents only as numbers."""
+    """Replay the operations in ``path`` and return the resulting value of each key.
+
+    The search state cannot provide these values, because it replaces each value with a small integer.
+    """
     state: dict[str, Any] = dict.fromkeys(partition.keys, ABSENT)
     for known, index, number in path:
         step: Step = (partition.known if known else partition.unknown)[index].steps[number]

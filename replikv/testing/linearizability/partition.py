@@ -26,15 +26,18 @@ from replikv.testing.linearizability.model import Condition, Model, Step
 __all__ = ["Constraint", "Move", "Partition", "State", "split"]
 
 State: TypeAlias = tuple[int, ...]
-"""The value number of each key, indexed by the key's position in the partition."""
+"""The map's contents during the search: for each key of the partition, the small integer that stands for its value."""
 
 _ABSENT: Final = 0
 _OTHER: Final = 1
-"""The value number shared by all values that no condition on their key can distinguish."""
+"""The value number for all values that the operations' conditions cannot tell apart, such as values nobody reads."""
 
 
 class Constraint(NamedTuple):
-    """A condition that the value number at a key position is in ``numbers`` (or is not, if ``negated``)."""
+    """A condition on the key at index ``position``: its value number must be in ``numbers``.
+
+    If ``negated`` is true, the value number must not be in ``numbers``.
+    """
 
     position: int
     numbers: frozenset[int]
@@ -42,20 +45,23 @@ class Constraint(NamedTuple):
 
 
 class Move(NamedTuple):
-    """A :class:`Step` with its values replaced by value numbers. Equal moves have the same effect."""
+    """A :class:`Step` in which each value is replaced by its value number, the small integer that stands for it.
+
+    Equal moves have the same effect.
+    """
 
     constraints: tuple[Constraint, ...]
     writes: tuple[tuple[int, int], ...]
-    """Pairs of (key position, value number)."""
+    """The writes, each as a pair of the key's index in the partition and the number that stands for the new value."""
     adds: tuple[int, int] | None
-    """The (key position, amount) of an increment."""
+    """For an increment, the key's index in the partition and the amount to add."""
 
     def written(self) -> set[int]:
-        """Return the positions of the keys that the move changes."""
+        """Return the keys that this move changes, as indexes into the partition's keys."""
         return {position for position, _ in self.writes} | ({self.adds[0]} if self.adds else set())
 
     def read(self) -> set[int]:
-        """Return the positions of the keys that the move depends on."""
+        """Return the keys that this move depends on, as indexes into the partition's keys."""
         return {constraint.position for constraint in self.constraints} | ({self.adds[0]} if self.adds else set())
 
 
@@ -95,7 +101,8 @@ def split(history: Iterable[Operation], model: Model) -> list[Partition]:
         steps = model(operation)
         if operation.status == "ok" and any(step.adds for step in steps):
             raise ValueError(f"the model returned 'adds' for {operation}; an ok operation must use 'writes' instead")
-        if operation.status == "unknown":  # it may never take effect anyway, so read-only steps are redundant
+        # An operation with an unknown outcome may never take effect, so its read-only steps constrain nothing.
+        if operation.status == "unknown":
             steps = [step for step in steps if step.writes or step.adds]
         modeled = ModeledOperation(operation, tuple(steps))
         keys = list(modeled.keys())
@@ -121,9 +128,9 @@ class Partition:
         self.values: Final = values
         self.known: Final = [modeled for modeled in ordered if modeled.operation.status == "ok"]
         self.moves: Final = [[values.move(step) for step in modeled.steps] for modeled in self.known]
-        """``moves[i]`` lists the possible moves of ``known[i]``."""
+        """``moves[i]`` lists the possible effects of the successful operation ``known[i]``."""
         self.called: Final = [modeled.operation.called for modeled in self.known]
-        """The call times of the known operations, in ascending order."""
+        """The call times of the successful operations, in ascending order."""
         self.returned: Final = [_returned(modeled.operation) for modeled in self.known]
 
         constraints = {constraint for moves in self.moves for move in moves for constraint in move.constraints}
@@ -136,8 +143,10 @@ class Partition:
         self.unknown_moves: Final = [each for each, kept in zip(moves, seen, strict=True) if kept]
         self.unknown_called: Final = [modeled.operation.called for modeled in self.unknown]
         self.twins: Final = _twins(self.unknown_moves)
-        """For each unknown operation, the bit of the most recent earlier one with the same moves, or 0 if there is
-        none. Both remain possible at any time after their calls, so the search can always use the earlier one first."""
+        """For each operation with an unknown outcome, a bit mask that identifies its twin, or 0 if it has none.
+
+        The twin is the most recent earlier operation with an unknown outcome and the same possible effects. Either
+        operation can take effect at any time after its call, so the search can always use the earlier one first."""
 
     def initial(self) -> State:
         """Return the state of the empty map."""
@@ -157,7 +166,9 @@ class _Observability:
                 self._among[position] |= numbers
 
     def is_observable(self, move: Move, values: _Values) -> bool:
-        """Return whether an unknown operation with this move can affect the verdict. If not, it can be dropped.
+        """Return whether an operation with this move and an unknown outcome can affect the verdict.
+
+        An operation that cannot affect the verdict can be dropped from the history.
 
         Proof: take a valid order that contains the operation, and remove the operation. The value that it writes
         satisfies no condition on its key, so no operation between it and the next write to that key can have such a
@@ -194,7 +205,8 @@ class _DistinctValues:
     strict: set[Hashable] = dataclasses.field(default_factory=set)
     loose: set[Hashable] = dataclasses.field(default_factory=set)
     equal: dict[Hashable, set[int]] = dataclasses.field(default_factory=lambda: defaultdict(set))
-    """Maps each loose form to the value numbers of all matching values that the key can hold."""
+    """Maps the :func:`loose_form` of a value to the value numbers of the key's possible values that equal it under
+    Python's ``==``. For example, 1, 1.0 and True share one entry."""
 
 
 class _Values:
@@ -206,7 +218,8 @@ class _Values:
         self.ints: Final[dict[int, int]] = {}
         """Maps a value number to the integer that it represents."""
         self.added: Final[set[int]] = set()
-        """The key positions that an unknown increment may change. Each integer there gets its own value number."""
+        """The indexes of the keys that an increment with an unknown outcome may change. Every integer that such a key
+        holds gets its own value number."""
         self._seen: dict[str, _DistinctValues] = defaultdict(_DistinctValues)
         steps = [step for modeled in group for step in modeled.steps]
         self.added.update(positions[step.adds[0]] for step in steps if step.adds)
@@ -215,7 +228,8 @@ class _Values:
             if relation != "is":
                 self._seen[key].loose.add(loose_form(value))
             if positions[key] in self.added and isinstance(value, int | float) and value == value // 1:
-                self._distinguish(key, int(value))  # a sum may match a condition on 3.0 or true
+                # The result of an increment is an int, but it can satisfy a condition that compares with 3.0 or true.
+                self._distinguish(key, int(value))
         for key, value in (item for step in steps for item in step.writes.items()):
             if self._is_distinguishable(key, value):
                 self._distinguish(key, value)

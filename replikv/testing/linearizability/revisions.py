@@ -40,7 +40,7 @@ def find_revision_violation(history: Iterable[Operation], model: Model) -> Verdi
 
 
 def revision_predecessors(partition: Partition) -> list[int]:
-    """Return, for each known operation, the index of the operation with the next lower revision, or -1 if none."""
+    """Return, for each successful operation, the index of the write with the next lower revision, or -1 if none."""
     writes = [
         index
         for index, modeled in enumerate(partition.known)

@@ -50,7 +50,10 @@ class OutOfTimeError(Exception):
 
 
 class Stranded(NamedTuple):
-    """A known operation that can no longer be placed, because ``overwriter`` replaces the value that it requires."""
+    """A successful operation (``reader``) that can no longer be added to the order.
+
+    The operation requires a value that another operation (``overwriter``) replaces.
+    """
 
     reader: int
     position: int
@@ -60,30 +63,32 @@ class Stranded(NamedTuple):
 
 @dataclasses.dataclass(slots=True, eq=False)
 class Placement:
-    """A configuration on the search path, together with the operations that led to it."""
+    """A node of the search tree: the operations that have been put in order so far, and the resulting state."""
 
     parent: Placement | None
     base: int
-    """All known operations with a lower index are placed."""
+    """The index below which every successful operation has already been added to the order."""
     mask: int
-    """Bit i is set if known operation ``base + i`` is placed. Bit 0 is clear once the configuration is normalized."""
+    """Bit i is set if successful operation ``base + i`` has been added to the order. Normalizing the configuration
+    advances ``base`` until bit 0 is clear."""
     state: State
     used: int
-    """Bit i is set if unknown operation i has taken effect."""
+    """A bit mask over the operations with an unknown outcome. Bit i is set if operation i has taken effect."""
     placed: list[tuple[bool, int, int]]
-    """The operations placed since the parent configuration, in order, as (is known, operation index, move index)."""
+    """The operations that this configuration adds to its parent's order. Each is a tuple of whether the operation's
+    outcome is known, the operation's index, and the index of the move that it made."""
     following: Iterator[Placement] = dataclasses.field(default_factory=lambda: iter(()))
 
     def count(self) -> int:
-        """Return the number of known operations that have been placed."""
+        """Return the number of successful operations that have been added to the order."""
         return self.base + self.mask.bit_count()
 
     def is_placed(self, index: int) -> bool:
-        """Return whether the known operation at ``index`` has been placed."""
+        """Return whether the successful operation at ``index`` has been added to the order."""
         return index < self.base or bool(self.mask >> (index - self.base) & 1)
 
     def path(self) -> list[tuple[bool, int, int]]:
-        """Return all placed operations, in order."""
+        """Return the order built so far, from the first operation to the last."""
         parts = []
         node: Placement | None = self
         while node is not None:
@@ -113,10 +118,10 @@ class Search:
         self._enablers = _EnablerIndex(partition)
         self._required = _RequiredValues(partition)
         self.deepest = Placement(None, 0, 0, partition.initial(), 0, [])
-        """The configuration with the most placed operations. The first one found wins a tie."""
+        """The configuration with the longest order found so far. The first one found wins a tie."""
 
     def run(self) -> bool:
-        """Return whether a valid order of all known operations exists."""
+        """Return whether a valid order of all successful operations exists."""
         root = Placement(None, 0, 0, self._partition.initial(), 0, [])
         path = [root] if self._enter(root) else []
         while path:
@@ -130,7 +135,7 @@ class Search:
         return False
 
     def candidates(self, node: Placement) -> list[int]:
-        """Return the known operations whose call and return times allow them to come next, sorted by call time."""
+        """Return the successful operations whose call and return times allow them to come next, sorted by call time."""
         found: list[int] = []
         horizon = math.inf
         free = ~node.mask
@@ -144,7 +149,10 @@ class Search:
             free ^= bit
 
     def stranded(self, node: Placement, index: int, state: State, used: int) -> Stranded | None:
-        """Return an operation that could never be placed if ``index`` came next and produced ``state``, or None."""
+        """Look ahead for a dead end, assuming that operation ``index`` comes next and produces ``state``.
+
+        Return an operation that could then never be added to the order, or None if none is found.
+        """
         others: list[int] | None = None
         for position, (old, new) in enumerate(zip(node.state, state, strict=True)):
             if old == new:
@@ -161,7 +169,7 @@ class Search:
         return None
 
     def must_wait(self, node: Placement, index: int) -> int | None:
-        """Return the unplaced known operation that must precede operation ``index``, or None."""
+        """Return the operation that must precede operation ``index`` but is not in the order yet, or None."""
         if self._before is None or self._before[index] < 0 or node.is_placed(self._before[index]):
             return None
         return self._before[index]
@@ -183,7 +191,10 @@ class Search:
         return True
 
     def _place_read_only(self, node: Placement) -> list[int]:
-        """Place all read-only operations that can be placed, advance the base, and return the remaining candidates."""
+        """Add every read-only operation whose conditions hold to the order, and advance ``node.base``.
+
+        Return the remaining operations that could come next.
+        """
         while True:
             candidates = self.candidates(node)
             before = len(node.placed)
@@ -230,7 +241,7 @@ class Search:
     def _chains(
         self, node: Placement, target: Move, horizon: float
     ) -> Iterator[tuple[State, int, list[tuple[bool, int, int]]]]:
-        """Yield chains of unknown operations that make the target's conditions true, shortest first."""
+        """Yield sequences of unknown-outcome operations that make the conditions of ``target`` true, shortest first."""
         enablers = self._enablers.of(target)
         partition = self._partition
         usable = [index for index in enablers.indices if partition.unknown_called[index] <= horizon]
@@ -259,7 +270,10 @@ class Search:
                         queue.append((after, used | bit, longer))
 
     def _move_unknown(self, move: Move, state: State) -> State | None:
-        """Return the state after applying an unknown operation, or None if it cannot be applied or changes nothing."""
+        """Apply a move of an operation with an unknown outcome, and return the new state.
+
+        Return None if the move cannot be applied or changes nothing.
+        """
         if move.adds is not None:
             position, by = move.adds
             total = self._partition.values.sum(state[position], by)
@@ -307,17 +321,20 @@ class _Enablers:
 
 
 class _EnablerIndex:
-    """Finds the unknown operations that can enable a move, directly or through other unknown operations."""
+    """Finds the operations with an unknown outcome that can make a move's conditions true.
+
+    An operation may do so directly, or by enabling another operation with an unknown outcome.
+    """
 
     def __init__(self, partition: Partition) -> None:
         self._partition = partition
         self._memo: dict[Move, _Enablers] = {}
         self._writers: dict[tuple[int, int], list[int]] = defaultdict(list)
         self._single_key: dict[int, list[int]] = defaultdict(list)
-        """Maps a key position to the unknown operations that involve only that key."""
+        """Maps each key's index to the unknown-outcome operations that involve only that key."""
         self._adders: dict[int, list[int]] = defaultdict(list)
         self._multi_key: dict[int, tuple[set[int], set[int]]] = {}
-        """Maps each multi-key unknown operation to the key positions that it reads and those that it writes."""
+        """Maps each unknown-outcome operation on several keys to the indexes of the keys it reads and writes."""
         for index, moves in enumerate(partition.unknown_moves):
             read = set[int]().union(*(move.read() for move in moves))
             written = set[int]().union(*(move.written() for move in moves))
@@ -333,7 +350,7 @@ class _EnablerIndex:
                     self._writers[write].append(index)
 
     def of(self, target: Move) -> _Enablers:
-        """Return the unknown operations that can enable this move."""
+        """Return the operations with an unknown outcome that can help make the conditions of ``target`` true."""
         found = self._memo.get(target)
         if found is None:
             found = self._memo[target] = self._find(target)
@@ -372,18 +389,18 @@ class _EnablerIndex:
 
 
 class _RequiredValues:
-    """Indexes, for each value, the known operations that require it and the operations that can write it."""
+    """Indexes, for each value, the successful operations that require it and the operations that can write it."""
 
     def __init__(self, partition: Partition) -> None:
         self._values = partition.values
         self._readers: dict[tuple[int, int], list[int]] = defaultdict(list)
-        """Maps (key position, value number) to the known operations that require that value, in ascending order."""
+        """Maps (key index, value number) to the successful operations that require that value, in ascending order."""
         self._writers: dict[tuple[int, int], list[int]] = defaultdict(list)
-        """Maps (key position, value number) to the known operations that can write that value, in ascending order."""
+        """Maps (key index, value number) to the successful operations that can write that value, in ascending order."""
         self._unknown_writers: dict[tuple[int, int], int] = defaultdict(int)
-        """Maps (key position, value number) to a bit mask of the unknown operations that can write that value."""
+        """Maps (key index, value number) to a bit mask of the unknown-outcome operations that can write that value."""
         self.overwritten: Final = [set.intersection(*(move.written() for move in moves)) for moves in partition.moves]
-        """For each known operation, the key positions that all of its possible moves write."""
+        """For each successful operation, the indexes of the keys that it writes no matter which move it makes."""
         for index, moves in enumerate(partition.moves):
             for write in {write for move in moves for write in move.writes}:
                 self._writers[write].append(index)
@@ -396,7 +413,10 @@ class _RequiredValues:
                 self._unknown_writers[write] |= 1 << index
 
     def stranded_reader(self, node: Placement, index: int, position: int, number: int, used: int) -> int | None:
-        """Return the last unplaced operation that requires this value, if nothing after ``index`` can rewrite it."""
+        """Return the last remaining operation that requires the key at ``position`` to have the value ``number``.
+
+        Return None if there is no such operation, or if an operation after ``index`` could write that value again.
+        """
         readers = self._readers.get((position, number))
         if readers is None or position in self._values.added:
             return None
@@ -407,7 +427,10 @@ class _RequiredValues:
 
 
 def _last_unplaced(indices: Sequence[int], node: Placement, apart_from: int) -> int | None:
-    """Return the last unplaced operation in the sorted ``indices``, ignoring ``apart_from``, or None."""
+    """Return the last operation in the sorted ``indices`` that is not in the order yet, or None if there is none.
+
+    The operation ``apart_from`` is ignored.
+    """
     for index in reversed(indices):
         if index < node.base:
             return None

@@ -28,7 +28,8 @@ class Verdict:
     placed: tuple[Operation, ...] = ()
     """For a violation, the longest valid prefix of an order, including the unknown-outcome operations that it needs."""
     stuck: tuple[Operation, ...] = ()
-    """For a violation, the operations that could come next based on their timing, but whose responses rule it out."""
+    """For a violation, the operations whose call and return times would allow them to follow ``placed``, but whose
+    responses are inconsistent with that order."""
 
     def __str__(self) -> str:
         return f"{self.outcome}: {self.explanation}"

@@ -331,7 +331,8 @@ class _Checker:
             # The specification creates the response in the same step that receives the request.
             raise TraceError(f"{node} responds with {_text(key)}, but has received no such request")
         if event["name"] == "SendRequestVoteResponse" and message["to"] != node.id:
-            _same(node, event, "term", "commit", "role", "log", "conf")  # the event predates the vote
+            # The event was logged before the node recorded its vote, so do not compare the vote.
+            _same(node, event, "term", "commit", "role", "log", "conf")
         else:
             _same_state(node, event)
 

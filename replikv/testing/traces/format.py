@@ -44,7 +44,10 @@ class NodeNumbers:
         self._numbers: dict[str, str] = {NO_NODE: "0"}
 
     def one(self, node_id: str) -> str:
-        """Return a node id as a decimal string, using its own digits (as in ``n7`` or ``7``) or else its hash."""
+        """Return the number that represents a node in a trace, as a decimal string.
+
+        A node id such as ``n7`` or ``7`` becomes "7". For other ids, the number is derived from a hash of the id.
+        """
         number = self._numbers.get(node_id)
         if number is None:
             number = node_id.removeprefix("n")
@@ -108,7 +111,10 @@ def sets(membership: Membership) -> tuple[frozenset[str], frozenset[str], frozen
 
 
 def single_change(before: Membership, after: Membership) -> tuple[str, str] | None:
-    """Return the affected node and etcd's name for the change, or None if it is not a single simple change."""
+    """Return the affected node and etcd's name for the membership change, such as "AddLearner".
+
+    Return None unless the change adds, promotes or removes exactly one node without using a joint configuration.
+    """
     if after.outgoing or before.outgoing:
         return None
     for node_id in sorted(before.ids ^ after.ids | after.voters ^ before.voters):

@@ -91,7 +91,10 @@ class Log:
         return index == 0 or (index <= len(self) and self.term(index) == term)
 
     def prefix(self, index: int) -> int | None:
-        """Return the number that identifies the prefix ending at ``index``, or None if the log is shorter."""
+        """Return an ID for the log's contents up to ``index``, or None if the log is shorter.
+
+        Two logs have the same ID if and only if they are identical up to that index.
+        """
         if index == 0:
             return 0
         return self._prefixes[index - 1] if index <= len(self) else None

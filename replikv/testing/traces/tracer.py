@@ -103,9 +103,11 @@ class _View:
     entering: bool = False
     """Whether the core has won an election but has not yet appended its first entry."""
     pending_index: int = 0
-    """The index of the last membership change that the core proposed and has not yet applied as leader."""
+    """The index of the last membership change that this core proposed. It is reset to 0 if the core applies that
+    change while it is the leader."""
     deferred_change: dict[str, Any] | None = None
-    """The event for the first of several committed changes, which the specification applies in a single step."""
+    """When several membership changes are committed together, the event for the first of them. It is written only when
+    the last change is applied, because the specification applies them all in a single step."""
 
 
 class Tracer:
@@ -120,7 +122,8 @@ class Tracer:
         self._first: Membership | None = None
         self._started: set[str] = set()
         self._removed: set[str] = set()
-        # Maps each message to its traced representations, one per send. None marks a send that was not traced.
+        # Maps each message to a list with one item per time it was sent: the message in trace format, or None if that
+        # transmission was not traced.
         self._sent: dict[tuple[object, ...], deque[dict[str, Any] | None]] = {}
 
     def end(self, reason: str) -> None:
@@ -425,7 +428,10 @@ def _trace_logs(patch: Patch, tracer: Tracer) -> None:
         return moved
 
     def commit_saved(self: Raft, index: int) -> None:
-        """Write a single Commit event covering both the newly persisted entries and those acknowledged since."""
+        """Write only one Commit event when a completed disk write advances the commit index.
+
+        The event covers both the newly persisted entries and any entries that were acknowledged in the meantime.
+        """
         if index > self.log.committed and self.role is not Role.LEADER and tracer.view(self) is not None:
             tracer.end(f"{self.id} commits entries that it counted while it was still the leader")
         saved.append(self)

@@ -17,7 +17,7 @@ from replikv.transport.base import Channel, Hello
 __all__ = ["ChannelSuite"]
 
 STRANGERS_MAX: Final = 1000
-"""More concurrent calls than any transport should accept."""
+"""A number of concurrent calls from non-members that is higher than any transport should accept."""
 
 CALLER: Final = Hello(cluster_id="", node_id="newcomer", incarnation="incarnation of a newcomer", address="somewhere")
 """The hello of a joining process that does not know the cluster id yet."""
@@ -190,7 +190,7 @@ class ChannelSuite(TransportFixture):
 
     @in_trio
     async def test_a_call_without_run(self) -> None:
-        """A transport can call a peer without running. Frames flow both ways, and ``admit`` is not called."""
+        """``call`` works even if ``run`` was never started. Frames flow both ways, and ``admit`` is not invoked."""
         async with self.running("b") as (b,):
             channel = await self.make_transport("a").call(b.address, CALLER, self.settings)
             for size in (0, 1, 70_000, self.settings.frame_bytes_max):
@@ -203,7 +203,10 @@ class ChannelSuite(TransportFixture):
 
     @in_trio
     async def test_who_may_call(self) -> None:
-        """A call bypasses admission and may use any cluster id and node id, even the callee's own."""
+        """A connection opened with ``call`` bypasses the admission check.
+
+        The caller may present any cluster id and any node id, even the node id of the peer that it is calling.
+        """
         async with self.running("b") as (b,):
             b.receiver.admit_with = lambda hello: "no peer is admitted"
             callers = [
@@ -221,7 +224,10 @@ class ChannelSuite(TransportFixture):
 
     @in_trio
     async def test_a_call_beside_run(self) -> None:
-        """A call survives both the caller's transport stopping and ``set_peer(None)`` on the callee."""
+        """A channel opened with ``call`` is independent of the regular connections between peers.
+
+        It stays open when the caller's transport stops, and when the callee removes the caller with ``set_peer``.
+        """
         async with self.running("a", "b") as (a, b):
             a.receiver.admit_with = lambda hello: "no peer is admitted"
             channel = await a.transport.call(b.address, a.receiver.hello(), self.settings)

@@ -39,7 +39,7 @@ class RecordingReceiver:
         self.on_frame: Callable[[str, bytes], None] = lambda node_id, frame: None
         self.serve: Callable[[str, Channel], Awaitable[None]] = echo
         self.strangers: list[Hello] = []
-        """The hellos received from callers."""
+        """The hello messages received from processes that connected with ``Transport.call``."""
         self.serve_call: Callable[[Hello, Channel], Awaitable[None]] = echo
         self._changed = trio.Event()
 
@@ -179,7 +179,8 @@ class TransportFixture:
         reconnect_delay_s=0.005,
         reconnect_delay_max_s=0.02,
     )
-    """Limits that are small enough for tests to reach, and short delays."""
+    """The settings for the transports under test. The limits are low enough for tests to reach, and delays are
+    short."""
 
     def make_transport(self, node_id: str) -> Transport:
         """Return a new transport that can reach the other transports in the same test."""

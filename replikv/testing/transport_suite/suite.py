@@ -82,7 +82,7 @@ class TransportSuite(ChannelSuite):
         """Frames for an unknown or unconnected peer are dropped, and ``send`` returns False."""
         async with self.running("a") as (a,):
             assert not a.transport.send("b", b"frame")
-            a.transport.set_peer("b", a.address)  # a's own address: a is never admitted as b
+            a.transport.set_peer("b", a.address)  # a dials itself, which fails because its node id is not "b"
             assert not a.transport.send("b", b"frame")
             with trio.move_on_after(0.2):
                 await a.receiver.wait_event("connected", "b")

@@ -128,7 +128,8 @@ class StreamRecorder:
     ) -> None:
         """Record the start of a watch and its options.
 
-        See :class:`WatchStream` for the meaning of ``since``. Read its value before any ``await``.
+        See :class:`WatchStream` for the meaning of ``since``. If you pass ``store.revision``, read it right after
+        entering the watch's ``async with`` block, before any ``await``.
         """
         self._stream += 1
         options: dict[str, Any] = {"since": since, "key": key, "prefix": prefix, "start": start, "stop": stop}
