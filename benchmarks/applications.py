@@ -59,7 +59,7 @@ class Application:
         return self._waits_s
 
     def delays(self) -> list[float]:
-        """Return the delay from put to notification for each change received since ``listen`` was called."""
+        """Return the delay between each put and its notification, for all changes since the call to ``listen``."""
         return self._delays_s
 
     def compute(self, threads: int) -> None:

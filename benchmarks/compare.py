@@ -69,7 +69,7 @@ class Comparison:
         return statistics.median(one.window.per_s / two.window.per_s for one, two in pairs)
 
     def to_pipeline(self, workload: Workload) -> float | None:
-        """Return the workload's throughput relative to the bare pipeline."""
+        """Return the workload's throughput relative to the bare pipeline, the minimal baseline in ``pipeline.py``."""
         return self.ratio(workload, workload._replace(system="pipeline", role="leader"))
 
     def _median(self, workload: Workload, value: Callable[[Measurement], float | None]) -> float | None:

@@ -41,7 +41,7 @@ The leader packs this many puts into each entry, because all callers get their r
 CLUSTER_WINDOW_S: Final = 0.05
 
 PUTS: Final = 20 * IN_FLIGHT
-"""The number of puts per measurement window for a replica or a pair of transports. They take about 10 ms."""
+"""The number of puts in one measurement of a replica or a pair of transports. This many puts take about 10 ms."""
 
 WARM_UP: Final = 4 * IN_FLIGHT
 """The number of warm-up puts before each replica measurement, needed because the process has been idle."""
@@ -55,8 +55,8 @@ _METHOD: Final = (
     "CPU time in µs per put, with {in_flight} puts in flight on the leader. Results are medians of {rounds}"
     " interleaved windows. The cluster has three members, and the clients run in the leader's process.\n"
     "Divergence alarm, sessions, history, limits: replicas in separate processes apply the same puts with and without"
-    " the feature's code. Commands without a session keep their sequence numbers, which a peer uses to find the"
-    " caller. Revisions pinned by readers add no cost to a put.\n"
+    " the feature's code. Commands without a session still carry sequence numbers, which a peer uses to match results"
+    " to callers. Revisions pinned by readers add no cost to a put.\n"
     "Secret, TLS: two transports exchange an entry of {in_flight} puts and its acknowledgement. Each side is assumed to"
     " do half of the work, and the leader does its half once for each of two followers."
 )
@@ -125,7 +125,11 @@ def _cells(with_feature: float, without: float, cost: Cost) -> list[Cell]:
 
 
 def _measure(directory: Path, left_out: Sequence[str], secured: Sequence[str], rounds: int) -> dict[str, list[float]]:
-    """Return samples of CPU time per put in µs for the leader, a follower, each replica and each transport pair."""
+    """Return samples of the CPU time per put, in µs.
+
+    There is one list of samples for the leader, one for a follower, and one for each replica variant and pair of
+    transports being compared.
+    """
     taken = collections.defaultdict[str, list[float]](list)
     with contextlib.ExitStack() as stack:
         system = stack.enter_context(SYSTEMS["replikv"].run("replikv", directory / "cluster"))
@@ -224,7 +228,7 @@ def _apply(edit: Edit) -> None:
 
 
 def _serve_replica(pipe: Pipe, without: str) -> None:
-    """Run a child process with a replica that has the feature named by ``without`` removed, if there is one."""
+    """Run a replica in a child process. If ``without`` names a feature, remove that feature's code first."""
     for edit in PARTS.get(without, ()):
         _apply(edit)
     run_child(_answer_replica, pipe, without)
@@ -239,7 +243,7 @@ async def _answer_replica(pipe: Pipe, without: str) -> None:
     puts = _puts(session)
 
     def commands(count: int) -> list[list[bytes]]:
-        """Return ``count`` puts in batches, preceded by a command that compacts the same number of revisions."""
+        """Return ``count`` put commands in batches, preceded by a command that compacts ``count`` old revisions."""
         taken = list(itertools.islice(puts, count))
         if without != "history":
             compact = encode_compact(replica.keyspace.floor + count)

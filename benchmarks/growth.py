@@ -26,7 +26,10 @@ from replikv import Change, Cluster, Subscription
 __all__ = ["constant", "linear", "measure_growth"]
 
 VALUE_BYTES: Final = (16, 256, 4096, 65_536, 262_144, 1_048_576 - 16)
-"""The value sizes to measure. Once encoded, the last is the largest that ``Settings.value_bytes_max`` allows."""
+"""The value sizes to measure, in bytes.
+
+The last size makes the encoded value as large as ``Settings.value_bytes_max`` allows.
+"""
 KEYS: Final = (1, 1000, 10_000, 100_000, 1_000_000)
 MEMBERS: Final = (1, 3, 5, 7)
 LEARNERS: Final = (0, 2, 5, 10)
@@ -42,13 +45,18 @@ _READS_PER_PAUSE: Final = 1000
 
 
 def constant(measured: Sequence[tuple[float, float]], known: int) -> list[Point]:
-    """Return the points of a curve whose later values are expected to equal the mean of the first ``known`` values."""
+    """Return curve points for a measurement that should stay constant.
+
+    The mean of the first ``known`` measurements is the expected value for all later points.
+    """
     mean = sum(value for _, value in measured[:known]) / known
     return _points(measured, known, lambda _: mean)
 
 
 def linear(measured: Sequence[tuple[float, float]], known: int) -> list[Point]:
-    """Return the points of a curve whose later values are extrapolated linearly from the first ``known`` points.
+    """Return curve points for a measurement that should grow linearly.
+
+    The expected values of later points are extrapolated from the first ``known`` measurements.
 
     The line passes through the first and last known points. A negative slope is attributed to background load on the
     host and clamped to zero.

@@ -1,4 +1,7 @@
-"""A performance regression check for CI that exits with status 1 if puts are far slower than the bare pipeline."""
+"""A performance regression check for CI.
+
+It exits with status 1 if puts are far slower than in the bare pipeline, the minimal baseline in ``pipeline.py``.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from benchmarks.results import Section
 __all__ = ["ATTEMPTS", "RATIO_MIN", "best_ratio", "guard"]
 
 RATIO_MIN: Final = 0.2
-"""The lowest acceptable put throughput, relative to the bare pipeline.
+"""The lowest acceptable put throughput, as a fraction of the throughput of the baseline in ``pipeline.py``.
 
 The pure Python build reaches 0.35 to 0.5 on two busy cores. Below this threshold, a put costs about twice as much as
 usual, which background load cannot explain.
@@ -27,7 +30,7 @@ _PUT: Final = Workload("put", 64, "replikv", "leader")
 
 
 def guard(directory: Path, *, seconds: float, rounds: int, ratio_min: float = RATIO_MIN) -> Section:
-    """Compare put throughput with the bare pipeline. Raise SystemExit with an explanation if it is too low."""
+    """Compare put throughput with the baseline in ``pipeline.py``. Exit with an explanation if it is too low."""
     numbers = itertools.count(1)
 
     def measure() -> float:

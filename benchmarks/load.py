@@ -37,7 +37,10 @@ UPDATES: Final = tuple(dict.fromkeys(KEYS[start : start + 1024], VALUE) for star
 """All keys, split into the largest batches that a single replikv update allows by default."""
 
 READS_PER_CHECKPOINT: Final = 1000
-"""The number of local reads between checkpoints. They take about 1 ms, so the peer can still send heartbeats."""
+"""The number of local reads between yields to the event loop.
+
+This many reads take about 1 ms, so the peer can still send heartbeats on time.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -66,7 +69,10 @@ class Load:
         self._end = self._begun + seconds
 
     def client(self) -> Iterator[str]:
-        """Yield keys for one task or thread, recording the time until it requests the next key as the latency."""
+        """Yield the keys for one task or thread to use.
+
+        The time from yielding a key until the next key is requested is recorded as that operation's latency.
+        """
         clock = time.perf_counter
         begun = clock()
         for key in self._keys:

@@ -49,7 +49,10 @@ number of the follower's commands that have been committed.
 _COMMAND: Final = struct.Struct(">II")
 """The header of a command: its length and checksum."""
 _ANSWER: Final = struct.Struct(">QI")
-"""The header of a follower's message: its last synced batch number and the length of the forwarded put (0 if none)."""
+"""The header of a message from a follower.
+
+It holds the number of the last batch that the follower synced, and the length of the forwarded put (0 if none).
+"""
 _PUT: Final = 1
 
 T = TypeVar("T")
@@ -128,7 +131,7 @@ class Leader:
         self._replica: dict[str, bytes] = {}
         self._proposed = Mailbox[Proposal]()
         self._outboxes = [Mailbox[bytes]() for _ in followers]
-        # The latest batch number synced by each follower, followed by the leader's own.
+        # The number of the latest batch that each member has synced: the followers first, then the leader.
         self._synced = [0] * (len(followers) + 1)
         # The latest batch number synced by a majority, and the proposals in all later batches.
         self._committed = 0

@@ -85,7 +85,7 @@ def draw(title: str, bars: Sequence[Bars], curves: Sequence[Curve]) -> str:
 
 
 def _draw_bars(panels: Sequence[Bars], top: float) -> Iterator[str]:
-    """Draw one row per name and one independently scaled column per panel."""
+    """Draw bar charts side by side. The charts share their row labels, but each has its own scale."""
     names = [name for name, _ in panels[0].values]
     left = MARGIN + (max(map(len, names)) + 1) * CHARACTER
     width = (WIDTH - left) / len(panels)

@@ -34,7 +34,10 @@ _PUT_BYTES: Final = 350
 _POLL_INTERVAL_S: Final = 0.1
 _SYNC_EVERY_S: Final = 0.1
 _TIMER_S: Final = 0.002
-"""The allowance for trio's timers, which fire up to 1 ms late. Only longer delays count toward a put's latency."""
+"""The tolerance for trio's timers, which fire up to 1 ms late.
+
+A delay in starting a put counts toward the put's latency only if it exceeds this tolerance.
+"""
 
 
 class Tails(NamedTuple):

@@ -1,7 +1,7 @@
 """A custom replicated state machine, and a rolling upgrade to its next version.
 
-A state machine's state is a pure function of its commands. A new version's commands take effect once every member runs
-that version, at the same log position on all replicas. In this example, all peers run in one process.
+A state machine's state is a pure function of its commands. The commands that a new version adds become available once
+every member runs that version, and all replicas switch at the same log position. Here, all peers run in one process.
 """
 
 import logging

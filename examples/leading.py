@@ -1,4 +1,4 @@
-"""One worker leads at a time. When it is partitioned, another takes over, and its late writes are rejected.
+"""One worker leads at a time. If it is partitioned, another takes over, and the old leader's late writes are rejected.
 
 Three peers run in this process on a MemoryNetwork, which can simulate a partition.
 """

@@ -45,7 +45,7 @@ def notify_ready() -> None:
 
 
 def notify_unready() -> None:
-    """Remove the readiness file that this process or its predecessor created for the supervisor."""
+    """Remove the readiness probe's file, which may have been left behind by an earlier process."""
     if "READY_FILE" in os.environ:
         Path(os.environ["READY_FILE"]).unlink(missing_ok=True)
 

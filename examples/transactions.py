@@ -24,7 +24,7 @@ def order(tx: Transaction, customer: str, item: str, price: int) -> str:
 
 
 def audit(tx: Transaction) -> tuple[int, int]:
-    """Read the totals at a single revision, which was the latest at some point during the call."""
+    """Read the totals from one consistent revision of the map, which was current at some point during the call."""
     return sum(tx.values("stock/")), len(list(tx.keys("order/")))
 
 

@@ -35,7 +35,7 @@ class User:
 
 
 def split_name(fields: dict[str, Any]) -> dict[str, Any]:
-    """Convert the plain data of version 1 to version 2."""
+    """Convert a stored record's fields from version 1 to version 2."""
     first, _, last = fields.pop("name").partition(" ")
     return fields | {"first": first, "last": last}
 

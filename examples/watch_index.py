@@ -1,4 +1,4 @@
-"""An index of orders by state, which a watch keeps up to date without missing a change.
+"""Use a watch to keep an index of orders, grouped by state, up to date without missing a change.
 
 The watch starts with the current values (snapshot=True), reports the value before and after each change, and can resume
 after an interruption (progress=True, since=). For a slow reader, it can skip all but the latest change to each key
@@ -61,7 +61,7 @@ async def main() -> None:
         await cluster.store.put("elsewhere", 1)
         await follow(store, index, until=revision)
 
-        # A slow display receives a single change, from the last value it saw to the latest.
+        # A slow reader receives one merged change, from the last value that it saw to the latest value.
 
         async with store.watch(key="4", coalesce=True, buffer=1) as changes:
             for percent in range(0, 101, 10):

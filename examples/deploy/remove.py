@@ -3,8 +3,8 @@
 kubectl exec service-0 -- python remove.py service-4 service-3
 docker compose exec a python remove.py c
 
-Run it alongside a member that is staying. It reads the same environment variables as service.py, and joins the cluster
-as a temporary in-memory learner on the port after that member's.
+Run this script alongside a member that will stay in the cluster. It reads the same environment variables as service.py,
+and joins the cluster as a temporary in-memory learner that listens on that member's port plus one.
 """
 
 import os
@@ -21,7 +21,7 @@ def next_port(address: str) -> str:
 
 
 async def main(node: str, members: str, nodes: list[str]) -> str | None:
-    """Remove the nodes, then this program's own learner. Return an error message, or None on success."""
+    """Remove the given members, then this script's temporary learner. Return an error message, or None on success."""
     addresses = dict(member.split("=") for member in members.split(","))
     address = os.environ.get("ADDRESS") or addresses[node]
     listen = os.environ.get("LISTEN") or address

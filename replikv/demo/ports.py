@@ -18,7 +18,10 @@ CANDIDATES: Final = range(20_000, 32_000)
 peer that is down, and a peer dialing that port cannot connect to itself."""
 
 STRIDE: Final = 7417
-"""The size of the port range divided by the golden ratio, so that processes with similar PIDs start far apart."""
+"""The multiplier that turns a PID into the first port to try.
+
+It is the size of the port range divided by the golden ratio, so processes with similar PIDs start far apart.
+"""
 
 _tried = itertools.count()
 

@@ -30,8 +30,10 @@ NEW_GROUP: Final[dict[str, Any]] = (
     if hasattr(subprocess, "CREATE_NEW_PROCESS_GROUP")
     else {"process_group": 0}
 )
-"""Arguments that start a child in a new process group, so that Ctrl-C reaches only the parent, which then stops its
-children."""
+"""Subprocess arguments that start a child in a new process group.
+
+Ctrl-C then reaches only the parent, which stops the children itself.
+"""
 
 LOG_LINES: Final = 5
 """The number of log lines to show when a process exits unexpectedly."""

@@ -1,4 +1,4 @@
-"""Drills, which trigger one event at a time in a healthy cluster and check the documented outcome and time limit.
+"""Drills: scripted scenarios that trigger one event in a healthy cluster and check the documented outcome and timing.
 
 Random faults show that nothing bad happens. They rarely show that the right thing happens, because a later restart or
 election tends to repair whatever a broken rule left undone. In a drill, nothing else happens that could mask the bug.
@@ -15,7 +15,7 @@ __all__ = ["run_drills"]
 
 
 def run_drills(site: Site) -> None:
-    """Run the number of drills that the ``drills`` option specifies."""
+    """Run as many drills (scripted failure scenarios) as the ``drills`` option specifies."""
     cluster = DrillCluster(site)
     kinds = (
         *[lambda cluster: AbsenceDrill(cluster).run()] * 7,

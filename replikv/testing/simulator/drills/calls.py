@@ -1,4 +1,4 @@
-"""Client calls that are in flight during a drill."""
+"""Client calls that are in flight while a drill (a scripted failure scenario) disrupts the cluster."""
 
 from __future__ import annotations
 

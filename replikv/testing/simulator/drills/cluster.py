@@ -1,4 +1,4 @@
-"""The building blocks of drills, and the health check that runs between drills."""
+"""Shared steps for drills (scripted failure scenarios), and the health check that runs between drills."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from replikv.testing.simulator.world import violated
 __all__ = ["LIMIT_S", "DrillCluster", "runtime_of"]
 
 LIMIT_S: Final = 12.0
-"""The default time limit for a step, which is long enough for two dead connections to time out."""
+"""The default time limit for one step of a drill. It is long enough for two dead connections to time out."""
 
 
 def runtime_of(host: Host) -> Runtime:
@@ -43,7 +43,7 @@ class DrillCluster:
         site.has_operator = False
         site.initial_hosts[0].joins |= (
             len(site.initial_hosts) == 1
-        )  # its members= list contains no other address through which it could rejoin
+        )  # a sole initial member needs join=, because members= lists no other address through which it could rejoin
 
     def begin(self, drill: str) -> None:
         """Set the name of the current drill, for the transcript and for failure messages."""
@@ -132,7 +132,10 @@ class DrillCluster:
         self.call(requester, f"remove {host.node_id}", lambda cluster: cluster.remove_member(host.node_id))
 
     def expect_exit(self, host: Host) -> list[ReplikvError]:
-        """Return a list that will receive the error that the host's process exits with. The host then stays down."""
+        """Expect the host's process to exit with an error, and keep the host down afterwards.
+
+        Returns an empty list, to which the error is appended when the process exits.
+        """
         host.errors = []
         return host.errors
 
@@ -167,7 +170,10 @@ class DrillCluster:
         self.expect(lambda: not self._unhealthy_reason(), "the cluster has not grown")
 
     def restore_arguments(self) -> None:
-        """Restart or remove any process with unusual arguments, because disaster scenarios expect the usual ones."""
+        """Restart or remove any process whose startup arguments were changed by a drill.
+
+        The disaster scenarios that run afterwards expect every host to use its usual arguments.
+        """
         self.begin("rolling restart")
         for host in self.up():
             if host.learner:

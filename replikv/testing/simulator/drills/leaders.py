@@ -1,4 +1,7 @@
-"""Drills in which the leader is lost in each of the ways that docs/membership.md lists, or one of its tasks fails."""
+"""Scripted scenarios in which the cluster loses its leader, or one of the leader's operations fails.
+
+They cover each way of losing a leader that docs/membership.md lists.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,7 @@ def lose_leader(cluster: DrillCluster) -> None:
         host.volume.disk.fail(errno.ENOSPC, "pwrite")
     calls = InFlightCalls(cluster, others, lease)
     prompt = way == "stopped" or (way == "killed" and not cluster.options.lease_reads)
-    # time to wait for a learner to replace the leader
+    # The extra time that a stopping leader may wait for a learner to take over its vote.
     waits_s = timeout_s * (way == "stopped" and cluster.options.disposable)
     limit_s = waits_s + (0.75 if prompt else 8) * timeout_s
     cluster.expect(lambda: site.leader() not in (None, old), "no new leader has been elected", limit_s)
@@ -115,7 +118,7 @@ def lose_frames(cluster: DrillCluster) -> None:
 
 
 def renew_late(cluster: DrillCluster) -> None:
-    """Check that a lease renewal is rejected if it arrives while the revocation is waiting for slow disks."""
+    """Check that a lease cannot be renewed once its revocation is proposed, even if slow disks delay the commit."""
     world, host, ttl_s = cluster.world, cluster.leader(), cluster.timeout_s / 2
     cluster.begin("a lease is renewed while it is being revoked")
     lease, lease_invariants, notified = cluster.grant(host, ttl_s), cluster.site.oracle.lease_invariants, trio.Event()
@@ -140,7 +143,7 @@ def renew_late(cluster: DrillCluster) -> None:
 
 
 def split(cluster: DrillCluster) -> None:
-    """Partition off two members that are not a quorum, and check that they neither serve nor start a quorum recovery.
+    """Partition two members into a minority, and check that they neither serve requests nor start a quorum recovery.
 
     This must hold even if their ``join=`` arguments list only each other.
     """

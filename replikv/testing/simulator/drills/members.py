@@ -1,4 +1,4 @@
-"""Drills in which members stop, change address or are replaced."""
+"""Scripted scenarios in which members stop, change address or are replaced."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["end_holder", "move_two", "replace_members"]
 
 
 def end_holder(cluster: DrillCluster) -> None:
-    """Check that a process's leases last while it runs, and end when it stops.
+    """Check that leases stay alive while the process that holds them is running, and end when the process stops.
 
     They must end promptly, unless the process is killed and stays down, in which case they expire after their TTL.
     """

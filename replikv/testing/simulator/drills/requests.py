@@ -1,4 +1,4 @@
-"""Drills for requests that must be rejected, and for joint configurations."""
+"""Scripted scenarios that test joint configurations, and membership requests that must be rejected."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ __all__ = ["risk_quorum", "stay_joint", "take_address"]
 
 
 def risk_quorum(cluster: DrillCluster) -> None:
-    """Check that a membership change is rejected if it depends on a member that is partitioned or has a hung disk."""
+    """Check that a membership change is rejected if the new quorum would need a faulty member.
+
+    The faulty member is either partitioned or has a hung disk.
+    """
     world, random, leader = cluster.world, cluster.random, cluster.leader()
     voters = cluster.voters(leader)
     host = random.choice([one for one in cluster.up(leader) if one not in voters] or voters)

@@ -1,4 +1,4 @@
-"""Drills in which a member goes offline, the cluster changes, and the member returns.
+"""Scripted scenarios in which a member goes offline, the cluster changes, and the member returns.
 
 docs/membership.md describes the expected outcomes.
 """
@@ -16,7 +16,7 @@ __all__ = ["AbsenceDrill"]
 
 
 class AbsenceDrill:
-    """A drill in which one member goes offline and later returns."""
+    """A scripted scenario in which one member goes offline and later returns."""
 
     def __init__(self, cluster: DrillCluster) -> None:
         self._cluster = cluster
@@ -131,7 +131,10 @@ class AbsenceDrill:
             self._world.advance(after_s + 1.5)
 
     def _is_removable(self) -> bool:
-        """Return whether the member can be removed as unresponsive. A durable voter stays if there are only three."""
+        """Return whether the absent member can be removed for being unresponsive.
+
+        A voter with persistent storage is removed only if the cluster has more than three voters.
+        """
         voters = self._site.oracle.membership.voters
         return self._options.disposable or len(voters) > 3 or self._host.node_id not in voters
 
@@ -164,7 +167,7 @@ class AbsenceDrill:
         self._world.counts["returns after a forgotten removal"] += False in memories
         outcomes = {outcome(remembered=remembered) for remembered in memories}
         if self._alive and options.remove_after_s and away_s > options.remove_after_s - 5 * self._cluster.timeout_s:
-            outcomes.add("rejoins")  # by its own clock, it may have been away long enough to be removed
+            outcomes.add("rejoins")  # the member may conclude from its own clock that it was removed as unresponsive
         return outcomes
 
     def _add(self, *, learner: bool) -> None:
@@ -211,7 +214,7 @@ class AbsenceDrill:
 
 
 def _outcome(host: Host, errors: list[ReplikvError], incarnation: str) -> str:
-    """Return the outcome of a member's return, or an empty string if it is not decided yet."""
+    """Return what happened to a member that came back online, or an empty string if that is not decided yet."""
     if errors:
         return type(errors[0]).__name__
     if not host.ready:

@@ -1,9 +1,9 @@
 """Planted bugs that the simulator must detect, since otherwise its passing runs would prove nothing.
 
 Each bug is a function decorated with :func:`bug`, which specifies how many seeds the simulator may need to detect it,
-and any options that this requires. The function's docstring describes the defect. A bug either :func:`replaces` one
-function in the real code, or makes several changes through a :class:`~replikv.testing.simulator.patching.Patch`. The
-:func:`planted` context manager activates a bug::
+and any options that this requires. The function's docstring starts with "Bug: " and describes the defect. A bug either
+:func:`replaces` one function in the real code, or makes several changes through a
+:class:`~replikv.testing.simulator.patching.Patch`. The :func:`planted` context manager activates a bug::
 
     with planted("vote-twice"):
         assert find("vote-twice", range(50)) is not None

@@ -17,13 +17,13 @@ from replikv.transport.base import Hello
 
 @bug()
 def found_without_asking(patch: Patch) -> None:
-    """Empty peers elect a leader immediately, even though another member may have data."""
+    """Bug: peers with no data elect a leader immediately, even though another member may have data."""
     patch.set(StaticBootstrap, "can_start", property(lambda self: True))
 
 
 @bug()
 def found_without_a_missing_member(patch: Patch) -> None:
-    """A majority of empty members bootstraps a cluster after a timeout, even when join= is set."""
+    """Bug: after a timeout, a majority of members with no data bootstraps a cluster, even when ``join=`` is set."""
     original: Original = patch.set(
         StaticBootstrap, "__init__", lambda *arguments, waits_for_all: original(*arguments, waits_for_all=False)
     )
@@ -31,7 +31,7 @@ def found_without_a_missing_member(patch: Patch) -> None:
 
 @bug(SMALL, start="expect", peers=2, spares=1, disaster="majority", chaos_s=1)
 def found_while_an_address_is_silent(patch: Patch) -> None:
-    """The expected number of processes bootstraps a cluster even though another listed address has not responded."""
+    """Bug: with ``expect=``, enough processes bootstrap a cluster even though a listed address has not responded."""
     original: Original = patch.set(
         ExpectBootstrap, "_try_bootstrap", lambda self, hellos, silent: original(self, hellos, [])
     )
@@ -42,18 +42,18 @@ def found_while_an_address_is_silent(patch: Patch) -> None:
 def found_with_any_that_are_enough(
     original: Original, self: ExpectBootstrap, hellos: Sequence[Hello], silent: Sequence[str]
 ) -> Membership | None:
-    """Each process bootstraps a cluster with the first peers that respond, without agreeing on the initial members."""
+    """Bug: each process bootstraps with the first peers that respond, without agreeing on the initial members."""
     found = [*dict.fromkeys((one.node_id, one.address, one.incarnation) for one in (self.hello(), *hellos))]
     return initial_membership(found[: self._expect]) if len(found) >= self._expect else None
 
 
 @bug()
 def take_equal_arguments_for_one_cluster(patch: Patch) -> None:
-    """A peer trusts the members of a different cluster that was bootstrapped with the same node ids."""
+    """Bug: a peer trusts the members of a different cluster that was bootstrapped with the same node ids."""
     patch.set(Admission, "recognizes", lambda self, hello: True)
 
 
 @bug(SMALL, disaster="copied", chaos_s=1)
 def let_a_copy_run(patch: Patch) -> None:
-    """A process on a cloned directory participates in the cluster alongside the original."""
+    """Bug: a process started on a cloned data directory participates in the cluster alongside the original process."""
     patch.set(connections, "is_copy", lambda *arguments: False)

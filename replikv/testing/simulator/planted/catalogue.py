@@ -26,7 +26,7 @@ class Bug:
     name: str
     description: str
     seeds: int
-    """The number of seeds, starting from 1, within which the simulator detects the bug."""
+    """The number of random seeds to try. The simulator detects the bug with at least one seed from 1 to this number."""
     options: dict[str, str]
     """The option overrides needed to detect the bug. Empty if the default options suffice."""
     plant: Plant
@@ -57,13 +57,17 @@ _TUNED_BASE: Final = {
     "users": 0,
     "calm_s": 25,
 }
-"""The base options for bugs with overrides. Most such bugs need a cluster that has disks and is usually available."""
+"""The simulator options that apply to any bug that specifies options of its own, unless the bug overrides them.
+
+Most such bugs are only detected in a cluster that has disks and is available most of the time.
+"""
 
 
 def bug(options: dict[str, object] | None = None, /, *, seeds: int = 60, **others: object) -> Callable[[Plant], Plant]:
     """Decorator that registers a planted bug under the function's name, with hyphens in place of underscores.
 
-    The function's docstring describes the defect. Pass options only if the default seeds miss the bug.
+    The function's docstring starts with "Bug: " and describes the defect. Pass simulator options only if runs with the
+    default options miss the bug.
     """
     tuned = {**_TUNED_BASE, **(options or {}), **others} if options or others else {}
 

@@ -22,7 +22,7 @@ from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, re
 @bug()
 @replaces(Raft, "send")
 def acknowledge_before_sync(original: Original, self: Raft, message: Message) -> None:
-    """Votes and acknowledgements are sent before the corresponding write is durable (figure 2; PySyncObj)."""
+    """Bug: votes and acknowledgements are sent before the corresponding write is durable (figure 2; PySyncObj)."""
     original(self, message)
     for waiting in [waiting for waiting in self.messages_after_append if waiting.to != self.id]:
         self.messages_after_append.remove(waiting)
@@ -32,7 +32,7 @@ def acknowledge_before_sync(original: Original, self: Raft, message: Message) ->
 @bug()
 @replaces(elections, "handle_request")
 def vote_twice(original: Original, raft: Raft, message: RequestVote) -> None:
-    """A node forgets its vote when another candidate requests one (5.2; akka-raft#56)."""
+    """Bug: a node forgets its vote when another candidate requests one, so it votes twice (5.2; akka-raft#56)."""
     if not message.pre_vote:
         raft.vote = raft.leader = NO_NODE
     original(raft, message)
@@ -41,7 +41,7 @@ def vote_twice(original: Original, raft: Raft, message: RequestVote) -> None:
 @bug()
 @replaces(MemoryStorage, "initial_state")
 def forget_the_vote_at_restart(original: Original, self: MemoryStorage) -> tuple[HardState, Membership]:
-    """After a restart, a node remembers its term but not its vote (PySyncObj)."""
+    """Bug: after a restart, a node remembers its term but not its vote (PySyncObj)."""
     hard_state, membership = original(self)
     return hard_state._replace(vote=NO_NODE), membership
 
@@ -49,7 +49,7 @@ def forget_the_vote_at_restart(original: Original, self: MemoryStorage) -> tuple
 @bug()
 @replaces(Raft, "_enter")
 def forget_the_vote_at_step_down(original: Original, self: Raft, role: Role, term: int) -> None:
-    """A candidate that becomes a follower in the same term votes again (akka-raft#56)."""
+    """Bug: a candidate that becomes a follower in the same term votes again (akka-raft#56)."""
     lost = self.role is Role.CANDIDATE and role is Role.FOLLOWER and term == self.term
     original(self, role, term)
     if lost:
@@ -59,27 +59,27 @@ def forget_the_vote_at_step_down(original: Original, self: Raft, role: Role, ter
 @bug()
 @replaces(RawNode, "_hard_state_due")
 def save_no_term(original: Original, self: RawNode) -> bool:
-    """The term and vote are not persisted until the next entries are written."""
+    """Bug: the term and vote are not persisted until the next entries are written."""
     return self._commit_unsaved or self.raft.commit_to_save > self._hard_state.commit
 
 
 @bug()
 @replaces(progress, "joint_vote_result")
 def elect_by_one_vote(original: Original, voters: Any, outgoing: Any, votes: Any) -> VoteResult:
-    """A candidate wins the election with a single vote (5.2)."""
+    """Bug: a candidate wins the election with a single vote (5.2)."""
     return VoteResult.WON if any(votes.get(voter) for voter in voters) else VoteResult.PENDING
 
 
 @bug()
 def vote_for_any_log(patch: Patch) -> None:
-    """Nodes vote for candidates whose log is not up to date (5.4.1)."""
+    """Bug: nodes vote for candidates whose log is not up to date (5.4.1)."""
     patch.set(RaftLog, "is_up_to_date", lambda self, index, term: True)
 
 
 @bug(SMALL, peers=5, clients=0, heartbeat_s=0.05, loss=0.1, duplication=0.8, late=0.5, transfers=8, seeds=60)
 @replaces(Raft, "_handle_term")
 def count_a_stale_vote(original: Original, self: Raft, message: Message) -> bool:
-    """A vote from an earlier term is counted in the current term (little-raft#44)."""
+    """Bug: a vote from an earlier term is counted in the current term (little-raft#44)."""
     if isinstance(message, RequestVoteResponse) and 0 < message.term < self.term and not message.pre_vote:
         return True
     return original(self, message)
@@ -88,7 +88,7 @@ def count_a_stale_vote(original: Original, self: Raft, message: Message) -> bool
 @bug(peers=5, spares=0, heartbeat_s=0.05, election_heartbeats=5, loss=0.3, duplication=0.5, late=0.3, depositions=0.5)
 @replaces(elections, "record_vote")
 def count_a_stale_pre_vote(original: Original, raft: Raft, message: RequestVoteResponse) -> bool | None:
-    """A pre-vote from an earlier campaign is counted in the next campaign (etcd)."""
+    """Bug: a pre-vote from an earlier campaign is counted in the next campaign (etcd)."""
     if message.pre_vote and not message.reject and raft.role is Role.PRE_CANDIDATE:
         message.term = raft.term + 1
     return original(raft, message)
@@ -96,7 +96,7 @@ def count_a_stale_pre_vote(original: Original, raft: Raft, message: RequestVoteR
 
 @bug()
 def count_the_votes_of_learners(patch: Patch) -> None:
-    """Candidates also request votes from learners, and count them (akka-raft#49)."""
+    """Bug: candidates also request votes from learners, and count them (akka-raft#49)."""
     patch.set(Tracker, "voters", lambda self: sorted(self.membership.ids))
 
     def replacement(self: Tracker, votes: dict[str, bool]) -> VoteResult:
@@ -111,7 +111,7 @@ def count_the_votes_of_learners(patch: Patch) -> None:
 @bug()
 @replaces(Raft, "_handle_term")
 def let_the_term_go_back(original: Original, self: Raft, message: Message) -> bool:
-    """A node follows a leader from an earlier term (nebula#2405)."""
+    """Bug: a node follows a leader from an earlier term (nebula#2405)."""
     if isinstance(message, AppendEntries | Heartbeat) and message.term < self.term:
         self.term, self.vote = message.term, NO_NODE
         self.leader = NO_NODE
@@ -121,7 +121,7 @@ def let_the_term_go_back(original: Original, self: Raft, message: Message) -> bo
 
 @bug()
 def let_learners_campaign(patch: Patch) -> None:
-    """Learners start elections as if they were voters (thesis 4.2.1)."""
+    """Bug: learners start elections as if they were voters (thesis 4.2.1)."""
     patch.set(elections, "promotable", lambda raft: raft.id in raft.tracker.progress)
 
 
@@ -130,18 +130,24 @@ def let_learners_campaign(patch: Patch) -> None:
 def campaign_without_asking_first(
     original: Original, raft: Raft, *, pre_vote: bool = False, transfer: bool = False
 ) -> None:
-    """An isolated node skips pre-vote, and its higher term later deposes a healthy leader (thesis 9.6; etcd#9333)."""
+    """Bug: an isolated node skips pre-vote, and its higher term later deposes a healthy leader.
+
+    See thesis 9.6 and etcd#9333.
+    """
     original(raft, transfer=transfer)
 
 
 @bug()
 def lead_on_without_a_quorum(patch: Patch) -> None:
-    """A leader does not step down when it stops hearing from a quorum (thesis 6.2)."""
+    """Bug: a leader does not step down when it stops hearing from a quorum (thesis 6.2)."""
     patch.set(leader, "_still_leading", lambda raft: raft.tracker.membership.is_voter(raft.id))
 
 
 @bug(SMALL, loss=0.5, transfers=10, chaos_s=6, heartbeat_s=0.05, election_heartbeats=10, clients=1, think_s=3, seeds=30)
 @replaces(Raft, "_handle_term")
 def ignore_leaders_of_older_terms(original: Original, self: Raft, message: Message) -> bool:
-    """A stale leader is never told about a newer term, so nodes in that term have no leader (canonical/raft#279)."""
+    """Bug: nodes ignore messages from an earlier term instead of replying with their own term.
+
+    A stale leader therefore never steps down, and the nodes in the newer term have no leader (canonical/raft#279).
+    """
     return self._handle_newer_term(message) if message.term > self.term else message.term == self.term

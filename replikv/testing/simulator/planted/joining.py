@@ -21,7 +21,7 @@ from replikv.transport.refusals import Refused
 
 @bug()
 def admit_a_peer_that_has_lost_its_disk(patch: Patch) -> None:
-    """A member with an empty disk votes and acknowledges entries under its old node id."""
+    """Bug: a member with an empty disk votes and acknowledges entries under its old node id."""
 
     def replacement(self: Admission, hello: Hello) -> str | None:
         reason: str | None = original(self, hello)
@@ -34,14 +34,14 @@ def admit_a_peer_that_has_lost_its_disk(patch: Patch) -> None:
 @bug(SMALL, spares=2, changes=1, cuts_in_writes=1, loss=0.1)
 @replaces(disk.DiskStorage, "draw_incarnation")
 def draw_an_incarnation_at_each_start(original: Original, self: disk.DiskStorage) -> str:
-    """A peer that crashed while joining restarts with a new incarnation, so the cluster no longer recognizes it."""
+    """Bug: a peer that crashed while joining restarts with a new incarnation, so the cluster does not recognize it."""
     remove_incarnation(self._filesystem, self._directory)
     return original(self)
 
 
 @bug()
 def send_a_newcomer_any_snapshot(patch: Patch) -> None:
-    """A new member's first snapshot may predate the entry that adds the member."""
+    """Bug: a new member's first snapshot may predate the entry that adds the member."""
     original: Original = patch.set(
         Runtime, "send_first_snapshot", lambda self, channel, node_id, index: original(self, channel, node_id, 1)
     )
@@ -49,37 +49,40 @@ def send_a_newcomer_any_snapshot(patch: Patch) -> None:
 
 @bug()
 def dial_only_recorded_addresses(patch: Patch) -> None:
-    """If all members change address, they do not use the addresses in their arguments to find each other."""
+    """Bug: peers dial only the addresses recorded in the membership, and not those in their startup arguments.
+
+    If all members change address, they can no longer find each other.
+    """
     patch.set(AddressBook, "dial_discovered", lambda self, hello: None)
 
 
 @bug()
 def overlook_an_old_disk(patch: Patch) -> None:
-    """A peer does not notice that it has lost entries that it acknowledged."""
+    """Bug: a peer does not notice that it has lost entries that it acknowledged."""
     patch.set(RollbackCheck, "inspect", lambda self, message: None)
 
 
 @bug()
 def end_after_a_removal_for_silence(patch: Patch) -> None:
-    """A member that was removed only because it was partitioned exits instead of rejoining."""
+    """Bug: a member that was removed only because it was partitioned exits instead of rejoining."""
     patch.set(rejoining, "decide_on_removal", lambda situation, message: RemovedError(message))
 
 
 @bug()
 def run_on_after_a_removal(patch: Patch) -> None:
-    """A removed peer neither exits nor rejoins."""
+    """Bug: a removed peer neither exits nor rejoins."""
     patch.set(rejoining, "decide_on_removal", lambda situation, message: None)
 
 
 @bug()
 def remove_members_with_disks_unasked(patch: Patch) -> None:
-    """An unresponsive member with a disk is removed even though the settings do not allow it."""
+    """Bug: an unresponsive member with a disk is removed even though the settings do not allow it."""
     patch.set(voters, "removal_after_s", lambda settings, volatile: 2 * settings.election_timeout_s)
 
 
 @bug()
 def remove_one_of_three_voters(patch: Patch) -> None:
-    """An unresponsive voter with a disk is removed even though that leaves only two voters."""
+    """Bug: an unresponsive voter with a disk is removed even though that leaves only two voters."""
     patch.set(voters, "VOTERS_MIN", 1)
 
 
@@ -88,5 +91,5 @@ def remove_one_of_three_voters(patch: Patch) -> None:
 async def confirm_a_change_when_it_is_proposed(
     original: Original, self: MembershipChanges, index: int, term: int
 ) -> Answer:
-    """A removal is confirmed before it is committed."""
+    """Bug: a removal is confirmed before it is committed."""
     return self._accepted()

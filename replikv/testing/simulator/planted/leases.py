@@ -15,7 +15,7 @@ from replikv.testing.simulator.planted.catalogue import Original, bug, replaces
 @bug()
 @replaces(LeaseServer, "_track_new_leases")
 def end_leases_with_their_leader(original: Original, self: LeaseServer, now: float) -> None:
-    """A new leader sets every lease's deadline to the time of its election (etcd#20273)."""
+    """Bug: a new leader expires every lease as soon as it is elected (etcd#20273)."""
     known = self._newest
     original(self, now)
     if not known:
@@ -25,7 +25,7 @@ def end_leases_with_their_leader(original: Original, self: LeaseServer, now: flo
 
 @bug()
 def end_leases_by_what_was_known_before(patch: Patch) -> None:
-    """A leader keeps using stale lease deadlines after a re-election or a pause (etcd#12528, #15247)."""
+    """Bug: a leader keeps using stale lease deadlines after a re-election or a pause (etcd#12528, #15247)."""
 
     def reset(self: LeaseServer) -> None:
         known = {name: value for name, value in vars(self).items() if name in ("_deadlines", "_heap", "_newest")}
@@ -43,7 +43,7 @@ def end_leases_by_what_was_known_before(patch: Patch) -> None:
 def keep_leases_alive_without_asking(
     original: Original, self: LeaseServer, sender: str, requests: LeaseRequests, now: float
 ) -> None:
-    """A deposed leader still confirms lease renewals (etcd#15247)."""
+    """Bug: a deposed leader still confirms lease renewals (etcd#15247)."""
     original(self, sender, requests, now)
     if self._waiting:
         self._confirmed.append((0, self._waiting))
@@ -55,5 +55,5 @@ def keep_leases_alive_without_asking(
 def lose_what_is_attached_to_leases_in_a_snapshot(
     original: Original, value: bytes | None, create: int, mod: int, version: int, lease: int
 ) -> Record:
-    """Keys lose their attachment to leases when a replica is restored from a snapshot."""
+    """Bug: keys lose their attachment to leases when a replica is restored from a snapshot."""
     return original(value, create, mod, version, 0)

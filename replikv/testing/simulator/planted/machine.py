@@ -24,7 +24,7 @@ from replikv.testing.simulator.planted.catalogue import Original, bug, replaces
 @bug()
 @replaces(Sessions, "snapshot")
 def drop_the_session_table_from_snapshots(original: Original, self: Sessions) -> Iterator[bytes]:
-    """A replica loses its sessions when it is restored from a snapshot."""
+    """Bug: a replica loses its sessions when it is restored from a snapshot."""
     return iter([next(iter(original(self)))])
 
 
@@ -33,7 +33,7 @@ def drop_the_session_table_from_snapshots(original: Original, self: Sessions) ->
 def apply_a_retry_twice(
     original: Original, self: Sessions, position: int, session: int, sequence: int, *more: Any
 ) -> bytes:
-    """A retried command is applied twice (raftos#2, ra#145)."""
+    """Bug: a retried command is applied twice (raftos#2, ra#145)."""
     if session in self.table:
         self.table[session].results.pop(sequence, None)
     return original(self, position, session, sequence, *more)
@@ -42,7 +42,7 @@ def apply_a_retry_twice(
 @bug()
 @replaces(Replica, "_apply")
 def answer_by_what_is_pinned_here(original: Original, self: Replica, command: bytes) -> bytes:
-    """A command's result depends on whether the local process still has old values pinned."""
+    """Bug: a command's result depends on whether a local reader has pinned an old revision, so replicas differ."""
     pinned = self.keyspace.pinned_bytes > 0
     result: bytes = original(self, command)
     return bytes([ResultStatus.FAILED]) if pinned and self.position % 10 == 0 else result
@@ -50,7 +50,7 @@ def answer_by_what_is_pinned_here(original: Original, self: Replica, command: by
 
 @bug()
 def evict_sessions_by_the_local_clock(patch: Patch) -> None:
-    """A replica evicts idle sessions based on its local clock (thesis 6.3)."""
+    """Bug: a replica evicts idle sessions based on its local clock (thesis 6.3)."""
     seen: dict[int, float] = {}
 
     def replacement(self: Sessions, position: int, nonce: int, node_id: bytes) -> int:
@@ -64,21 +64,21 @@ def evict_sessions_by_the_local_clock(patch: Patch) -> None:
 
 @bug()
 def take_a_snapshot_within_an_entry(patch: Patch) -> None:
-    """A snapshot contains state that is newer than its index (etcd#13766)."""
+    """Bug: a snapshot includes changes from log entries after the snapshot's index (etcd#13766)."""
     patch.set(Applier, "at_boundary", property(lambda self: True))
 
 
 @bug()
 @replaces(history, "_chunks")
 def let_the_map_go_on_in_a_snapshot(original: Original, keyspace: Keyspace, pin: Pin, _: int) -> Iterator[bytes]:
-    """A snapshot captures the map when its first chunk is read, instead of when the snapshot is taken."""
+    """Bug: a snapshot captures the map when its first chunk is read, instead of when the snapshot is taken."""
     yield from original(keyspace, pin, keyspace.revision)
 
 
 @bug()
 @replaces(Restorer, "finish")
 def forget_the_position_in_a_snapshot(original: Original, self: Restorer) -> None:
-    """A replica restored from a snapshot counts commands from 0, and therefore assigns different session ids."""
+    """Bug: a replica restored from a snapshot counts commands from 0, and therefore assigns different session ids."""
     original(self)
     self._replica.position = 0
 
@@ -86,27 +86,27 @@ def forget_the_position_in_a_snapshot(original: Original, self: Restorer) -> Non
 @bug()
 @replaces(Restorer, "finish")
 def forget_the_limits_in_a_snapshot(original: Original, self: Restorer) -> None:
-    """A replica restored from a snapshot reverts to the default limits of a new cluster."""
+    """Bug: a replica restored from a snapshot reverts to the default limits of a new cluster."""
     original(self)
     self._replica.cluster_settings = self._replica.map.cluster_settings = type(self._cluster_settings)()
 
 
 @bug()
 def set_whatever_is_compared(patch: Patch) -> None:
-    """A compare-and-set ignores the comparison."""
+    """Bug: a compare-and-set ignores the comparison."""
     patch.set(keyvalue, "equal_values", lambda left, original: True)
 
 
 @bug()
 def let_any_comparison_hold(patch: Patch) -> None:
-    """Every comparison in a transaction succeeds."""
+    """Bug: every comparison in a transaction succeeds."""
     patch.set(txn, "_compare", lambda left, relation, original: True)
 
 
 @bug()
 @replaces(KeyValueMachine, "_increment")
 def increment_what_was_there(original: Original, self: KeyValueMachine, data: bytes, offset: int) -> bytes:
-    """An increment is applied to a stale value of the key."""
+    """Bug: an increment is applied to a stale value of the key."""
     with Patch() as inner:
         inner.set(Keyspace, "get", lambda self, key: self.version_at(key, max(self.floor, self.revision - 3)))
         return original(self, data, offset)
@@ -115,7 +115,7 @@ def increment_what_was_there(original: Original, self: KeyValueMachine, data: by
 @bug()
 @replaces(Keyspace, "compact")
 def lose_a_live_key_to_compaction(original: Original, self: Keyspace, revision: int) -> int:
-    """Compaction also removes a key's latest record if that record is old enough."""
+    """Bug: compaction also removes a key's latest record if that record is old enough."""
     floor: int = original(self, revision)
     for key in self.first_keys(KeyRange(), 1):
         records = self._records[hash(key) >> keyspace._SHARD_SHIFT]
@@ -129,7 +129,7 @@ def lose_a_live_key_to_compaction(original: Original, self: Keyspace, revision: 
 @bug(history_revisions=10, crashes=0.3, clients=8, think_s=0.1)
 @replaces(Keyspace, "changes_since")
 def go_on_with_a_watch_behind_a_gap(original: Original, self: Keyspace, revision: int) -> Iterator[tuple[int, Changes]]:
-    """A watch that starts at a compacted revision silently skips the missing changes (etcd#15271)."""
+    """Bug: a watch that starts at a compacted revision silently skips the missing changes (etcd#15271)."""
     return self._changes(max(revision, self.floor), self.revision)
 
 
@@ -138,7 +138,7 @@ def go_on_with_a_watch_behind_a_gap(original: Original, self: Keyspace, revision
 def tell_a_watch_the_last_change_again(
     original: Original, self: Keyspace, revision: int
 ) -> Iterator[tuple[int, Changes]]:
-    """A watch that resumes after a revision delivers that revision's changes again (etcd#17247)."""
+    """Bug: a watch that resumes after a revision delivers that revision's changes again (etcd#17247)."""
     self._require(revision)
     return self._changes(max(revision - 1, self.floor), self.revision)
 
@@ -148,7 +148,7 @@ def tell_a_watch_the_last_change_again(
 def tell_no_previous_value(
     original: Original, self: Keyspace, revision: int, last: int
 ) -> Iterator[tuple[int, Changes]]:
-    """Watch events omit the previous value."""
+    """Bug: watch events omit the previous value."""
     for number, changes in original(self, revision, last):
         yield number, tuple((key, record, None) for key, record, _ in changes)
 
@@ -158,11 +158,11 @@ def tell_no_previous_value(
 def keep_the_mark_of_a_creation(
     original: Original, value: bytes | None, create: int, mod: int, version: int, lease: int
 ) -> Record:
-    """A new key's create revision is too low, as if the key had already existed."""
+    """Bug: a new key's create revision is too low, as if the key had already existed."""
     return original(value, create - 1 if create == mod else create, mod, version, lease)
 
 
 @bug()
 def tell_a_watch_of_other_kinds(patch: Patch) -> None:
-    """A watch receives kinds of changes that it did not subscribe to."""
+    """Bug: a watch receives kinds of changes that it did not subscribe to."""
     patch.set(Selection, "matches_kind", lambda self, record: True)

@@ -15,13 +15,16 @@ from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, re
 
 @bug()
 def answer_reads_before_the_first_commit(patch: Patch) -> None:
-    """A new leader serves reads before it has committed an entry from its own term (thesis 6.4, step 1; etcd#7331)."""
+    """Bug: a new leader serves reads before it has committed an entry from its own term.
+
+    See thesis 6.4 (step 1) and etcd#7331.
+    """
     patch.set(replication, "committed_in_own_term", lambda raft: True)
 
 
 @bug()
 def answer_reads_without_asking(patch: Patch) -> None:
-    """A leader serves reads without a round of heartbeats, even after it has been deposed (thesis 6.4)."""
+    """Bug: a leader serves reads without a round of heartbeats, even after it has been deposed (thesis 6.4)."""
     patch.set(
         reads, "add_read", lambda raft, requester, context: reads._answer(raft, requester, context, raft.log.committed)
     )
@@ -30,7 +33,7 @@ def answer_reads_without_asking(patch: Patch) -> None:
 @bug()
 @replaces(Raft, "read_index")
 def answer_reads_at_the_index_of_their_answer(original: Original, self: Raft, context: int) -> bool:
-    """A follower serves reads at its own commit index, without consulting the leader (thesis 6.4)."""
+    """Bug: a follower serves reads at its own commit index, without consulting the leader (thesis 6.4)."""
     if self.role is Role.LEADER:
         reads.add_read(self, self.id, context)
     else:
@@ -41,26 +44,35 @@ def answer_reads_at_the_index_of_their_answer(original: Original, self: Raft, co
 @bug()
 @replaces(reads, "acknowledge")
 def confirm_reads_by_old_heartbeats(original: Original, raft: Raft, node_id: str, position: int) -> None:
-    """A response to an old heartbeat confirms newer reads (etcd's TestReadOnlyDuplicateRequest)."""
+    """Bug: a response to an old heartbeat confirms reads that were requested later.
+
+    See etcd's TestReadOnlyDuplicateRequest.
+    """
     original(raft, node_id, raft.reads.position)
 
 
 @bug()
 @replaces(reads, "_confirmed_position")
 def confirm_reads_by_one_answer(original: Original, raft: Raft) -> int:
-    """Reads are confirmed by a single heartbeat response instead of a majority (thesis 6.4, step 3)."""
+    """Bug: reads are confirmed by a single heartbeat response instead of a majority (thesis 6.4, step 3)."""
     return max((position for node, position in raft.reads.acknowledged.items() if node != raft.id), default=0)
 
 
 @bug()
 def keep_the_lease_of_a_deposed_leader(patch: Patch) -> None:
-    """A read lease never expires, and lasts until the leader learns of a newer term (thesis 6.4.1; tikv#964)."""
+    """Bug: the read lease never times out, so a deposed leader serves reads until it learns of a newer term.
+
+    See thesis 6.4.1 and tikv#964.
+    """
     patch.set(ReadLease, "holds", lambda self, now: now is not None and self.expires > -math.inf)
 
 
 @bug(SMALL, stalls=1, chaos_s=20, lease_reads=True, heartbeat_s=0.1, reads=1, clients=6, think_s=0.05, seeds=40)
 def look_at_the_clock_of_leases_once_per_tick(patch: Patch) -> None:
-    """After a pause, a leader checks its read lease against a clock reading from before the pause (thesis 6.4.1)."""
+    """Bug: after a pause, a leader checks its read lease against a clock reading from before the pause.
+
+    See thesis 6.4.1.
+    """
     known: dict[Driver, float] = {}
 
     def replacement(self: Driver, *, on_arrival: bool = False) -> None:

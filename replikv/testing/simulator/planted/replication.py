@@ -21,7 +21,7 @@ from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, re
 @bug()
 @replaces(replication, "maybe_commit")
 def commit_earlier_terms_by_counting(original: Original, raft: Raft) -> bool:
-    """A leader commits entries from earlier terms once a majority has them (paper, figure 8; logcabin#44)."""
+    """Bug: a leader commits entries from earlier terms once a majority has them (paper, figure 8; logcabin#44)."""
     index = raft.tracker.committed_index()
     if index <= raft.log.committed:
         return False
@@ -34,7 +34,7 @@ def commit_earlier_terms_by_counting(original: Original, raft: Raft) -> bool:
 def skip_the_log_matching_check(
     original: Original, self: RaftLog, index: int, term: int, entries: Any, committed: int
 ) -> int | None:
-    """A follower appends entries without checking the previous entry's term (5.3)."""
+    """Bug: a follower appends entries without checking the previous entry's term (5.3)."""
     if self.first_index() - 1 <= index <= self.last_index():
         term = self.term(index)
     return original(self, index, term, entries, committed)
@@ -43,7 +43,7 @@ def skip_the_log_matching_check(
 @bug()
 @replaces(RaftLog, "find_conflict")
 def truncate_without_a_conflict(original: Original, self: RaftLog, entries: Any) -> int:
-    """A delayed AppendEntries truncates the log even though there is no conflict (5.3; akka-raft#66)."""
+    """Bug: a delayed AppendEntries truncates the log even though there is no conflict (5.3; akka-raft#66)."""
     # Treat the first uncommitted entry as a conflict.
     return next((entry.index for entry in entries if entry.index > self.committed), 0)
 
@@ -53,7 +53,10 @@ def truncate_without_a_conflict(original: Original, self: RaftLog, entries: Any)
 def truncate_on_a_reordered_append(
     original: Original, self: RaftLog, index: int, term: int, entries: Any, committed: int
 ) -> int | None:
-    """A follower truncates its log after a message's last entry, even if later entries arrived first (5.3)."""
+    """Bug: when AppendEntries messages are reordered, the older one truncates entries that the newer one added.
+
+    See section 5.3 of the Raft paper.
+    """
     last: int | None = original(self, index, term, entries, committed)
     if last is not None and entries and self.committed < last < self.last_index():
         self.append(entries[-1:])
@@ -62,7 +65,7 @@ def truncate_on_a_reordered_append(
 
 @bug()
 def append_after_step_down(patch: Patch) -> None:
-    """A leader appends proposals after a short delay, even if it has lost leadership by then (camunda#5360)."""
+    """Bug: a leader appends proposals after a short delay, even if it has lost leadership by then (camunda#5360)."""
     waiting: dict[Raft, list[tuple[bytes, EntryKind]]] = {}
 
     def replacement(raft: Raft, data: bytes, kind: EntryKind) -> int:
@@ -85,7 +88,10 @@ def append_after_step_down(patch: Patch) -> None:
 @bug()
 @replaces(Unstable, "truncate_and_append")
 def write_nothing_twice(original: Original, self: Unstable, entries: Any) -> None:
-    """Entries that overwrite others whose write is in progress are never persisted (etcd: offsetInProgress)."""
+    """Bug: if entries are overwritten while they are being written to disk, their replacements are never persisted.
+
+    See ``offsetInProgress`` in etcd.
+    """
     given = self.offset_in_progress
     original(self, entries)
     self.offset_in_progress = max(self.offset_in_progress, min(given, self.offset + len(self.entries)))
@@ -94,7 +100,7 @@ def write_nothing_twice(original: Original, self: Unstable, entries: Any) -> Non
 @bug()
 @replaces(progress, "joint_committed_index")
 def count_half_as_a_majority(original: Original, voters: Any, outgoing: Any, match: Any) -> int:
-    """The commit quorum is one voter short of a majority (openraft#1802)."""
+    """Bug: the commit quorum is one voter short of a majority (openraft#1802)."""
     acknowledged = sorted((match.get(voter, 0) for voter in voters), reverse=True)
     return int(acknowledged[max(len(acknowledged) // 2 - 1, 0)])
 
@@ -102,7 +108,7 @@ def count_half_as_a_majority(original: Original, voters: Any, outgoing: Any, mat
 @bug()
 @replaces(replication, "append")
 def acknowledge_alone_before_the_sync(original: Original, raft: Raft, data: bytes, kind: EntryKind) -> int:
-    """A single-node cluster commits entries before they are durable (etcd#14370)."""
+    """Bug: a single-node cluster commits entries before they are durable (etcd#14370)."""
     index: int = original(raft, data, kind)
     if raft.membership.voters == {raft.id} and not raft.membership.outgoing:
         raft.tracker.progress[raft.id].maybe_update(index)
@@ -113,7 +119,7 @@ def acknowledge_alone_before_the_sync(original: Original, raft: Raft, data: byte
 @bug()
 @replaces(replication, "broadcast_heartbeat")
 def commit_beyond_what_matches(original: Original, raft: Raft) -> None:
-    """A heartbeat carries a commit index above the follower's match index (figure 2; etcd's bcastHeartbeat)."""
+    """Bug: a heartbeat carries a commit index above the follower's match index (figure 2; etcd's bcastHeartbeat)."""
     original(raft)
     for message in raft.messages:
         if isinstance(message, Heartbeat):
@@ -123,14 +129,14 @@ def commit_beyond_what_matches(original: Original, raft: Raft) -> None:
 @bug()
 @replaces(RaftLog, "commit_to")
 def let_the_commit_index_go_back(original: Original, self: RaftLog, index: int) -> None:
-    """A follower accepts a lower commit index (PySyncObj#166)."""
+    """Bug: a follower accepts a lower commit index (PySyncObj#166)."""
     self.committed = max(min(index, self.last_index()), self.applying)
 
 
 @bug()
 @replaces(Progress, "maybe_update")
 def let_match_go_back(original: Original, self: Progress, index: int) -> bool:
-    """A delayed acknowledgement lowers the match index (PySyncObj#167)."""
+    """Bug: a delayed acknowledgement lowers the match index (PySyncObj#167)."""
     if index < self.match:
         self.match = index
     return bool(original(self, index))
@@ -141,14 +147,14 @@ def let_match_go_back(original: Original, self: Progress, index: int) -> bool:
 def take_a_rejection_for_an_acknowledgement(
     original: Original, raft: Raft, known: Progress, message: AppendEntriesResponse
 ) -> None:
-    """A leader treats a rejection as an acknowledgement (5.3)."""
+    """Bug: a leader treats a rejection as an acknowledgement (5.3)."""
     leader._handle_acknowledgement(raft, known, message)
 
 
 @bug()
 @replaces(leader, "step")
 def send_again_for_proposals_only(original: Original, raft: Raft, message: Message) -> None:
-    """A leader does not resend a lost probe when it receives a heartbeat response (etcd#13951)."""
+    """Bug: a leader does not resend a lost probe when it receives a heartbeat response (etcd#13951)."""
     known = raft.tracker.progress.get(message.sender)
     if isinstance(message, HeartbeatResponse) and known is not None:
         known.recent_active = True
@@ -160,7 +166,7 @@ def send_again_for_proposals_only(original: Original, raft: Raft, message: Messa
 @bug()
 @replaces(Progress, "maybe_decrease_to")
 def probe_the_same_place_again(original: Original, self: Progress, rejected: int, hint: int) -> bool:
-    """A leader repeats the same probe after a rejection, so a follower with a conflict never catches up (5.3)."""
+    """Bug: a leader repeats the same probe after a rejection, so a follower with a conflict never catches up (5.3)."""
     self.paused = self.state is ProgressState.PROBE
     return False
 
@@ -168,7 +174,7 @@ def probe_the_same_place_again(original: Original, self: Progress, rejected: int
 @bug()
 @replaces(replication, "_send_snapshot")
 def send_what_is_left_of_a_purged_log(original: Original, raft: Raft, node_id: str, known: Progress) -> bool:
-    """A follower that needs compacted entries receives the remaining ones instead of a snapshot (openraft)."""
+    """Bug: a follower that needs compacted entries is sent what is left of the log instead of a snapshot (openraft)."""
     first = raft.log.first_index()
     known.next = first
     raft.send(
@@ -187,7 +193,7 @@ def send_what_is_left_of_a_purged_log(original: Original, raft: Raft, node_id: s
 @bug()
 @replaces(Raft, "restore")
 def take_an_older_snapshot(original: Original, self: Raft, snapshot: SnapshotMetadata) -> bool:
-    """A snapshot replaces a log that is already ahead of it (section 7)."""
+    """Bug: a follower replaces its log with a snapshot even though the log is ahead of the snapshot (section 7)."""
     if self.role is not Role.FOLLOWER or self.id not in snapshot.membership.ids:
         return False
     self.log.committed = min(self.log.committed, snapshot.index)
@@ -200,13 +206,13 @@ def take_an_older_snapshot(original: Original, self: Raft, snapshot: SnapshotMet
 @bug()
 @replaces(RaftLog, "max_appliable_index")
 def apply_before_it_is_durable(original: Original, self: RaftLog) -> int:
-    """Committed entries are applied before they are on this node's disk (thesis 10.2.1)."""
+    """Bug: committed entries are applied before they are on this node's disk (thesis 10.2.1)."""
     return self.applying if self.unstable.snapshot else self.committed
 
 
 @bug()
 def drop_proposals_in_a_transfer(patch: Patch) -> None:
-    """A leader silently drops proposals during a leadership transfer, and they never time out (etcd#8975)."""
+    """Bug: a leader silently drops proposals during a leadership transfer, and they never time out (etcd#8975)."""
 
     def replacement(raft: Raft, data: bytes, kind: EntryKind) -> int:
         if raft.transferee != NO_NODE:

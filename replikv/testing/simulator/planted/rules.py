@@ -16,14 +16,17 @@ from replikv.transport.base import Hello
 @bug()
 @replaces(LeaderPlacement, "check")
 def insist_on_a_successor_that_hangs(original: Original, self: LeaderPlacement, successor: object) -> None:
-    """A busy leader keeps trying to transfer leadership to an idle voter whose disk is hung."""
+    """Bug: a busy leader keeps trying to transfer leadership to an idle voter whose disk is hung."""
     self._committed, self._backoff_until = 0, -math.inf
     original(self, successor)
 
 
 @bug(seeds=100)
 def bootstrap_on_a_stale_report(patch: Patch) -> None:
-    """Any empty member starts an election after hearing that the others are empty, and they vote for it."""
+    """Bug: any member with no data can start the first election after hearing that the others have no data either.
+
+    The others vote for it, even though its information may be stale.
+    """
     patch.set(StaticBootstrap, "first", property(lambda self: True))
     patch.set(StaticBootstrap, "accepts", lambda self, message, admitted_by: True)
 
@@ -31,7 +34,10 @@ def bootstrap_on_a_stale_report(patch: Patch) -> None:
 @bug()
 @replaces(Admission, "admit")
 def lease_reads_among_other_heartbeats(original: Original, self: Admission, hello: Hello) -> object:
-    """A leader uses its read lease even though followers with longer heartbeat intervals promised a shorter one."""
+    """Bug: a leader uses its read lease even though some followers have a longer heartbeat interval.
+
+    Those followers promise to withhold their votes for less time than the leader's lease assumes.
+    """
     reason = original(self, hello)
     self.vote_leases_match = True
     return reason
@@ -39,5 +45,8 @@ def lease_reads_among_other_heartbeats(original: Original, self: Admission, hell
 
 @bug(seeds=100)
 def count_a_voter_whose_disk_hangs(patch: Patch) -> None:
-    """A leader proposes a change whose quorum depends on a voter that answers heartbeats but cannot write to disk."""
+    """Bug: a leader proposes a membership change whose quorum depends on a voter with a hung disk.
+
+    The voter still answers heartbeats, but cannot persist entries.
+    """
     patch.set(MembershipChanges, "_probe", lambda self: 1)

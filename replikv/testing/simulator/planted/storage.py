@@ -38,20 +38,20 @@ LONG_WRITES: Final[dict[str, object]] = {
 
 @bug()
 def skip_the_sync_of_the_log(patch: Patch) -> None:
-    """A log write is treated as durable without an fsync (etcd#14370)."""
+    """Bug: a log write is treated as durable without an fsync (etcd#14370)."""
     patch.set(wal_module, "sync", lambda file: None)
 
 
 @bug()
 def skip_a_directory_sync(patch: Patch) -> None:
-    """The directory entries for new segments and snapshots are never fsynced."""
+    """Bug: the directory entries for new segments and snapshots are never fsynced."""
     patch.set(SimulatedDisk, "sync_directory", lambda self, path: None)
 
 
 @bug(SMALL, failing_syncs=1, seeds=30)
 @replaces(Wal, "write")
 def retry_a_failed_sync(original: Original, self: Wal, writes: Any) -> None:
-    """After a failed fsync, the write is retried as if nothing had been lost (fsyncgate)."""
+    """Bug: after a failed fsync, the write is retried as if nothing had been lost (fsyncgate)."""
     for _ in range(3):
         try:
             original(self, writes)
@@ -65,7 +65,10 @@ def retry_a_failed_sync(original: Original, self: Wal, writes: Any) -> None:
 @bug()
 @replaces(SnapshotCoordinator, "start_if_due")
 def delete_segments_before_the_snapshot_is_durable(original: Original, self: SnapshotCoordinator) -> None:
-    """The log is compacted when a snapshot starts, instead of once it is durable (canonical/raft#199)."""
+    """Bug: the log is compacted when a snapshot starts, instead of once the snapshot is durable.
+
+    See canonical/raft#199.
+    """
     busy = self.taker.busy
     original(self)
     if self.taker.busy and not busy and isinstance(self._storage, DiskStorage):
@@ -75,35 +78,35 @@ def delete_segments_before_the_snapshot_is_durable(original: Original, self: Sna
 @bug()
 @replaces(DiskStorage, "write")
 def lose_the_hard_state(original: Original, self: DiskStorage, writes: Any) -> None:
-    """Only entries are persisted, while the term and vote stay in memory (PySyncObj)."""
+    """Bug: only entries are persisted, while the term and vote stay in memory (PySyncObj)."""
     original(self, [Write(None, write.entries, write.snapshot) for write in writes])
 
 
 @bug()
 @replaces(recovery, "classify_tail")
 def refuse_a_torn_tail(original: Original, *arguments: Any) -> Tail:
-    """A final frame that was torn by a power failure is treated as corruption (etcd#5230)."""
+    """Bug: a final frame that was torn by a power failure is treated as corruption (etcd#5230)."""
     return Tail.CLEAN if classify_tail(*arguments) is Tail.CLEAN else Tail.DAMAGED
 
 
 @bug(SMALL, bit_flips=2, segment_bytes=16384, snapshot_log_entries=100000, think_s=0.2, seeds=30)
 @replaces(recovery, "classify_tail")
 def take_damage_for_a_torn_tail(original: Original, *arguments: Any) -> Tail:
-    """A synced but corrupt frame is mistaken for a torn one, and dropped with all later frames (pebble#453)."""
+    """Bug: a synced but corrupt frame is mistaken for a torn one, and dropped with all later frames (pebble#453)."""
     return Tail.CLEAN if classify_tail(*arguments) is Tail.CLEAN else Tail.TORN
 
 
 @bug(SMALL, cuts_in_writes=2, think_s=0.1, seeds=30)
 @replaces(DiskStorage, "write")
 def write_the_hard_state_apart(original: Original, self: DiskStorage, writes: Any) -> None:
-    """The hard state is written and synced before the entries that its commit index covers."""
+    """Bug: the hard state is written and synced before the entries that its commit index covers."""
     original(self, [Write(write.hard_state) for write in writes])
     original(self, [Write(None, write.entries, write.snapshot) for write in writes])
 
 
 @bug()
 def begin_a_segment_without_the_vote(patch: Patch) -> None:
-    """A new segment omits the term and vote, which are lost when the old segments are deleted (PySyncObj)."""
+    """Bug: a new segment omits the term and vote, which are lost when the old segments are deleted (PySyncObj)."""
     patch.set(
         wal_module,
         "encode_header_records",
@@ -113,7 +116,10 @@ def begin_a_segment_without_the_vote(patch: Patch) -> None:
 
 @bug()
 def publish_a_snapshot_before_it_is_whole(patch: Patch) -> None:
-    """A snapshot is written under its final name, so a crash leaves a partial snapshot (etcd#18055, logcabin#174)."""
+    """Bug: a snapshot is written under its final name, so a crash leaves a partial snapshot.
+
+    See etcd#18055 and logcabin#174.
+    """
 
     def replacement(self: Snapshotter, metadata: SnapshotMetadata) -> SnapshotWriter:
         path = self._directory / snapshotter._name(metadata)
@@ -131,7 +137,7 @@ def publish_a_snapshot_before_it_is_whole(patch: Patch) -> None:
 @bug()
 @replaces(ChunkFileWriter, "finish")
 def rename_a_snapshot_before_it_is_synced(original: Original, self: ChunkFileWriter, extra: bytes = b"") -> None:
-    """A snapshot is renamed to its final name before its data is durable."""
+    """Bug: a snapshot is renamed to its final name before its data is durable."""
     with Patch() as inner:
         inner.set(type(self._file), "fsync", lambda file: None)
         original(self, extra)
@@ -139,7 +145,7 @@ def rename_a_snapshot_before_it_is_synced(original: Original, self: ChunkFileWri
 
 @bug(full_disks=0.5, segment_bytes=2048, clients=8, think_s=0.1, crashes=0, cuts_in_writes=0)
 def never_recover_from_a_full_disk(patch: Patch) -> None:
-    """Once the disk has been full, the log never accepts writes again (arcadedb#5345)."""
+    """Bug: once the disk has been full, the log never accepts writes again (arcadedb#5345)."""
     full: set[Wal] = set()
 
     def replacement(self: Wal, writes: Any) -> None:
@@ -156,13 +162,16 @@ def never_recover_from_a_full_disk(patch: Patch) -> None:
 
 @bug()
 def leave_a_torn_tail(patch: Patch) -> None:
-    """The remains of a torn frame stay in the file, following a shorter new frame (amelie#17)."""
+    """Bug: recovery does not erase a torn log frame, so part of it remains after a shorter new frame (amelie#17)."""
     patch.set(recovery, "wipe", lambda file, start, end: None)
 
 
 @bug(LAGGING, partitions=0, peers=5, chaos_s=20, heartbeat_s=0.1, snapshot_log_entries=25, cuts_in_writes=2, seeds=60)
 def go_on_with_a_log_that_the_snapshot_contradicts(patch: Patch) -> None:
-    """After a power failure, a peer keeps a log that does not match the snapshot it received (canonical/raft#199)."""
+    """Bug: after a power failure, a peer keeps a log that does not match the snapshot it received.
+
+    See canonical/raft#199.
+    """
     patch.set(disk_module, "assemble", lambda *arguments: assemble(*arguments)._replace(log_matches=True))
 
 
@@ -171,7 +180,7 @@ def go_on_with_a_log_that_the_snapshot_contradicts(patch: Patch) -> None:
 def remove_the_old_snapshot_before_the_new_one_is_durable(
     original: Original, self: Snapshotter, *arguments: Any
 ) -> None:
-    """The old snapshot is deleted before the new one is durable, so a crash in between leaves no snapshot."""
+    """Bug: the old snapshot is deleted before the new one is durable, so a crash in between leaves no snapshot."""
     for path in self._paths():
         self._filesystem.unlink(path)
     original(self, *arguments)
@@ -180,6 +189,6 @@ def remove_the_old_snapshot_before_the_new_one_is_durable(
 @bug(hanging_disks=0.3)
 @replaces(Driver, "tick")
 def let_no_time_pass_while_the_disk_writes(original: Original, self: Driver) -> None:
-    """A peer ignores ticks during a write, so operations do not time out while its disk is hung."""
+    """Bug: a peer ignores ticks during a write, so operations do not time out while its disk is hung."""
     if not self.persister.outstanding:
         original(self)

@@ -18,7 +18,7 @@ from replikv.testing.simulator.planted.catalogue import LAGGING, Original, bug, 
 
 @bug()
 def report_no_failed_transfer(patch: Patch) -> None:
-    """A leader waits forever for a snapshot transfer whose connection has broken."""
+    """Bug: a leader waits forever for a snapshot transfer whose connection has broken."""
     original: Original = patch.set(
         Driver, "snapshot_sent", lambda self, node_id, failed: failed or original(self, node_id, failed)
     )
@@ -26,7 +26,7 @@ def report_no_failed_transfer(patch: Patch) -> None:
 
 @bug()
 def keep_the_turn_of_a_failed_transfer(patch: Patch) -> None:
-    """Each failed transfer leaks a send slot, reducing the number of snapshots that can be sent concurrently."""
+    """Bug: each failed snapshot transfer leaks a send slot, so fewer snapshots can be sent concurrently."""
 
     @contextlib.asynccontextmanager
     async def replacement(self: SendSlots, *arguments: Any) -> AsyncIterator[None]:
@@ -43,7 +43,7 @@ def keep_the_turn_of_a_failed_transfer(patch: Patch) -> None:
 @bug()
 @replaces(SnapshotCoordinator, "finish_install")
 def install_a_snapshot_without_its_state(original: Original, self: SnapshotCoordinator, *arguments: Any) -> None:
-    """A received snapshot is installed in the log, but the replica keeps its old state."""
+    """Bug: a received snapshot is installed in the log, but the replica keeps its old state."""
     with Patch() as inner:
         inner.set(Restorer, "finish", lambda self: None)
         original(self, *arguments)
@@ -52,7 +52,7 @@ def install_a_snapshot_without_its_state(original: Original, self: SnapshotCoord
 @bug()
 @replaces(PartialSnapshot, "_write")
 def store_a_received_snapshot_without_its_end(original: Original, self: PartialSnapshot) -> None:
-    """The last chunk of a received snapshot reaches the replica, but not the disk."""
+    """Bug: the last chunk of a received snapshot reaches the replica, but not the disk."""
     last, self._pending = self._pending[-1:], self._pending[:-1]
     original(self)
     for chunk in last:
@@ -62,7 +62,7 @@ def store_a_received_snapshot_without_its_end(original: Original, self: PartialS
 @bug(LAGGING, slow_transfers=1, loss=0.15, peers=5, chaos_s=15, seeds=40)
 @replaces(sending, "decode_resume")
 def resume_a_transfer_after_the_next_chunk(original: Original, frame: bytes) -> int:
-    """A sender skips one chunk when it resumes a transfer."""
+    """Bug: the sender skips one chunk when it resumes a snapshot transfer."""
     return (had := original(frame)) + bool(had)
 
 
@@ -71,7 +71,7 @@ def resume_a_transfer_after_the_next_chunk(original: Original, frame: bytes) -> 
 def resume_a_transfer_with_another_snapshot(
     original: Original, self: SnapshotReceiver, offer: Any, transfer: Any
 ) -> Any:
-    """A receiver resumes a partial snapshot with chunks from a newer snapshot."""
+    """Bug: a receiver resumes a partial snapshot with chunks from a newer snapshot."""
     if self._partial_snapshot is not None:
         self._partial_snapshot.metadata = offer.header.snapshot
     return original(self, offer, transfer)

@@ -1,4 +1,4 @@
-"""Invariants for the rules that go beyond the Raft paper, each checked at the point where the rule is applied.
+"""Invariant checks for the rules that replikv adds to Raft, such as those for bootstrap, rejoining and choosing voters.
 
 Most bugs in these rules cause visible harm only after two or three further faults. Each check therefore wraps the
 function that makes a decision, and compares that decision with the simulator's ground truth.

@@ -1,4 +1,4 @@
-"""Checks for bootstrap, hellos, and which senders a peer accepts frames from."""
+"""Checks for cluster bootstrap, handshake (hello) messages, and which senders a peer accepts frames from."""
 
 from __future__ import annotations
 
@@ -31,11 +31,12 @@ __all__ = ["AdmissionChecks"]
 
 
 class AdmissionChecks(Checks):
-    """The bootstrap and admission checks for one run."""
+    """The bootstrap and admission checks for one simulation run."""
 
     def install(self) -> None:
         """See :meth:`Checks.install`."""
-        # For each process in discovery, maps an address to the start time of the last round in which it responded.
+        # For each process that is discovering its peers, maps each address to the start time of the last discovery
+        # round in which that address responded.
         self._last_replies: dict[ExpectBootstrap, dict[str, float]] = {}
         self._round_began: dict[ExpectBootstrap, float] = {}
         self._before(ExpectBootstrap, "_call_all", self._record_round_start)
@@ -58,7 +59,10 @@ class AdmissionChecks(Checks):
         silent: Sequence[str],
         result: object,
     ) -> None:
-        """Check that with ``expect=``, only the lowest node id bootstraps, once all listed processes share one view."""
+        """Check that with ``expect=``, only the process with the lowest node id bootstraps the cluster.
+
+        It must first wait until all listed processes have responded and report the same set of discovered peers.
+        """
         own = bootstrap.hello()
         others = {hello.incarnation: hello for hello in hellos if hello.incarnation != own.incarnation}.values()
         agreed = all(hello.attributes.get(VIEW) == own.attributes[VIEW] for hello in others)
@@ -72,7 +76,7 @@ class AdmissionChecks(Checks):
         if not (silent or self._options.clock_jumps) and (dropped := recent - {hello.address for hello in hellos}):
             violated(
                 "agreed bootstrap",
-                f"{process.name} dropped {min(dropped)} from its view because of a stale DNS response",
+                f"{process.name} dropped {min(dropped)} from its discovered peers because of a stale DNS response",
             )
         if isinstance(result, Membership) and len(result.voters) != min(
             self._options.peers, self._options.voters_max, 5
@@ -90,7 +94,10 @@ class AdmissionChecks(Checks):
             )
 
     def _check_bootstrap(self, process: Process, runtime: Runtime, **_: object) -> None:
-        """Check that with ``members=``, the first election needs all members, or a majority and half the timeout."""
+        """Check that with ``members=``, the first election waits until all initial members have started.
+
+        A majority of them is enough only after half of the bootstrap timeout has passed.
+        """
         bootstrap, first, oracle = runtime.bootstrap, host_of(process).site.initial_hosts, process.oracle
         if bootstrap is None or runtime.driver.bootstrapping or self._options.start == "expect":
             return
@@ -108,7 +115,10 @@ class AdmissionChecks(Checks):
             violated("agreed bootstrap", f"{process.name} bootstrapped with only {started} of {len(first)} members")
 
     def _check_empty_member(self, process: Process, runtime: Runtime, *_: object, **__: object) -> None:
-        """Check that with ``join=``, a wiped member would ignore all candidates, whichever hellos it has received."""
+        """Check that with ``join=``, a member that has lost its data would ignore all vote requests.
+
+        This must hold regardless of which peers it has completed a handshake with.
+        """
         node, bootstrap = node_of(runtime.driver), runtime.bootstrap
         record = process.oracle.membership.members.get(node.node_id)
         if bootstrap is None or self._options.start != "both" or not (runtime.unused and record and record.bound_index):
@@ -122,7 +132,7 @@ class AdmissionChecks(Checks):
                     violated("lost disks do not vote", f"{process.name} has lost its data, but would answer {request}")
 
     def _check_hello(self, process: Process, connections: Connections, result: Hello) -> None:
-        """Check that a hello describes its sender accurately, since voting, repair and recovery all depend on it."""
+        """Check that a peer's hello (handshake) message is accurate, since voting, repair and recovery depend on it."""
         node, attributes = node_of(connections._runtime().driver), result.attributes
         log, membership = node.raft.log, node.driver.admission.membership
         commit = attributes.get(REJOINS, "").partition(" ")[0]
@@ -136,7 +146,7 @@ class AdmissionChecks(Checks):
         }
         record = membership.members.get(node.node_id)
         if record and record.incarnation == node.incarnation and result.bound_index != record.bound_index:
-            violated("true hellos", f"{process.name} sent a hello with the wrong bound index {result.bound_index}")
+            violated("true hellos", f"{process.name} sent a hello with an incorrect bound_index: {result.bound_index}")
         if false_attributes := [name for name in wrong if wrong[name]]:
             violated(
                 "true hellos",
@@ -169,7 +179,10 @@ class AdmissionChecks(Checks):
                 )
 
     def _check_frame(self, process: Process, driver: Driver, sender: str, _: bytes) -> None:
-        """Check that a peer adopts the first sender's origin, and never accepts a frame from another cluster."""
+        """Check that a peer never accepts a frame from another cluster.
+
+        Clusters are told apart by their origin, an identifier that a new peer adopts from the first frame's sender.
+        """
         admission = driver.admission
         if (hello := admission.hello_of(sender)) is None:
             return

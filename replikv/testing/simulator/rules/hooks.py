@@ -19,14 +19,16 @@ __all__ = ["Checks", "host_of", "node_of"]
 
 
 class Checks(abc.ABC):
-    """A group of checks, each of which is called with the current process followed by the wrapped method's arguments.
+    """A group of invariant checks, each of which runs before or after a method of the peer.
+
+    A check is called with the current simulated process, followed by the method's arguments.
 
     Checks are skipped in killed processes, and for methods that cannot be wrapped in the compiled build. A failed check
     stops the run directly, so that the peer cannot catch the exception.
     """
 
     in_disasters: ClassVar[bool] = False
-    """Whether these checks keep running during disasters, when the single-log invariants no longer apply."""
+    """Whether these checks keep running in disaster scenarios, where the cluster may no longer have one shared log."""
 
     def __init__(self, world: World, patch: Patch) -> None:
         self._world = world
@@ -48,7 +50,7 @@ class Checks(abc.ABC):
     def _after(self, owner: object, name: str, check: Callable[..., object]) -> None:
         """Run ``check`` after the method, passing its return value as ``result``.
 
-        For an async method, call this before :meth:`_before`.
+        To attach both kinds of check to an async method, call ``_after`` first and :meth:`_before` second.
         """
 
         def call(*arguments: Any, **named: Any) -> Any:
@@ -73,7 +75,7 @@ class Checks(abc.ABC):
 
 
 def node_of(driver: Driver) -> ObservedNode:
-    """Return the oracle's view of a driver."""
+    """Return the record that the simulator's oracle keeps for the node that ``driver`` runs."""
     assert isinstance(driver._observer, ObservedNode)
     return driver._observer
 

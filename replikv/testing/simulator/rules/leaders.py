@@ -23,7 +23,7 @@ __all__ = ["LeaderChecks"]
 
 
 class LeaderChecks(Checks):
-    """The leadership checks for one run."""
+    """The leadership checks for one simulation run."""
 
     def install(self) -> None:
         """See :meth:`Checks.install`."""

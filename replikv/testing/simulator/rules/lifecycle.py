@@ -25,14 +25,14 @@ __all__ = ["LifecycleChecks"]
 
 
 class LifecycleChecks(Checks):
-    """The peer lifecycle checks for one run."""
+    """The peer lifecycle checks for one simulation run."""
 
     def install(self) -> None:
         """See :meth:`Checks.install`."""
         # Maps each peer that is shutting down to whether all other hosts were ready when its shutdown started.
         self._shutting_down: dict[ObservedNode, bool] = {}
-        # Maps each process to when its application last got a response from the cluster before its peer started to
-        # stop. Each such response restarts the shutdown timeout.
+        # Maps each process to the last time the cluster responded to its application, counting only responses that
+        # arrived before the peer started to stop. Each such response restarts the shutdown timeout.
         self._answered_at: dict[Process, float] = {}
         self._before(ShutdownDeadline, "answered", self._record_response)
         self._after(Decisions, "caught_up", self._check_caught_up)
@@ -122,7 +122,7 @@ class LifecycleChecks(Checks):
         self._world.counts["old disks healed in place"] += 1
         if node.raft.term <= message.term:
             violated(
-                "old disks do not vote", f"{node.node_id} stayed in a term whose leader relies on entries it has lost"
+                "old disks do not vote", f"{node.node_id} lost entries that the leader relies on, but kept its term"
             )
         if len(sender.raft.membership.voters) != 2 and len(process.oracle.membership.voters) != 2:
             violated("old disks do not vote", f"{node.node_id} detected a disk rollback, but kept participating")

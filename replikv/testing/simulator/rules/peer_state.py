@@ -1,4 +1,6 @@
-"""Checks for a peer's view of the cluster and the decisions it would make, run periodically and on membership changes.
+"""Checks for a peer's view of the cluster and for the decisions that the peer would make.
+
+The checks run periodically, and whenever the membership changes.
 
 Most of these decisions matter only at rare moments, such as a shutdown in the middle of a membership change. They have
 no side effects, so they can also be checked at any other time.
@@ -33,7 +35,7 @@ __all__ = ["PeerStateChecks"]
 
 
 class PeerStateChecks(Checks):
-    """The peer state checks for one run."""
+    """The peer state checks for one simulation run."""
 
     def install(self) -> None:
         """See :meth:`Checks.install`."""
@@ -114,7 +116,11 @@ class PeerStateChecks(Checks):
             )
 
     def _check_records(self, runtime: Runtime) -> None:
-        """Check that, if this peer became leader, recording hellos would preserve attributes set by the cluster."""
+        """Check the updates that this peer would make to member records if it became the leader.
+
+        A leader copies details from each member's hello (handshake) message into the member's record. This must not
+        overwrite attributes that the cluster itself has set.
+        """
         admission, change = runtime.admission, runtime.admission.unrecorded()
         for one in change.changes if change else ():
             record, hello = admission.membership.members[one.node_id], admission.hello_of(one.node_id)
@@ -127,7 +133,10 @@ class PeerStateChecks(Checks):
                 violated("true records", f"{runtime.identity.node_id} would incorrectly apply {one} to {record}")
 
     def _check_shutdown(self, runtime: Runtime, membership: Membership) -> None:
-        """Check that a member connected to all voters would delay shutdown until it is a non-promotable learner."""
+        """Check that a member would delay its shutdown until it has become a learner that cannot be promoted.
+
+        This applies only while the member is connected to all voters.
+        """
         own = runtime.identity.node_id
         others = membership.voters - {own}
         if others and all(map(runtime.address_book.connected, others)) and not runtime.driver.bootstrapping:

@@ -24,7 +24,7 @@ __all__ = ["RecoveryChecks"]
 
 
 class RecoveryChecks(Checks):
-    """The quorum recovery and backup checks for one run."""
+    """The quorum recovery and backup checks for one simulation run."""
 
     in_disasters = True
 
@@ -41,7 +41,7 @@ class RecoveryChecks(Checks):
         self._after(ContinuousBackup, "_save", self._check_backup_saved)
 
     def _check_leaderless_time(self, process: Process, recovery: QuorumRecovery, result: float) -> None:
-        """Check that a peer never overestimates its time without a leader, including time from earlier processes."""
+        """Check that a peer never overestimates how long it has been without a leader, even across restarts."""
         driver = recovery._runtime().driver
         true_s = self._world.now - process.oracle.settled_at[node_of(driver).incarnation]
         lag_s = 1.5 * driver.settings.election_timeout_s
@@ -84,7 +84,11 @@ class RecoveryChecks(Checks):
         voters: set[str],
         records: Mapping[str, MemberRecord],
     ) -> None:
-        """Check that the new log supersedes all old ones, survivors with data are voters, and workers stay members."""
+        """Check the new log that a quorum recovery starts.
+
+        Its term and index must exceed those of every surviving member's log. The survivors that have data must become
+        the voters, and worker processes must remain members.
+        """
         if (survivors := self._survivors.pop(runtime, None)) is None:
             return
         own, before = runtime.identity.node_id, runtime.admission.membership.members
@@ -123,4 +127,6 @@ class RecoveryChecks(Checks):
             generations = generations_in([path.name for path in site.backups.disk.files() if path.parent == BACKUPS])
             newest = newest_backup(each for each in generations if each.origin == origin)
             if newest is None or newest.position < wanted:
-                violated("recovery keeps the newest data", f"{process.name} has not backed up position {wanted}")
+                violated(
+                    "recovery keeps the newest data", f"the backup by {process.name} ends before position {wanted}"
+                )

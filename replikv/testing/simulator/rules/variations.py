@@ -1,7 +1,7 @@
 """Checks for pure decision functions, using random variations of a running peer's state.
 
-A run reaches only a few of the input combinations that these rules distinguish, so each rule is also evaluated with
-some of its inputs changed. The checks encode the guarantees in docs/membership.md.
+A simulation run reaches only a few of the input combinations that these functions distinguish, so each function is also
+evaluated with some of its inputs changed. The checks encode the guarantees in docs/membership.md.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ __all__ = ["VariationChecks"]
 
 
 class VariationChecks(Checks):
-    """The state variation checks for one run."""
+    """Checks that evaluate a peer's decisions on randomly altered copies of its state, for one simulation run."""
 
     def install(self) -> None:
         """See :meth:`Checks.install`."""
@@ -119,7 +119,7 @@ class VariationChecks(Checks):
                 )
 
     def _check_first_votes(self, runtime: Runtime) -> None:
-        """Check that with ``join=``, an empty peer votes and bootstraps only as ``bootstrap.py`` describes."""
+        """Check that with ``join=``, a peer with no data votes and bootstraps as ``bootstrap/static.py`` describes."""
         random, own, membership = self._random, runtime.identity.node_id, runtime.admission.membership
         if own not in membership.voters:
             return

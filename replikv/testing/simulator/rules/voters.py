@@ -34,11 +34,11 @@ def _silent_s(leader: ObservedNode, node_id: str) -> float:
 
 
 class VoterChecks(Checks):
-    """The voter management checks for one run."""
+    """The voter management checks for one simulation run."""
 
     def install(self) -> None:
         """See :meth:`Checks.install`."""
-        # Maps each leader to its term and its commit index at each recent tick.
+        # Maps each leader to its term and a list of its commit indexes, one for each recent tick.
         self._commits: dict[ObservedNode, tuple[int, collections.deque[int]]] = {}
         # Maps each leader to the index of its last checked membership change.
         self._checked: dict[ObservedNode, int] = {}
@@ -97,7 +97,10 @@ class VoterChecks(Checks):
         self._check_removals(leader, change, after)
 
     def _probe_removals(self, leader: ObservedNode, manager: VoterManager) -> None:
-        """Check how the leader would respond to each possible removal, since real requests rarely hit a bad moment."""
+        """Check that the leader would refuse to remove any voter that is needed for a healthy quorum.
+
+        Every possible removal is tested, because real removal requests rarely arrive at a critical moment.
+        """
         voters, stored = leader.raft.membership.voters, self._commits[leader][1][0]
         timeout_s, progress = leader.driver.settings.election_timeout_s, leader.raft.tracker.progress
         working = {
@@ -111,7 +114,11 @@ class VoterChecks(Checks):
                 )
 
     def _probe_shutdowns(self, leader: ObservedNode, manager: VoterManager) -> None:
-        """Check that if a voter stopped now, a learner would replace it and a dead pod would not cost the quorum."""
+        """Check what the leader would do if any one voter shut down now.
+
+        An eligible learner must replace that voter. In a cluster of pods, dead voters must also be demoted if the
+        cluster would otherwise lose its quorum.
+        """
         before, settings, progress = leader.raft.membership, leader.driver.settings, leader.raft.tracker.progress
         alive = {one for one in before.ids if _silent_s(leader, one) < settings.election_timeout_s / 2}
         willing = {one for one in before.learners if LEARNER not in before.members[one].attributes}
