@@ -32,7 +32,7 @@ class StateMachine(abc.ABC):
         """
 
     def digest(self) -> bytes:
-        """Return a short checksum of the state. The default, an empty one, opts out of comparisons between replicas.
+        """Return a short checksum of the state. By default it is empty, and the replicas' states are not compared.
 
         This is called between two commands, every 64 log positions, so it must run in constant time: maintain a
         checksum that :meth:`apply` updates and :meth:`restore` restores. Replicas whose digests differ at the same

@@ -20,7 +20,7 @@ CHUNK_ITEMS: Final = 128
 def pack_chunks(items: Iterable[bytes]) -> Iterator[bytes]:
     """Concatenate items into chunks. The same items always produce the same chunks.
 
-    An empty item yields an empty chunk, so that a time-sliced caller regains control.
+    For each empty item, an empty chunk is yielded. This gives the caller a chance to pause for other work.
     """
     parts: list[bytes] = []
     size = 0

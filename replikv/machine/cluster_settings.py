@@ -36,13 +36,16 @@ __all__ = [
 KNOWN_VERSION: Final = 3
 """The highest command version that this release supports.
 
-Version 0 has the map operations up to COMPACT, and lets records refer to any lease. Version 1 adds leases, transactions
-and limits, with their checks. Version 2 adds caller-chosen lease ids, and a separate result status for ranges with too
-many keys. Version 3 allows chosen ids of 2**63 and above, which etcd clients see as negative."""
+Version 0 has the map operations up to COMPACT, and does not check that a key's lease exists. Version 1 adds leases,
+transactions and limits, and the checks that enforce them. Version 2 adds caller-chosen lease ids, and a separate result
+status for ranges with too many keys. Version 3 allows chosen ids of 2**63 and above, which etcd clients see as
+negative."""
 
 DEFAULT_VERSION: Final = 2
-"""The highest version that is enabled without a member requesting it. Few clusters need version 3, and leaving it off
-lets peers that do not support it join all other clusters."""
+"""The highest command version that a cluster enables by default. Higher versions must be requested by a member.
+
+Few clusters need version 3, and while it is disabled, peers that do not support it can still join.
+"""
 
 
 class ClusterOperation(enum.IntEnum):
@@ -67,8 +70,11 @@ class Versions(NamedTuple):
     commands: int
     """The version of replikv's built-in commands."""
     machine: int
-    """The application's ``StateMachine.version``, or 0 if it has no StateMachine. A replica without the StateMachine
-    therefore stops at the UPGRADE that enables its commands."""
+    """The application's ``StateMachine.version``, or 0 if it has no StateMachine.
+
+    A replica that was started without the StateMachine supports only version 0, so it stops when it reaches the UPGRADE
+    command that enables the StateMachine's commands.
+    """
 
     def capped(self, other: Versions) -> Versions:
         """Return the element-wise minimum of these versions and ``other``."""
@@ -139,7 +145,10 @@ def decode_upgrade(data: bytes, offset: int) -> Versions:
 
 
 def encode_set_limits(limits: Limits) -> bytes:
-    """Encode a SET_LIMITS, which applies these limits to later commands. State that already exceeds them is kept."""
+    """Encode a SET_LIMITS, which sets the limits for all later commands.
+
+    Existing data is kept, even if it exceeds the new limits.
+    """
     return SET_LIMITS.pack(ClusterOperation.SET_LIMITS, *dataclasses.astuple(limits))
 
 

@@ -76,7 +76,8 @@ KEYED: Final = struct.Struct(">BIQ")
 """The layout of single-key commands: operation, key length, and a number (the lease for PUT and SETDEFAULT, or the
 limit for DELETE_PREFIX). The key follows, and then the value, if any, which extends to the end of the payload."""
 COMPARE: Final = struct.Struct(">BIQIB")
-"""The COMPARE_AND_SET layout: operation, key length, lease, expected length, flags. Key, expected and value follow."""
+"""The COMPARE_AND_SET layout: operation, key length, lease, length of the expected value, and flags. The key, the
+expected value and the new value follow."""
 EXPECTED_PRESENT: Final = 1
 VALUE_PRESENT: Final = 2
 REPLACE: Final = struct.Struct(">BIQQ")
@@ -92,10 +93,11 @@ GRANT: Final = struct.Struct(">BI")
 GRANT_CHOSEN: Final = struct.Struct(">BIQ")
 """The GRANT_CHOSEN layout: operation, TTL in milliseconds, and lease id."""
 REVOKE: Final = struct.Struct(">BQ")
-"""The REVOKE layout: operation, and the lease's id or number (see machine/leases.py)."""
+"""The REVOKE layout: operation, and the lease's id or its unique serial number (see machine/leases.py)."""
 
 NUMBER_RESULT: Final = struct.Struct(">Q")
-"""A single-number result: the revision for PUT and UPDATE, the history floor for COMPACT, or the lease id for GRANT."""
+"""The layout of a result that is a single number: the revision for PUT and UPDATE, the oldest retained revision for
+COMPACT, or the lease id for GRANT."""
 OUTCOME_RESULT: Final = struct.Struct(">QB")
 """A result with a number and a flag. DELETE, COMPARE_AND_SET, REPLACE and ATTACH return the revision, and 1 on success.
 POP and SETDEFAULT return the revision, and 1 if the key had a value, followed by that value. GRANT_CHOSEN returns the
@@ -171,7 +173,10 @@ def encode_increment(key: bytes, by: bytes) -> bytes:
 
 
 def encode_compare_and_set(key: bytes, expected: bytes | None, value: bytes | None, lease: int = 0) -> bytes:
-    """Encode a COMPARE_AND_SET, which writes ``value`` if the key holds ``expected``. In both, None means absent."""
+    """Encode a COMPARE_AND_SET, which writes ``value`` if the key's current value equals ``expected``.
+
+    If ``expected`` is None, the key must not exist. If ``value`` is None, the key is deleted.
+    """
     flags = (EXPECTED_PRESENT if expected is not None else 0) | (VALUE_PRESENT if value is not None else 0)
     expected = expected or b""
     header = COMPARE.pack(Operation.COMPARE_AND_SET, len(key), lease, len(expected), flags)
@@ -199,7 +204,10 @@ def encode_grant_chosen(lease: int, ttl_ms: int) -> bytes:
 
 
 def encode_revoke(lease: int) -> bytes:
-    """Encode a REVOKE, which revokes a lease and deletes its keys up to the per-command limit. Repeat if any remain."""
+    """Encode a REVOKE, which revokes a lease and deletes its keys.
+
+    One command deletes only a limited number of keys, so the caller must repeat it until no keys remain.
+    """
     return REVOKE.pack(Operation.REVOKE, lease)
 
 
@@ -231,7 +239,7 @@ class DeletePrefixResult(NamedTuple):
     revision: int
     deleted: int
     more: bool
-    """Whether the limit was reached before all keys with the prefix, or attached to the lease, were deleted."""
+    """Whether some matching keys were not deleted because the command reached its limit."""
 
 
 class IncrementResult(NamedTuple):

@@ -24,7 +24,10 @@ INTERVAL: Final = 64
 """The number of positions between digests. Computing a digest takes 3 µs."""
 
 DIGESTS_MAX: Final = 1024
-"""The number of digests to keep, covering 65,536 commands (a second at full load). Peers exchange them every tick."""
+"""The number of recent digests to keep.
+
+They cover 65,536 commands, or one second at full load. That is enough because peers exchange digests every tick.
+"""
 
 DIGEST_BYTES: Final = 16
 NO_DIGEST: Final = bytes(DIGEST_BYTES)

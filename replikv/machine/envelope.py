@@ -45,8 +45,8 @@ class CommandKind(enum.IntEnum):
     CUSTOM = 2
     """A command for the application's own StateMachine."""
     SEAL = 3
-    """Resolves the outcome of another command in the session. If that command was applied, its result is returned.
-    Otherwise it is prevented from ever being applied."""
+    """Resolves the unknown outcome of an earlier command in the session. If that command was applied, its result is
+    returned. Otherwise that command is *sealed*, which prevents it from ever being applied."""
     CLUSTER = 4
     """Changes the cluster-wide versions and limits (see ``cluster_settings.py``)."""
 
@@ -63,9 +63,9 @@ class ResultStatus(enum.IntEnum):
     STALE = 3
     """This attempt was not applied, because the client has already acknowledged this sequence number."""
     BEYOND_WINDOW = 4
-    """This attempt was not applied, because it is too far ahead of the client's last acknowledgement."""
+    """This attempt was not applied, because its sequence number is too far ahead of the last acknowledged one."""
     SEALED = 5
-    """The command was not applied and never will be, because it was sealed."""
+    """The command was not applied and never will be, because a SEAL command cancelled it first."""
     UNKNOWN_COMMAND = 6
     """The command was not applied, because the cluster has no StateMachine for this kind of command."""
     NO_LEASE = 7

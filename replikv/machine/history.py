@@ -1,9 +1,9 @@
-"""The snapshot format of the keyspace: the map at the logical floor, followed by every change since then.
+"""The snapshot format of the keyspace: the map at the oldest retained revision, followed by every later change.
 
 A snapshot therefore contains both the current state and the retained history, with each record stored once. Restoring
 loads the first part and replays the second, so watches and historical reads still work after a snapshot is installed.
 
-The bytes depend only on the logical state, not on pins or on history that has yet to be trimmed.
+The bytes depend only on the replicated state, not on compacted history that a replica still holds in memory.
 """
 
 from __future__ import annotations
@@ -20,19 +20,22 @@ from replikv.machine.record import pack_record, unpack_record
 __all__ = ["KeyspaceRestorer", "keyspace_chunks"]
 
 _HEADER: Final = struct.Struct(">BQQ")
-"""The layout of the first chunk: format version, revision and floor."""
+"""The layout of the first chunk: format version, current revision and oldest retained revision."""
 _VERSION: Final = 1
 _RECORD: Final = struct.Struct(">BIIQQQQ")
 """A record's layout: flags, key length, value length, create_revision, mod_revision, version, lease, key and value."""
 _TOMBSTONE: Final = 1
 _LAST: Final = 2
-"""The flag that marks the last change in a revision. It is also set on records at the floor."""
+"""The flag that marks the last change in a revision.
+
+It is also set on every record in the snapshot's first part, which holds the map at the oldest retained revision.
+"""
 
 
 def keyspace_chunks(keyspace: Keyspace) -> Iterator[bytes]:
     """Serialize the keyspace as of this call into chunks, interspersed with empty chunks (see ``pack_chunks``).
 
-    The iterator holds a firm pin until it is exhausted or discarded.
+    The iterator keeps the revisions it needs in memory (see ``Pin``) until it is exhausted or discarded.
     """
     floor, revision = keyspace.floor, keyspace.revision
     return _chunks(keyspace, keyspace.pin(floor), revision)

@@ -36,8 +36,10 @@ _PLAIN_INT_BITS: Final = 64
 only a few thousand digits."""
 
 _DECIMAL_DIGITS_MAX: Final = 4000
-"""The maximum number of digits in a decimal int. It is below Python's own limit (4,300 by default), whose error message
-would not help the user."""
+"""The maximum number of digits in an int that is written in base 10.
+
+This is below Python's own limit (4,300 by default), so that users get a more helpful error message than Python's.
+"""
 
 
 def to_json(value: Any) -> Any:

@@ -45,29 +45,40 @@ from replikv.machine.value_cache import Cell
 __all__ = ["SCAN_KEYS_MAX", "SCAN_KEYS_MIN", "Change", "Changes", "KeyWrite", "Keyspace", "Pin"]
 
 Change: TypeAlias = tuple[str, Record, Record | None]
-"""A change to one key, as (key, new record, replaced live record)."""
+"""A change to one key, as (key, new record, previous record). The last item is None if the key did not exist."""
 Changes: TypeAlias = tuple[Change, ...]
 """All changes in one revision, in the order the command made them. Each key appears at most once."""
 KeyWrite: TypeAlias = tuple[str, bytes | None, int]
 """A write to one key, as (key, value, lease). A value of None deletes the key."""
 _Pins: TypeAlias = dict[int, tuple[int, object]]
-"""Maps each pin number to (the pinned revision, the weak reference whose callback removes this entry)."""
+"""Maps each pin's id to (pinned revision, weak reference).
+
+When the pin is garbage collected, the weak reference's callback removes the entry.
+"""
 
 CHANGE_BYTES: Final = 350
 """The memory overhead of a retained change, excluding its key and the replaced value: a record header, a tuple, a
 bytearray, two dict slots and some integers. tracemalloc measures 325 on CPython 3.11; the rest is allocator waste."""
 
 KEY_BYTES: Final = 200
-"""The memory overhead of a key, excluding its characters and its value: the str, bytes and record headers, a dict slot
-and a block slot. tracemalloc measures 146 on CPython 3.11, and a process with a million keys uses 189 per key. Command
-results depend on this number, so it must never change."""
+"""The memory overhead of a key, excluding its characters and its value.
+
+This covers the str, bytes and record headers, and one slot each in a dict and in the sorted key index. tracemalloc
+measures 146 bytes on CPython 3.11, and a process with a million keys uses 189 per key. Command results depend on this
+number, so it must never change.
+"""
 
 _TRIM_CHANGES: Final = 4
-"""A command trims twice as many changes as it makes, plus this number, so that the physical floor always catches up."""
+"""The number of extra compacted changes that each command frees from memory.
+
+A command that makes n changes frees up to 2n plus this number, so that freeing always catches up with compaction.
+"""
 
 _TRIM_REVISIONS: Final = 32
-"""A single-key put trims nothing until this many revisions are waiting, and then trims up to twice as many. A batch
-takes 20 µs, which is half the cost of trimming a little on every put."""
+"""The number of compacted revisions that must accumulate before a single-key put frees any from memory.
+
+The put then frees up to twice this number. Such a batch takes 20 µs, half the cost of freeing a few on every put.
+"""
 
 _SHARDS: Final = 256
 """The number of dicts that records are distributed over. With a million keys, each has 4,000 entries."""
@@ -86,7 +97,10 @@ _unpack_header: Final = RECORD_HEADER.unpack_from
 _HEADER_BYTES: Final = RECORD_HEADER.size
 
 _SKIP_MASK: Final = 15
-"""A put enters the skip index if these bits of its checksum are 0, which is one put in 16. Deletes always do."""
+"""The mask that selects which puts are sampled for ``Keyspace._skip_index``.
+
+A put is indexed if these bits of its checksum are 0, which is true of one put in 16. Deletes are always indexed.
+"""
 _pack_skip: Final = struct.Struct("=Q").pack
 _unpack_skip: Final = struct.Struct("=Q").unpack_from
 _SKIP_BYTES: Final = 8
@@ -96,7 +110,10 @@ _pin_numbers: Final = itertools.count()
 
 
 def _skip_at(skips: bytearray, number: int) -> int:
-    """Return one revision from a skip index. Reads a copy, since a bytearray cannot be resized while it is exported."""
+    """Return the revision at index ``number`` in a packed array of revisions.
+
+    The bytes are copied before unpacking, because a bytearray cannot be resized while its buffer is in use.
+    """
     revision: int = _unpack_skip(skips[number * _SKIP_BYTES : (number + 1) * _SKIP_BYTES])[0]
     return revision
 
@@ -139,10 +156,13 @@ class Keyspace:
         self.floor = revision
         """The oldest revision that can be read or watched from. This is replicated state."""
         self.physical_floor = revision
-        """The revision above which changes are still in memory. It never exceeds ``floor`` or the oldest pin."""
+        """The revision up to which old changes have been freed from memory.
+
+        It never exceeds ``floor`` or the oldest pinned revision.
+        """
         self.pinned_bytes_max = pinned_bytes_max
         self._records: list[dict[str, Record]] = [{} for _ in range(_SHARDS)]
-        """The latest record for each key. Tombstones are kept while their revision is above the physical floor."""
+        """The latest record for each key. A deleted key keeps its tombstone until ``physical_floor`` reaches it."""
         self.value_cache: dict[str, Cell] = {}
         """Decoded values for readers (see ``value_cache.py``). Changing a key removes its cell. When the keyspace is
         replaced, the new one takes over this dict."""
@@ -152,9 +172,12 @@ class Keyspace:
         revision starts from a sampled revision, so it walks about 16 changes instead of thousands. Indexing every
         change would slow puts by 10%. A bytearray is not tracked by the GC, and drops leading bytes in O(1)."""
         self.key_count = 0
-        """The same as ``len(self)``. Every put reads it, and an attribute access costs half as much as a call."""
+        """The number of keys, equal to ``len(self)``.
+
+        Every put needs this number, and reading an attribute costs half as much as calling ``len``.
+        """
         self._live = SortedKeys()
-        """The keys in ``_records`` whose record is live."""
+        """The keys that currently exist, in sorted order."""
         self._dead = SortedKeys()
         """The keys in ``_records`` whose record is a tombstone. Scans of earlier revisions need them."""
         self.state_bytes = 0
@@ -172,15 +195,18 @@ class Keyspace:
         """The approximate cumulative size of all changes ever made. It never decreases, so the difference between two
         readings is the memory used by the changes in between."""
         self._floor_bytes = 0
-        """``changed_bytes`` as of the logical floor."""
+        """The value that ``changed_bytes`` had at revision ``floor``."""
         self._trimmed_bytes = 0
-        """``changed_bytes`` as of the physical floor."""
+        """The value that ``changed_bytes`` had at revision ``physical_floor``."""
         self._firm_pins: _Pins = {}
         self._breakable_pins: _Pins = {}
         self._shards_freed = 0
         """The number of shards that :meth:`free` has released."""
         self._trim_target = revision
-        """The target for the physical floor: min(floor, oldest pin), as of the last :meth:`_update_target` call."""
+        """The revision up to which :meth:`trim` may free changes.
+
+        This is the lower of ``floor`` and the oldest pinned revision, as of the last :meth:`_update_target` call.
+        """
 
     # -- current state -------------------------------------------------------------------------------------------------
 
@@ -245,14 +271,17 @@ class Keyspace:
         """Return a key's record as of the given revision. Logarithmic in the number of versions of the key.
 
         Raises:
-            CompactedError: the revision is below the logical floor.
+            CompactedError: the revision has been compacted.
             FutureRevisionError: this replica has not reached the revision yet.
         """
         self._require(revision)
         return self.version_at(key, revision)
 
     def version_at(self, key: str, revision: int) -> Record | None:
-        """Like :meth:`get_at`, but unchecked and valid down to the physical floor. The caller must hold a pin."""
+        """Like :meth:`get_at`, but without checking that the revision is available.
+
+        This also works for compacted revisions that are still in memory. The caller must hold a pin on the revision.
+        """
         record = self._records[hash(key) >> _SHARD_SHIFT].get(key)
         if record is None:
             return None
@@ -278,7 +307,7 @@ class Keyspace:
     def search(self, keys: KeyRange, revision: int) -> list[tuple[str, Record]]:
         """Return the keys in the range, in order, with their records from :meth:`version_at`. O(n).
 
-        This is for a reader that has interrupted a change, and therefore cannot use the sorted key index.
+        This is for signal handlers and finalizers that interrupt a write, when the sorted key index is not usable.
         """
         names = sorted(key for shard in self._records for key in list(shard) if key in keys)
         return [(name, record) for name in names if (record := self.version_at(name, revision)) is not None]
@@ -303,8 +332,8 @@ class Keyspace:
     ) -> Iterator[tuple[str, Record]]:
         """Iterate over (key, record) pairs in key order at one revision, which defaults to the current revision.
 
-        The iterator holds a breakable pin until it is exhausted or discarded, and raises CompactedError if the pin is
-        broken. The call itself raises the same exceptions as :meth:`get_at`.
+        The iterator pins the revision until it is exhausted or discarded. If the pin retains too much memory, it is
+        broken and the iterator raises CompactedError. The call itself raises the same exceptions as :meth:`get_at`.
         """
         pin = self.pin(revision, breakable=True)
         return self._scan(pin, keys or KeyRange(), reverse, sys.maxsize if limit is None else limit)
@@ -312,7 +341,8 @@ class Keyspace:
     def scan_pinned(self, pin: Pin) -> Iterator[list[tuple[str, Record]]]:
         """Scan all keys under an existing pin, yielding batches that each take well under a millisecond.
 
-        A batch is empty if all of its keys are newer than the pinned revision, so a time-sliced caller regains control.
+        If none of a batch's keys existed at the pinned revision, an empty batch is yielded, so that the caller can
+        still pause for other work.
         """
         return self._runs(pin, KeyRange(), False, SCAN_KEYS_MAX)
 
@@ -340,10 +370,10 @@ class Keyspace:
     def run(
         self, pin: Pin, keys: KeyRange, after: str | None, reverse: bool, block: int
     ) -> tuple[list[tuple[str, Record]], str | None]:
-        """Run one step of a pinned scan. Return the records that follow the key ``after``, and the next ``after``.
+        """Return the next batch of a scan at the pinned revision, together with the key to resume from.
 
-        The returned ``after`` is None once the scan is complete. Each step examines about ``block`` keys. Raises
-        CompactedError if the pin is broken.
+        The batch starts after the key ``after``, and examines about ``block`` keys. The key to resume from is None once
+        the scan is complete. Raises CompactedError if the pinned revision has been freed.
         """
         revision = pin.revision
         if self.physical_floor > revision:
@@ -359,12 +389,13 @@ class Keyspace:
     def _select(
         self, keys: KeyRange, revision: int, after: str | None, reverse: bool, block: int
     ) -> tuple[list[str], bool]:
-        """Return the next keys that may have been live at the revision, and whether more may follow."""
+        """Return the next batch of keys that may have existed at the revision, and whether more keys may follow."""
         live = keys.select(self._live, block, after=after, reverse=reverse)
         more = len(live) == block
         if revision == self.revision or not self._dead:
             return live, more
-        # Some keys that were live then have since been deleted. Merge the two sequences as far as both were fetched.
+        # Keys that existed at the revision may have been deleted since, so merge the deleted keys with the current
+        # ones. Each list may be incomplete, so stop at the point where the first incomplete list ends.
         dead = keys.select(self._dead, block, after=after, reverse=reverse)
         names = sorted(live + dead, reverse=reverse)
         ends = [run[-1] for run in (live, dead) if len(run) == block]
@@ -398,7 +429,7 @@ class Keyspace:
                 yield revision, tuple(zip(entry[1::3], entry[2::3], map(_live, entry[3::3]), strict=True))
 
     def unchanged_since(self, keys: KeyRange, revision: int) -> bool:
-        """Return whether no key in the range was put or deleted after the revision. False if it is below the floor.
+        """Return whether no key in the range was put or deleted after the revision (False if it has been compacted).
 
         The cost is O(log n), plus the number of later changes or of keys in the range, whichever is smaller. The result
         depends only on the logical state, so commands may rely on it.
@@ -549,16 +580,16 @@ class Keyspace:
 
     @property
     def history_bytes(self) -> int:
-        """The approximate memory used by the history above the logical floor. O(1)."""
+        """The approximate memory used by the history that has not been compacted. O(1)."""
         return self.changed_bytes - self._floor_bytes
 
     @property
     def pinned_bytes(self) -> int:
-        """The approximate memory used by history below the logical floor that is pinned or not yet trimmed. O(1)."""
+        """The approximate memory used by compacted history that is pinned or has not been freed yet. O(1)."""
         return self._floor_bytes - self._trimmed_bytes
 
     def floor_for(self, *, revisions_max: int, bytes_max: int) -> int:
-        """Return the lowest logical floor that keeps the history within both limits.
+        """Return the lowest revision to compact to so that the remaining history is within both limits.
 
         The leader calls this on every driver iteration. O(1), or logarithmic if the history exceeds ``bytes_max``.
         """
@@ -570,7 +601,10 @@ class Keyspace:
         return low + bisect.bisect_left(revisions, excess, hi=len(revisions) - 1, key=self._bytes_at)
 
     def compact(self, revision: int) -> int:
-        """Raise the logical floor to ``revision``, capped at the current revision, and return it. Never lowers it."""
+        """Compact the history before ``revision``, and return the new ``floor`` (the oldest readable revision).
+
+        The floor never decreases, and never exceeds the current revision.
+        """
         revision = min(revision, self.revision)
         if revision > self.floor:
             self.sequence += 1
@@ -618,7 +652,7 @@ class Keyspace:
         """
         log, skips, revision = self._log, self._skip_index, self.physical_floor
         if self._trim_target < self.floor and self._trim_target <= revision + changes_max:
-            self._update_target()  # the pin that limits this call may have been released by now
+            self._update_target()  # the pin that held back the target may have been released since
         if revision >= self._trim_target:
             return False
         self.sequence += 1
@@ -645,7 +679,7 @@ class Keyspace:
         return revision < self._trim_target
 
     def free(self, changes_max: int) -> bool:
-        """Free part of a replaced keyspace, which takes about a millisecond. Return whether there is more to free.
+        """Free part of a keyspace that is no longer in use, in about a millisecond. Return whether any of it remains.
 
         Freeing everything in one go would take 100 ms per million keys. Nothing is freed while pins are held, so call
         this again later. The keyspace must not be used afterwards.
@@ -674,7 +708,7 @@ class Keyspace:
         self._trim_target = min([self.floor] + [revision for _, revision in pins])
 
     def _break_pins(self) -> None:
-        """Break the pins that retain more than ``pinned_bytes_max`` below the logical floor."""
+        """Invalidate the breakable pins that keep more than ``pinned_bytes_max`` of compacted history in memory."""
         for number, revision in _pinned(self._breakable_pins):
             if self._floor_bytes - self._bytes_at(revision) > self.pinned_bytes_max:
                 self._breakable_pins.pop(number, None)
@@ -689,7 +723,7 @@ class Keyspace:
             )
 
     def compacted(self, revision: int) -> CompactedError:
-        """Return the error to raise for a revision below the floor."""
+        """Return the error to raise for a revision that has been compacted."""
         return CompactedError(
             f"revision {revision} has been compacted: the history starts at {self.floor}; read the current"
             " revision instead",
@@ -704,9 +738,10 @@ class _PinOwner(Protocol):
 
 
 class Pin:
-    """A handle that keeps a revision readable even if the logical floor passes it. Discarding the pin releases it.
+    """A handle that keeps a revision readable even after it is compacted. Discarding the pin releases it.
 
-    A breakable pin, used by iterators, is broken if it retains too much memory. A firm pin, used by snapshots, is not.
+    Iterators use *breakable* pins, which are invalidated (*broken*) if they retain too much memory. Snapshots use
+    *firm* pins, which are never broken.
 
     There is deliberately no ``__del__``. A signal handler can run during any Python code, and an exception raised in a
     finalizer is swallowed, so a program that scans the map would sometimes ignore Ctrl-C.
@@ -719,7 +754,7 @@ class Pin:
         self._pins = pins
         self._number = number = next(_pin_numbers)
         self.revision = revision
-        # A weakref target with the same lifetime as this object, which does not support weak references when compiled.
+        # Pin does not support weak references when compiled, so refer weakly to an object with the same lifetime.
         self._sentinel: set[None] = set()
         pins[number] = (revision, weakref.ref(self._sentinel, partial(pins.pop, number)))
 

@@ -143,7 +143,10 @@ class KeyValueMachine(StateMachine):
         return self.keyspace.commit(writes)
 
     def _check_limits(self, writes: Collection[KeyWrite]) -> None:
-        """Raise CommandRejectedError if the writes would grow the state past a limit. Shrinking it is always fine."""
+        """Raise CommandRejectedError if the writes would grow the state past a limit.
+
+        Writes that shrink the state are always allowed.
+        """
         keyspace, limits = self.keyspace, self.cluster_settings.limits
         growth_max = sum(KEY_BYTES + len(key) + len(value) for key, value, _ in writes if value is not None)
         if keyspace.state_bytes + growth_max <= limits.state_bytes and len(keyspace) + len(writes) <= limits.keys:
@@ -316,7 +319,7 @@ class KeyValueMachine(StateMachine):
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
     def snapshot(self) -> Iterator[bytes]:
-        """Serialize the keyspace as of this call, including its history since the logical floor."""
+        """Serialize the keyspace as of this call, including the history that has not been compacted."""
         return keyspace_chunks(self.keyspace)
 
     def restorer(self) -> KeyspaceRestorer:

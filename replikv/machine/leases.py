@@ -32,11 +32,16 @@ TTL_MS_MAX: Final = 2**32 - 1
 """The longest TTL that fits in four bytes, which is about 49 days."""
 
 ID_MAX: Final = 2**63 - 1
-"""The largest id that applications can choose. etcd's ids are signed, and larger values represent its negative ids."""
+"""The largest lease id that applications can choose.
+
+etcd's lease ids are signed 64-bit integers, so values above this one represent negative etcd ids.
+"""
 
 NUMBERS: Final = range(1 << 48, (1 << 48) + (1 << 40))
-"""The range reserved for lease numbers. It lasts 35 years at a thousand leases per second, and a randomly chosen id has
-a 1 in 2**23 chance of falling within it."""
+"""The range reserved for the serial numbers that the cluster assigns to leases.
+
+It lasts 35 years at a thousand leases per second. A randomly chosen id has a 1 in 2**23 chance of falling within it.
+"""
 
 _HEADER: Final = struct.Struct(">BQ")
 """The layout of the first chunk: format number, and the next id to grant."""
@@ -59,7 +64,7 @@ class Leases:
         self.ending: set[int] = set()
         """The leases that are partway through being revoked."""
         self.numbers: dict[int, int] = {}
-        """Maps each caller-chosen lease id to the lease's number."""
+        """Maps each caller-chosen lease id to the unique serial number that the cluster assigned to that lease."""
         self._chosen: dict[int, int] = {}
         """The inverse of ``numbers``."""
 
@@ -71,7 +76,7 @@ class Leases:
         return self.table.get(lease, 0) > 0
 
     def number_of(self, lease: int) -> int:
-        """Return the lease's number, or the id itself if there is no such lease."""
+        """Return the serial number of the lease with this id, or the id itself if there is no such lease."""
         return self.numbers.get(lease, lease)
 
     def with_number(self, number: int) -> int:

@@ -1,6 +1,7 @@
-"""A peer's replicated state: the sessions, the map, the application's StateMachine, and the position.
+"""A peer's replicated state: the sessions, the map, the application's StateMachine, and the applied command count.
 
-Identical logs produce byte-for-byte identical replicas, regardless of local events like snapshots, pins and trimming.
+Identical logs produce byte-for-byte identical replicas, regardless of local activity such as taking snapshots, reading
+old revisions or freeing memory.
 """
 
 from __future__ import annotations
@@ -36,9 +37,12 @@ from replikv.machine.value_cache import clear_if_full
 __all__ = ["NUMBERS_LEFT_OUT", "Replica", "Restorer"]
 
 NUMBERS_LEFT_OUT: Final = 1_000_000_000
-"""How far revisions and positions jump ahead in a recovery or restore. This must exceed what the lost majority could
-have used after the survivor's last entry, and covers a week at 1,600 per second or 14 hours at 20,000. etcd recommends
-the same value for ``etcdutl snapshot restore --bump-revision``. 64 bits leave room for 18 billion such jumps."""
+"""How far revisions and command positions jump ahead in a recovery or restore, so that none is reused.
+
+This must exceed the number of commands that the lost majority could have applied after the survivor's last entry. It
+covers a week at 1,600 commands per second, or 14 hours at 20,000. etcd recommends the same value for
+``etcdutl snapshot restore --bump-revision``. 64 bits leave room for 18 billion such jumps.
+"""
 
 _OK: Final = bytes([ResultStatus.OK])
 _FAILED: Final = bytes([ResultStatus.FAILED])
@@ -53,11 +57,17 @@ _SEAL: Final = int(CommandKind.SEAL)
 _CLUSTER: Final = int(CommandKind.CLUSTER)
 _NODE_ID_BYTES_MAX: Final = 1024
 _APPLIED_BYTES: Final = 64 * 1024
-"""The byte budget for the commands applied in one step and their changes: 100 minimal commands, or about 1 ms."""
+"""The size limit for one :meth:`Replica.apply_some` call, counting both the commands and the changes they make.
+
+This is enough for 100 of the smallest commands, or about 1 ms of work.
+"""
 _TRIMS_PER_CACHE_CHECK: Final = 256
 """The number of :meth:`Replica.trim` calls (one per tick) between checks for a full value cache."""
 _FREE_STEPS: Final = 4
-"""The number of ``Keyspace.free`` steps to run at a time on a replaced keyspace: about 2 ms with a million keys."""
+"""The number of ``Keyspace.free`` calls that each :meth:`Replica.trim` makes for a keyspace that is no longer in use.
+
+With a million keys, these calls take about 2 ms in total.
+"""
 
 # The first byte of a chunk identifies its section.
 _HEADER_SECTION: Final = 1
@@ -90,7 +100,10 @@ count and session count. The sum of the record digests follows in decimal."""
 _END: Final = struct.Struct(">BQ")
 """The layout of the final chunk: section, and the number of preceding chunks."""
 _FIRST_FORMAT: Final = 1
-"""The format without cluster settings and leases. It is used until the first UPGRADE, so every member can read it."""
+"""The snapshot format that has no cluster settings or leases.
+
+It is used until the cluster's first UPGRADE command, so that members running an earlier release can read it.
+"""
 _FORMAT: Final = 2
 
 
@@ -106,11 +119,13 @@ class Replica:
         self.map = KeyValueMachine(self.cluster_settings)
         self.custom = custom
         self.has_custom_state = False
-        """Whether the replicated state includes the application's StateMachine, which it does once that StateMachine's
-        commands are enabled. Until then, a replica with the StateMachine is identical to one without it, and so are
-        their snapshots."""
+        """Whether the application's StateMachine is part of the replicated state.
+
+        This becomes true when the cluster enables the StateMachine's commands. Until then, replicas have identical
+        state and snapshots whether or not they were given a StateMachine.
+        """
         self._replaced: list[Keyspace] = []
-        """Keyspaces for :meth:`trim` to free, which were either replaced or left incomplete by a failed restore."""
+        """Keyspaces that were replaced, or left incomplete by a failed restore. :meth:`trim` frees them gradually."""
         self.supported_versions = Versions(KNOWN_VERSION, custom.version if custom is not None else 0)
         """The highest versions that this process can apply."""
         self.digests: Final = DigestHistory()
@@ -268,12 +283,12 @@ class Replica:
             self.has_custom_state = True
 
     def _stop_at(self, wanted: Versions) -> UpgradeRequiredError:
-        """Rewind the position and return the error for a command that this replica must not apply."""
+        """Undo the position increment, and return the error for a command that needs versions this replica lacks."""
         self.position -= 1  # the command counts as not applied
         return self.upgrade_required("the cluster uses", wanted)
 
     def upgrade_required(self, subject: str, wanted: Versions) -> UpgradeRequiredError:
-        """Return the error for required versions that this replica does not support."""
+        """Return the error to raise when this replica does not support the ``wanted`` versions."""
         supported = self.supported_versions
         undamaged = "its data on disk is intact"
         if wanted.commands > supported.commands:
@@ -323,7 +338,8 @@ class Replica:
 
         Commands that are applied during iteration do not affect the chunks. Chunk boundaries are part of the snapshot.
         The iterator may be discarded before it is exhausted. With ``empty_chunks``, it yields an empty chunk after a
-        millisecond without output, so that a time-sliced caller regains control. These are not part of the snapshot.
+        millisecond without output, so that the caller can pause for other work. Empty chunks are not part of the
+        snapshot.
         """
         upgraded = self.cluster_settings.versions != Versions(0, 0)
         header = _SNAPSHOT_HEADER.pack(
@@ -370,7 +386,10 @@ class Replica:
         return more or bool(self._replaced)
 
     def digest(self) -> bytes:
-        """Return the SHA-256 of a snapshot, which is equal on all replicas at a position. As slow as a snapshot."""
+        """Return the SHA-256 hash of a snapshot. This is as slow as taking a snapshot.
+
+        Replicas that have applied the same commands return the same hash.
+        """
         digest = hashlib.sha256()
         for chunk in self.snapshot():
             digest.update(_NUMBER.pack(len(chunk)))

@@ -35,7 +35,10 @@ SESSIONS_MAX: Final = 1024
 """The maximum number of sessions. A peer opens one each time it starts, so 50 peers can each restart 20 times."""
 
 WINDOW: Final = 4096
-"""How many sequence numbers from the low watermark up may be executed. ``settings.proposals_max`` defaults to this."""
+"""The window size: how far a command's sequence number may be ahead of the oldest unacknowledged one.
+
+This is also the default for ``settings.proposals_max``.
+"""
 
 RESULT_BYTES_MAX: Final = 8 * 1024 * 1024
 """The maximum size of a session's cached results. Beyond this, the client must acknowledge some results first. Results
@@ -170,7 +173,8 @@ class Sessions:
             return _STALE
         if sequence >= session.low_watermark + self.window:
             return _BEYOND_WINDOW
-        # The command at the low watermark is exempt, because the client needs its result to advance and free up space.
+        # Always execute the oldest unacknowledged command. The client needs its result before it can acknowledge later
+        # results and free up space.
         if session.result_bytes > self.result_bytes_max and sequence > session.low_watermark:
             return _BEYOND_WINDOW
         result = execute(command, offset)
@@ -179,7 +183,9 @@ class Sessions:
         return result
 
     def seal(self, position: int, session_id: int, target: int, acknowledged_below: int) -> bytes:
-        """Return the cached result for ``target``. If there is none, cache and return SEALED so it is never executed.
+        """Return the result of the command with sequence number ``target``, or SEALED if it has not been executed.
+
+        SEALED is cached as that command's result, which prevents the command from ever being executed.
 
         A seal is idempotent, so it does not consume a sequence number. Any peer that has the command's token may
         propose it.

@@ -51,7 +51,7 @@ class SortedKeys:
     def __init__(self) -> None:
         self._count = 0
         self._fences = [""]
-        """The fence of each page, parallel to ``_pages``."""
+        """The lower bound (fence) of each page in ``_pages``, in the same order."""
         self._pages = [_Page([""], [()])]
 
     def __len__(self) -> int:
@@ -78,7 +78,7 @@ class SortedKeys:
         if len(block) < BLOCK_KEYS:
             page.blocks[number] = (*block[:at], key, *block[at:])
             return
-        # Split so that keys added in ascending order produce full blocks.
+        # When appending to a full block, leave that block full, so that keys added in ascending order pack tightly.
         middle = BLOCK_KEYS if at == BLOCK_KEYS else BLOCK_KEYS // 2
         block = (*block[:at], key, *block[at:])
         page.blocks[number : number + 1] = [block[:middle], block[middle:]]

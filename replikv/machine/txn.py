@@ -450,7 +450,10 @@ READ_BYTES_MAX: Final = 2 * 1024 * 1024
 it. The result is cached in the session, and so ends up in a single snapshot chunk, which must fit in one frame."""
 
 _ORDER: Final = decimal.Context(prec=28, traps=[])
-"""A fixed context for ordering Decimals, independent of the application's. NaN is unordered, and floats do not trap."""
+"""A fixed context for comparing Decimals, so that results do not depend on the application's decimal context.
+
+No traps are enabled, so NaN is simply unordered, and comparing with a float does not raise.
+"""
 
 _FIELDS: Final = {Target.CREATE_REVISION: 1, Target.MOD_REVISION: 2, Target.VERSION: 3, Target.LEASE: 4}
 """Maps each target to its index in an unpacked record."""
@@ -554,7 +557,7 @@ class TxnExecutor:
 
     def _put(self, step: Put) -> None:
         key, value, lease = step
-        old = self._keyspace.get(key)  # rule 3 guarantees that this transaction has not written the key yet
+        old = self._keyspace.get(key)  # a transaction cannot put a key that it has already written (rule 3)
         if old is None:
             self._new.add(key)
             created, version = self._revision, 1

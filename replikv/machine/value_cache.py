@@ -33,8 +33,10 @@ KEYS_MAX: Final = 5000
 """The maximum number of cached keys per map. With 256-byte values, they use up to 20 MB."""
 
 NESTED_KEYS_MAX: Final = 1000
-"""Nested values are cached only while the cache has at most this many cells. The garbage collector traverses about ten
-objects for each nested value, compared with one or two for other values."""
+"""Values that contain nested containers are cached only while the cache holds at most this many keys.
+
+The garbage collector traverses about ten objects for each nested value, compared with one or two for other values.
+"""
 
 VALUE_BYTES_MAX: Final = 512
 """The maximum encoded size of a cached value. A dict of small numbers is 16 times larger once decoded."""
@@ -43,11 +45,17 @@ _MUTABLE: Final = frozenset({dict, list, set})
 """The mutable types that can appear in a decoded value."""
 
 _CopyPlan: TypeAlias = tuple[Any, tuple[tuple[Any, Any], ...]]
-"""A container, with the key or index and the nested plan of each mutable element. Copying skips all other elements."""
+"""Instructions for deep-copying a container, as (container, ((key or index, plan for that element), ...)).
+
+Only mutable elements are listed, because the copy can share immutable ones with the original.
+"""
 
 
 def reserve_cell(value_cache: dict[str, Cell], key: str, data: bytes) -> None:
-    """Add an empty cell after a value's first read, if there is room. :func:`clear_if_full` frees up room."""
+    """Add an empty cache cell for a key that was read for the first time, unless the cache or the value is too large.
+
+    :func:`clear_if_full` makes room in a full cache.
+    """
     if len(value_cache) < KEYS_MAX and len(data) <= VALUE_BYTES_MAX:
         value_cache[key] = []
 

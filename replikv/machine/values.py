@@ -26,7 +26,11 @@ from replikv.errors import EncodingError, ValueTooLargeError
 __all__ = ["DEPTH_MAX", "NON_STR_KEYS_MAX", "decode_value", "encode_value"]
 
 DEPTH_MAX: Final = 64
-"""The maximum container nesting depth. JSON parsers allow 20 (PHP's old default) to 512; more is a bug or an attack."""
+"""The maximum container nesting depth.
+
+For comparison, JSON parsers allow between 20 (PHP's old default) and 512 levels. Deeper nesting indicates a bug or an
+attack.
+"""
 
 NON_STR_KEYS_MAX: Final = 1024
 """The maximum number, per value, of non-str dict keys and of set elements other than str and bytes.
@@ -39,7 +43,8 @@ DECIMAL_DIGITS_MAX: Final = 1000
 """The maximum number of digits in a Decimal, since decoding time is quadratic. IEEE 754 decimal128 has 34 digits."""
 
 _KEY_BITS: Final = 512
-"""A key counts once more towards NON_STR_KEYS_MAX for each multiple of this size, since long keys compare slowly."""
+"""Long dict keys and set elements are slow to compare, so they count extra towards ``NON_STR_KEYS_MAX``: one more for
+every this many bits."""
 
 # Tags from the first-come, first-served range of the CBOR registry (RFC 8949, section 9.2): "rkv0" and "rkv1" in ASCII.
 _NAIVE_DATETIME_TAG: Final = 0x726B7630
@@ -244,7 +249,8 @@ class _Validator:
     def _decimal(self, item: decimal.Decimal) -> int:
         if item.is_snan():
             raise EncodingError("Decimal('sNaN') cannot be stored because comparing it raises; use a quiet NaN")
-        # Check str() first, which is only slightly longer than the digits. as_tuple() takes a second for 10M digits.
+        # Check the length of str() first, because as_tuple() takes a second for 10 million digits. The string is only
+        # slightly longer than the number of digits.
         if len(str(item)) > DECIMAL_DIGITS_MAX + 40 or (digits := len(item.as_tuple().digits)) > DECIMAL_DIGITS_MAX:
             raise ValueTooLargeError(
                 f"a Decimal of more than {DECIMAL_DIGITS_MAX} digits cannot be stored; store it as a str"

@@ -90,7 +90,8 @@ class Survivor:
     last_index: int
     """The index of the last log entry. Anything that the cluster acknowledged after this entry is lost."""
     last_term: int
-    """The last entry's term. Among several survivors, the highest (last_term, last_index) has lost the least data."""
+    """The last entry's term. If several peers survived, the one with the highest (last_term, last_index) has lost the
+    least data."""
     commit_index: int
     """The highest index that the survivor knows to be committed. Later entries may also have been committed."""
     revision: int
@@ -201,7 +202,10 @@ class Recovery:
         self._storage.close()
 
     def carry_out(self) -> Recovered:
-        """Run the recovery, at most once. On failure, the old directory is at its old path or the one in the error."""
+        """Run the recovery. Call this at most once.
+
+        If it fails, the old data directory is either still in place or at the path given in the error message.
+        """
         discard_leftovers(self._filesystem, self._directory)
         stamp = datetime.now(UTC).strftime("%Y%m%dT%H%M%S.%fZ")
         replacement = Replacement(self._filesystem, self._directory, stamp)

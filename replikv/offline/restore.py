@@ -74,7 +74,10 @@ class Restored:
     """The current revision, which is also the oldest one that can be read or watched from."""
     keys: int
     leased_keys_left_out: int = 0
-    """The number of leased keys that an import skipped, because only the old cluster's processes kept them alive."""
+    """The number of keys that an import skipped because they were attached to a lease.
+
+    Nothing in the new cluster would keep those leases alive.
+    """
 
 
 def restore(

@@ -73,11 +73,18 @@ class Config:
     ReadIndex if the time is unknown or the leader holds no lease."""
     message_bytes_max: int | None = None
     entry_bytes_max: int | None = None
-    """The size limit for sending an entry that is already applied. Followers receive larger ones in a snapshot."""
+    """The maximum size of an already applied entry that is sent to followers.
+
+    A follower that needs a larger entry is sent a snapshot instead.
+    """
     uncommitted_bytes_max: int | None = None
     piggyback_commit: bool = False
-    """Whether to delay a new commit index until the next entries are sent or ``RawNode.send_commit`` is called, and to
-    skip replies to commit-only messages. If False, the index is sent immediately and every message is answered."""
+    """Whether to save messages by sending a new commit index along with the next entries.
+
+    If True, the leader holds back the commit index until it sends entries or ``RawNode.send_commit`` is called, and
+    followers skip replies to messages that carry only the commit index. If False, the index is sent immediately and
+    every message is answered.
+    """
     inflight_messages_max: int = 256
     inflight_bytes_max: int | None = None
     applied: int = 0
@@ -141,8 +148,8 @@ class Raft:
         # Ticks since the leader's last message (follower), the start of the campaign (candidate), or the last quorum
         # check (leader).
         self.election_elapsed = 0
-        # Ticks since this node last replied to any leader. That leader may hold a lease based on the reply, so a
-        # restart counts as a reply, and a new term does not reset the counter.
+        # Ticks since this node last replied to any leader. That leader may hold a read lease based on the reply, so a
+        # new term does not reset the counter. After a restart, the node assumes that it has only just replied.
         self.leader_contact_elapsed = 0
         # Fast failover state (see failover.py): the current term's leader if its process appears to have exited, the
         # ticks since that was reported, and the last pre-vote request ignored during this tick.
@@ -179,7 +186,7 @@ class Raft:
         self.lease = ReadLease(config.election_ticks)
         # Whether the latest commit index still has to be sent to the followers.
         self.commit_unsent = False
-        # The minimum index of a new snapshot, if a member cannot use the latest one. 0 if no new snapshot is needed.
+        # If some member cannot use the latest snapshot, the minimum index that a new snapshot must have. Otherwise 0.
         self.snapshot_wanted_index = 0
 
         self.become_follower(self.term, NO_NODE)
@@ -267,7 +274,7 @@ class Raft:
         elif self.leader_contact_elapsed >= 2 * self.config.election_ticks and (
             self.id in self.membership.learners or elections.lacks_log(self)
         ):
-            self.leader = NO_NODE  # a voter would have campaigned by now, which also clears its leader
+            self.leader = NO_NODE  # forget the silent leader, as a voter does when it campaigns
         else:
             failover.tick(self)
 
@@ -291,7 +298,10 @@ class Raft:
         log.commit_to(next(changes, high - 1))
 
     def commit_saved(self, index: int) -> None:
-        """Commit the entries that were waiting for this commit index to reach the disk, whoever the leader is now."""
+        """Advance the commit index to ``index``, now that this value is on disk (see ``replication.maybe_commit``).
+
+        This applies even if the node lost leadership during the write.
+        """
         if index <= self.log.committed:
             return
         self.log.commit_to(index)
@@ -391,8 +401,9 @@ class Raft:
     def _handle_append(self, message: AppendEntries) -> None:
         response = AppendEntriesResponse(to=message.sender)
         if message.previous_index < self.log.committed:
-            # Committed entries must match, and the reply says so. A mismatch means that a member voted or acknowledged
-            # after losing its state. The histories have then diverged, and this node cannot choose between them.
+            # Committed entries must match the leader's, so reply with a match up to the commit index. A mismatch means
+            # that a member voted or acknowledged after losing its state. The logs have then diverged, and this node
+            # cannot tell which one is correct.
             self._check_committed(message)
             response.index = self.log.committed
         else:
@@ -400,8 +411,8 @@ class Raft:
             if last is not None:
                 response.index = last
             else:
-                # The logs can match no later than this log's highest index whose term is at most previous_term, because
-                # the leader has no entries with a higher term in that range.
+                # Give the leader a hint: the last possible match is this log's highest index whose term is at most
+                # previous_term, because the leader's entries up to previous_index have no higher term.
                 hint = min(message.previous_index, self.log.last_index())
                 response.index, response.reject = message.previous_index, True
                 response.hint_index, response.hint_term = self.log.find_conflict_by_term(hint, message.previous_term)

@@ -48,7 +48,10 @@ def campaign(raft: Raft, *, transfer: bool = False) -> None:
 
 
 def unapplied_membership_change(raft: Raft) -> bool:
-    """Return whether a committed membership change is unapplied, so votes would be counted in a stale configuration."""
+    """Return whether a membership change is committed but not yet applied.
+
+    An election held in that state would count votes against an outdated configuration.
+    """
     return raft.log.changes_membership(raft.log.applied + 1, raft.log.committed)
 
 
@@ -133,10 +136,10 @@ def handle_request(raft: Raft, message: RequestVote) -> None:
 def _learn_commit(raft: Raft, message: RequestVote | RequestVoteResponse) -> bool:
     """Adopt a candidate's or voter's commit index if the log has that entry. Return whether the commit index advanced.
 
-    The members that an entry removes or demotes may be the only ones that know it is committed. They do not campaign,
-    and they may reject every candidate because their own logs are longer. Other removed members may have shut down.
-    This is how the remaining voters learn that the change is committed, so that they stop counting those members'
-    votes. raft-rs calls this "commit by vote".
+    The members that an entry removes or demotes may be the only ones that know the entry is committed. They do not
+    campaign, and they may reject every candidate because their own logs are longer. Other removed members may have shut
+    down. The commit index in vote messages tells the remaining voters that the change is committed, so that they no
+    longer need those members' votes. raft-rs calls this "commit by vote".
     """
     return raft.role is not Role.LEADER and raft.log.maybe_commit(message.commit, message.commit_term)
 

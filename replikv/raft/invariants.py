@@ -57,7 +57,7 @@ _DURABLE: Final = (AppendEntriesResponse, RequestVote, RequestVoteResponse)
 class _Observation:
     """The most recently observed state of a core. It is discarded when the core restarts."""
 
-    # If this is unchanged, there is nothing to check.
+    # A summary of the core's state. If it is the same as in the previous observation, the checks are skipped.
     key: tuple[object, ...]
     core: Raft
     role: Role
@@ -226,7 +226,7 @@ class Invariants:
         self._reads = {read: at_start for read, at_start in self._reads.items() if read[0] != node_id}
 
     def replaced(self, node_id: str) -> None:
-        """Forget the promises of a node that was removed and wiped. They do not bind a new node with the same id."""
+        """Forget the votes and terms of a node that was removed and wiped, so that a new node can reuse its id."""
         self.restarted(node_id)
         self._sent_term.pop(node_id, None)
         self._votes = {vote: candidate for vote, candidate in self._votes.items() if vote[0] != node_id}
@@ -419,7 +419,8 @@ class Invariants:
     def is_membership_at(self, index: int, membership: Membership) -> bool:
         """Return whether ``membership`` matches the membership observed at the index.
 
-        Addresses that are not yet recorded in the log are ignored, because each peer reads them from its own arguments.
+        Addresses that are not yet recorded in the log are ignored, because until then each peer takes them from its own
+        startup arguments.
         """
 
         def agreed(one: Membership) -> Membership:
@@ -431,7 +432,10 @@ class Invariants:
 
 
 def _check_one_change_at_a_time(raft: Raft, index: int) -> None:
-    """Check that the leader has applied all earlier membership changes, possibly after appending this one."""
+    """Check that the leader has applied all membership changes before the one at ``index``.
+
+    The check runs after the append, so it also accepts earlier changes that were applied in the meantime.
+    """
     low = max(raft.log.applied + 1, raft.log.first_index())
     before = raft.log.slice(low, index) if low < index else []
     pending = [entry.index for entry in before if entry.kind == EntryKind.MEMBERSHIP]

@@ -124,8 +124,8 @@ def reduce_uncommitted(raft: Raft, entries: Sequence[Entry]) -> None:
 
 
 def _handle_reject(raft: Raft, progress: Progress, message: AppendEntriesResponse) -> None:
-    # The logs cannot match above the hint, or above the leader's highest index whose term is at most the hint's term.
-    # This needs at most one probe for each term in which the logs differ (paper, end of 5.3).
+    # The logs cannot match above hint_index, or at any entry of the leader's whose term is higher than hint_term.
+    # Skipping those entries means at most one probe for each term in which the logs differ (paper, end of 5.3).
     next_probe = message.hint_index
     if message.hint_term > 0:
         next_probe, _ = raft.log.find_conflict_by_term(message.hint_index, message.hint_term)
@@ -136,7 +136,7 @@ def _handle_reject(raft: Raft, progress: Progress, message: AppendEntriesRespons
 
 
 def on_commit_advanced(raft: Raft) -> None:
-    """Start postponed reads and propagate the commit index to the followers, after it has advanced."""
+    """Handle an advance of the commit index: start the postponed reads, and propagate the index to the followers."""
     reads.release_postponed(raft)
     raft.commit_unsent = True
     if not raft.config.piggyback_commit:

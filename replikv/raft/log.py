@@ -144,10 +144,11 @@ class RaftLog:
         return 0
 
     def find_conflict_by_term(self, index: int, term: int) -> tuple[int, int]:
-        """Return the last (index, term) in the log that exceeds neither argument, which is the last possible match.
+        """Return the (index, term) of the last entry that is at or before ``index`` and has a term of at most ``term``.
 
-        This lets a leader and a follower skip a whole term per round trip (the optimization at the end of paper 5.3).
-        For an index outside the known range, returns that index with term 0. O(entries skipped).
+        This is the last entry that can match another log. It lets a leader and a follower skip a whole term per round
+        trip (the optimization at the end of paper 5.3). If the index is outside the known range, it is returned with
+        term 0. O(entries skipped).
         """
         while index > 0:
             try:

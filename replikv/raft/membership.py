@@ -25,9 +25,9 @@ class MemberRecord:
     address: str
     """The address that other members connect to."""
     incarnation: str = ""
-    """The random id of the data directory that is bound to this node id. Empty until the leader binds one."""
+    """The random id of the data directory that this member uses. Empty until the leader has recorded one."""
     bound_index: int = 0
-    """The log index at which the incarnation was bound. A higher index means a newer incarnation."""
+    """The index of the log entry that recorded the incarnation. A higher index means a newer incarnation."""
     attributes: Mapping[str, str] = dataclasses.field(default_factory=dict)
     """Additional self-reported metadata, such as the member's zone and software version."""
 

@@ -135,7 +135,10 @@ class ReadIndex(Message):
 
     context: int
     hops: int = 0
-    """The number of times the request was forwarded. A limit breaks loops of nodes that consider each other leader."""
+    """The number of times the request was forwarded.
+
+    This is limited, so that a request cannot loop forever between nodes that each believe the other is the leader.
+    """
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)

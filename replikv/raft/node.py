@@ -57,7 +57,8 @@ class RawNode:
         # The in-flight writes, in order, each with the term and last entry id at the time it was issued.
         self._writes: deque[tuple[Write, int, tuple[int, int]]] = deque()
         # Whether to write the commit index even if there is no other data. Set after a membership change, because a
-        # removed member may soon shut down, and a node that restarted without the commit index could need its vote.
+        # removed member may soon shut down. If this node then restarted without knowing that the removal is committed,
+        # it could still need that member's vote.
         self._commit_unsaved = False
         # The latest time passed to set_time.
         self._last_time = -math.inf

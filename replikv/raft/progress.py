@@ -88,7 +88,7 @@ class Progress:
     is_learner: bool = False
 
     def become_probe(self) -> None:
-        """Switch to PROBE to find where the logs match. After a snapshot, probing starts just past its index."""
+        """Switch to PROBE to find where the logs match. If a snapshot was sent, start probing just after its index."""
         # report_snapshot clears pending_snapshot first if the snapshot has failed.
         pending_snapshot = self.pending_snapshot if self.state is ProgressState.SNAPSHOT else 0
         self._reset(ProgressState.PROBE)

@@ -53,7 +53,7 @@ class ReadState(NamedTuple):
 
 
 class PendingRead(NamedTuple):
-    """A read that is waiting for a majority to acknowledge ``position``."""
+    """A read that is waiting for a majority to acknowledge a heartbeat with this ``position`` in the read queue."""
 
     position: int
     commit: int
@@ -65,7 +65,8 @@ class ReadQueue:
     """The reads that the leader has not answered yet. Each term has its own queue."""
 
     def __init__(self) -> None:
-        # The position of the latest read, or of a heartbeat round that had no read. Heartbeats carry this value.
+        # A counter that increases with each read, and with each heartbeat round sent only to renew the lease.
+        # Heartbeats carry this value.
         self.position = 0
         # Ordered by position, and therefore also by commit index.
         self.pending: deque[PendingRead] = deque()
@@ -98,7 +99,11 @@ class ReadQueue:
 
 
 def lease_ticks(election_ticks: int) -> float:
-    """Return the lease duration. A member's first tick may come immediately, so its timeout can be one tick short."""
+    """Return the duration of the read lease, in ticks.
+
+    One tick is subtracted because a member may tick right after a heartbeat arrives, which shortens its election
+    timeout by almost a tick. The remainder is reduced to allow for clock drift.
+    """
     return (election_ticks - 1) * (1 - CLOCK_DRIFT_MAX)
 
 
@@ -134,7 +139,10 @@ class ReadLease:
         return now is not None and now < self.expires and not self._disabled
 
     def revoke(self) -> None:
-        """Revoke the lease until a new round is confirmed. After a voter change, old promises may not be a majority."""
+        """Revoke the lease until a majority responds to a new heartbeat round.
+
+        This is needed when the voters change, because the members that responded earlier may no longer be a majority.
+        """
         self._rounds.clear()
         self.expires = -math.inf
 
@@ -174,7 +182,11 @@ def release_postponed(raft: Raft) -> None:
 
 
 def quorum_changed(raft: Raft) -> None:
-    """Recheck reads after a voter change. Earlier responses may now form a quorum, and no more may be coming."""
+    """Recheck the pending reads after the set of voters has changed.
+
+    The heartbeat responses already received may now form a quorum, and no further response may arrive to trigger a
+    check.
+    """
     release_postponed(raft)
     _answer_confirmed(raft)
 

@@ -39,7 +39,8 @@ def check(raft: Raft, change: MembershipChange) -> None:
             f" but the applied index is {raft.log.applied}",
             pending,
         )
-    # This check is exact, because no entry between the applied index and the new entry changes the membership.
+    # Validate the change with a dry run. Applying it later gives the same result, because no entry between the applied
+    # index and the new entry changes the membership.
     changer.apply_change(raft.tracker.membership, change, raft.log.last_index() + 1)
 
 

@@ -19,7 +19,10 @@ if TYPE_CHECKING:
 __all__ = ["idle_learner_ticks", "idle_voter_ticks"]
 
 LEARNER_HEARTBEATS = 3
-"""The heartbeats sent to a lagging learner per election timeout. The learner counts as alive if it responds to any."""
+"""The number of heartbeats sent to a lagging learner per election timeout.
+
+The learner counts as alive if it responds to at least one of them.
+"""
 
 
 # -- the leader's log --------------------------------------------------------------------------------------------------
@@ -72,7 +75,7 @@ def broadcast_append(raft: Raft) -> None:
 def broadcast_heartbeat(raft: Raft) -> None:
     """Send a round of heartbeats to the voters. Their responses prove that no other leader has been elected."""
     if raft.config.read_lease and raft.now is not None:
-        # Advance the position even though there is no read, to distinguish this round's responses from earlier ones.
+        # Advance the read queue's position even without a read, to tell this round's responses from earlier ones.
         raft.reads.position += 1
         raft.reads.acknowledge(raft.id, raft.reads.position)
         raft.lease.sent(raft.reads.position, raft.now)
@@ -82,12 +85,18 @@ def broadcast_heartbeat(raft: Raft) -> None:
 
 
 def idle_voter_ticks(election_ticks: int) -> int:
-    """Return the heartbeat interval, in ticks, for voters in an idle cluster. At least five fit an election timeout."""
+    """Return the heartbeat interval, in ticks, for voters in an idle cluster.
+
+    The interval is lengthened only if voters still receive at least five heartbeats per election timeout.
+    """
     return 2 if election_ticks >= 10 else 1
 
 
 def heartbeat_voters(raft: Raft) -> None:
-    """Send this tick's heartbeats to the voters. They are throttled when idle, as they are then most of the load."""
+    """Send this tick's heartbeats to the voters.
+
+    An idle cluster sends fewer heartbeats, because they account for most of its load.
+    """
     throttled = raft.idle and not raft.config.read_lease
     if not throttled or raft.heartbeats % idle_voter_ticks(raft.config.election_ticks) == 0:
         broadcast_heartbeat(raft)

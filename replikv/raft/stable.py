@@ -85,7 +85,7 @@ class StableStorage(Protocol):
 
 
 class MemoryStorage:
-    """An in-memory ``StableStorage``. It is a diskless peer's only storage, and otherwise mirrors the disk."""
+    """An in-memory ``StableStorage``. It is the only storage on a diskless peer, and mirrors the disk on others."""
 
     def __init__(self, membership: Membership | None = None) -> None:
         self.hard_state = HardState()
