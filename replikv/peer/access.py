@@ -48,7 +48,10 @@ class Access:
         self.thread.check()
 
     def call_soon(self, function: Callable[[], object]) -> None:
-        """Call a function in the peer's thread: immediately if that is the current thread, otherwise soon."""
+        """Call a function in the peer's thread.
+
+        The call is immediate if that is the current thread. Otherwise it is scheduled on the peer's event loop.
+        """
         if self.thread is not None:
             self.thread.call_soon(function)
 

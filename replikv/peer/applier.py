@@ -12,7 +12,8 @@ from replikv.raft.entries import Entry, EntryKind
 __all__ = ["Applier"]
 
 COMMANDS_PER_CLOCK_CHECK = 64
-"""The most commands to apply between clock checks, about 0.5 ms of work. Commands that change a lot get fewer."""
+"""The maximum number of commands applied between two clock checks (about 0.5 ms of work). The clock is checked sooner
+if the commands make many changes."""
 
 
 class Applier:

@@ -34,7 +34,7 @@ from replikv.transport.refusals import Refused
 __all__ = ["NEEDS_COMMANDS", "ClusterSettingsKeeper", "limits_of", "versions_in"]
 
 NEEDS_COMMANDS: Final = "needs-commands"
-"""The announcement with which a member requests the newest command version."""
+"""The announcement that a member publishes to request an upgrade to the newest command version."""
 
 _FIRST: Final = Versions(0, 0)
 

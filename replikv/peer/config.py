@@ -39,16 +39,17 @@ class PeerConfig:
     listed: Sequence[str] = ()
     """The node ids in ``members=``."""
     may_replace: bool = False
-    """Whether a peer that has lost its disk replaces its old membership. If so, bootstrapping needs every member."""
+    """Whether a peer that has lost its disk may rejoin in place of the member with its node id. If so, all members must
+    be running to bootstrap the cluster."""
     expect: int = 0
     """The number of processes that bootstrap a cluster together, or 0 without ``expect=``."""
     ephemeral: bool = False
-    """Whether the peer is gone for good once its host is."""
+    """Whether the peer is lost permanently when its host goes away, as when a pod is deleted."""
     backup: BackupLocation | None = None
     directory: Path | None = None
     """The data directory, or None for an in-memory peer."""
     host: HostPeer | None = None
-    """For the peer of a worker process, the peer of its host."""
+    """If this peer runs in a worker process, its view of the host's peer, which holds the host's data and vote."""
     empty_warning: str = ""
     """The warning to log if this peer helps bootstrap a cluster that has no data."""
 

@@ -30,7 +30,8 @@ from replikv.transport.base import Transport
 __all__ = ["DivergenceCheck"]
 
 POSITIONS_MAX: Final = 64
-"""How many positions to keep received digests for, both ahead of this replica and behind it. That spans seconds."""
+"""The number of log positions for which received digests are kept, both ahead of this replica and behind it. This
+covers several seconds."""
 
 
 class DivergenceCheck:
@@ -53,7 +54,10 @@ class DivergenceCheck:
         self._log = get_logger("divergence", node=node_id)
 
     def tick(self) -> None:
-        """Send the newest digest and compare any newly reached positions. Raises InternalError if outvoted."""
+        """Send the newest digest, and check the received digests whose positions this replica has now reached.
+
+        Raises InternalError if a majority of the voters agrees on a different digest.
+        """
         notes = self._replica.digests
         if notes.newest != self._sent and self._node_id in self._admission.membership.voters:
             self._sent = notes.newest
@@ -65,7 +69,10 @@ class DivergenceCheck:
             del self.divergences[node_id]
 
     def handle(self, sender: str, received: Digest) -> None:
-        """Compare a digest received from ``sender``. Raises InternalError if this replica is outvoted."""
+        """Compare a digest received from ``sender`` with this replica's digest.
+
+        Raises InternalError if a majority of the voters agrees on a different digest.
+        """
         if received.format != FORMAT or sender not in self._admission.membership.ids:
             return
         position = received.position

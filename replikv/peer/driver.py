@@ -68,7 +68,8 @@ from replikv.transport.base import Transport
 __all__ = ["Driver", "DriverFactories", "DriverHooks"]
 
 CHANGES_REMEMBERED = 16
-"""How many applied membership changes have their log position remembered. Only one is in progress at a time."""
+"""The number of recent membership changes whose log index and term are remembered. Only one change is in progress at a
+time."""
 
 TRIMMED_PER_TICK = 500
 """How many compacted history records are freed per tick, which takes about 1 ms. Each command also frees a few."""
@@ -247,7 +248,7 @@ class Driver:
             self._woken.set()
 
     def record_activity(self) -> None:
-        """Resume full ticks, because something happened that they may need to act on."""
+        """Record activity, so that a quiescent peer resumes the periodic work that it skips while idle."""
         self.quiescence.record_activity(self.ticks, self.applier.index)
         self._woken.set()
 

@@ -78,7 +78,10 @@ class Peer:
         return driver.proposals.submit_with_early_deadline(kind, payload, min(deadline, driver.deadline()))
 
     def propose_as(self, make: type[P], kind: int, payload: bytes, caller: Any) -> P | None:
-        """Queue a proposal of type ``make`` for a caller outside trio. Returns None if the fast path does not apply."""
+        """Queue a proposal for a caller outside trio, and return it. ``make`` is the proposal class to instantiate.
+
+        This is a fast path. It returns None if the command has to go through :meth:`propose` instead.
+        """
         runtime = self.supervisor.current
         if not self.access.is_open or runtime is None or runtime.removed.is_set() or self.needs_check(payload):
             return None

@@ -35,7 +35,8 @@ IDLE: Final = 2
 STAY: Final = 3
 
 BUSY_CPU_SHARE: Final = 0.2
-"""The fraction of a core at which a leader counts as busy. On an overloaded host, a CPU-bound process gets no more."""
+"""The CPU usage, as a fraction of one core, at which a leader counts as busy. It is low because even a CPU-bound
+process gets no more than this on an overloaded host."""
 IDLE_LOAD_RATIO: Final = 1 / 3
 """A voter counts as idle if its load is below this fraction of the leader's."""
 
@@ -120,7 +121,10 @@ class LeaderPlacement:
                 self._send(sender, LoadReport(IDLE, load.term))
 
     def _cpu_share(self) -> float | None:
-        """Return the fraction of a core the application used since the last sample, or None if that sample is old."""
+        """Return the application's CPU usage since the last sample, as a fraction of one core.
+
+        Return None if there is no recent sample.
+        """
         now, used_s = trio.current_time(), self.cpu_s() - self.iterations * ITERATION_S - self.operations * OPERATION_S
         previous, self._last_sample = self._last_sample, (now, used_s)
         if previous is None or not 0 < now - previous[0] <= 3 * self._settings.election_timeout_s:
@@ -134,7 +138,7 @@ class LeaderPlacement:
 
 
 def processor_time_s() -> float:
-    """Return this process's CPU time, or 0 under a virtual clock, where the two cannot be compared."""
+    """Return this process's CPU time, or 0 under a virtual clock, whose time cannot be compared with CPU time."""
     try:
         return time.process_time() if type(trio.lowlevel.current_clock()).__name__ == "SystemClock" else 0.0
     except RuntimeError:  # no event loop

@@ -27,7 +27,8 @@ SLACK_TICKS: Final = 2
 """How late a heartbeat may be before a quiescent follower resumes ticking."""
 
 QUIESCENT_TIMEOUTS_MAX: Final = 3
-"""A full tick runs after this many election timeouts regardless, to catch silent changes such as a clock jump."""
+"""The maximum number of election timeouts between full ticks on a quiescent peer. A full tick detects changes that
+trigger no event, such as a clock jump."""
 
 
 class Quiescence:

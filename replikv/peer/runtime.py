@@ -84,7 +84,8 @@ class Runtime:
         self.ended = trio.Event()
         """Set when the runtime stops."""
         self.last_commit = "yes"
-        """The value to announce in the ``REJOINS`` attribute. Only a removed peer may know its removal committed."""
+        """The index and term of the last committed entry, or a placeholder, to announce in the ``REJOINS`` attribute. A
+        removed peer may be the only one that knows that its removal was committed."""
         self.restoring: RestoreProgress | None = None
         """The progress of restoring the replica from disk, or None when no restore is running."""
         self.refusals: dict[str, str] = {}
@@ -225,7 +226,10 @@ class Runtime:
                 await driver.leader_changed.wait()
 
     def rejections(self) -> dict[str, str]:
-        """Return, by node id, why this peer refuses a member or whatever process answers at that member's address."""
+        """Map node ids to the reason why this peer refuses them.
+
+        The refused process is either the member itself or another process that answers at the member's address.
+        """
         recent_since = trio.current_time() - RECENT_S
         return {
             **self._transport.objections(),
@@ -312,7 +316,7 @@ class Runtime:
         driver, raft, settings = self.driver, self.driver.node.raft, self.settings
         while True:
             self.tick_due = trio.current_time() + settings.heartbeat_interval_s
-            # With lease_reads, the leader relies on this peer's tick count, so it never quiesces.
+            # With lease_reads, a follower never quiesces, because the leader relies on the follower's tick count.
             if raft.role is Role.FOLLOWER and driver.idle and not settings.lease_reads:
                 self.tick_due = math.inf
                 ticks, self.tick_due = await driver.quiescence.sleep()

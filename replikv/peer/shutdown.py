@@ -25,7 +25,8 @@ class Departure:
         self._node_id = node_id = runtime.identity.node_id
         self._backup = backup
         self._had_leader = leader != NO_NODE
-        # The last voter has every committed write. In a cluster whose voters are not demoted, the last leader does.
+        # The last voter to stop has every committed write. In a cluster whose voters are not demoted on shutdown, the
+        # last leader has them all.
         votes = runtime.admission.membership.is_voter(node_id)
         follows = {leader, runtime.driver.node.raft.leader}.isdisjoint({NO_NODE, node_id})
         self._cluster_continues = not last_copy and (follows or not votes)

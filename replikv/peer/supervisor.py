@@ -188,7 +188,7 @@ class Supervisor:
         return {name: value for name, value in attributes.items() if value} | {ORIGIN: ""}
 
     def _progress(self) -> dict[str, str]:
-        """Return the hello attributes that say whether this peer is catching up, or is stranded without a quorum."""
+        """Return the hello attributes that report whether this peer is catching up or waiting for quorum recovery."""
         stranded = self._recovery.report() if self._recovery and not self.shutdown_deadline.peer_is_stopping else ""
         attributes = {CATCHING_UP: "" if self.caught_up else "yes", STRANDED: stranded}
         return {name: value for name, value in attributes.items() if value}
@@ -284,12 +284,13 @@ class Supervisor:
                     components.cancel()
 
     async def _wait_bootstrap(self) -> None:
-        """Wait until any backup has been restored and the cluster has an origin, which its backups are named after."""
+        """Wait until any backup has been restored and the cluster has its origin, the unique id used in backup
+        names."""
         try:
             await self.wait_leader()
         except ClusterClosedError:
             await trio.sleep_forever()  # another task raises the error that closed the cluster
-        with trio.move_on_after(self._settings.request_timeout_s):  # voters on an old release never allow an origin
+        with trio.move_on_after(self._settings.request_timeout_s):  # no origin is assigned if voters run an old release
             while not self.runtime.admission.origin and not self.driver.ended:
                 await self.driver.membership_changed.wait()
 

@@ -1,4 +1,4 @@
-"""The seam through which tests and the simulator replace a peer's components."""
+"""The injection point that lets tests and the simulator replace a peer's components."""
 
 from __future__ import annotations
 

@@ -63,7 +63,10 @@ async def deny_copy(hello: Hello, identity: Identity, channel: Channel) -> None:
 async def check_for_original(
     transport: Transport, settings: Settings, identity: Identity, admission: Admission
 ) -> None:
-    """Probe this peer's recorded address if it differs from the current one. Raise WrongClusterError on a clone."""
+    """Check for a clone by probing this peer's address in the membership, if the peer now runs at another address.
+
+    Raise WrongClusterError if the original answers there, which means that this peer is the clone.
+    """
     address = recorded_address(identity, admission)
     if address in ("", identity.address):
         return
@@ -81,9 +84,10 @@ async def watch_for_original(
     admission: Admission,
     changed: Callable[[], trio.Event],
 ) -> None:
-    """Repeat the clone check while a different address is recorded, in case both processes started simultaneously.
+    """Repeat the clone check for as long as the membership records a different address for this peer.
 
-    ``changed`` returns an event that is set on the next membership change.
+    One check is not enough if the original and the clone start simultaneously. ``changed`` returns an event that is set
+    on the next membership change.
     """
     while True:
         if recorded_address(identity, admission) in ("", identity.address):

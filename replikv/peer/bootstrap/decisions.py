@@ -42,7 +42,7 @@ class StartOptions:
     addresses: Sequence[str] = ()
     """The configured addresses of other members."""
     replaces: bool = False
-    """See :attr:`Situation.replaces`."""
+    """Whether the peer has both ``members=`` and ``join=``. See :attr:`Situation.replaces`."""
     joins: bool = False
     """Whether the peer was started only to join a cluster, and never bootstraps one."""
     expect: int = 0
@@ -70,7 +70,8 @@ class Decisions:
         self._led_at: float | None = None
         # Start and end time of the last long gap between ticks with a leader, for example a process pause.
         self._gap = -math.inf, -math.inf
-        # When the applied membership first bound this incarnation. Minus infinity if it was already bound at startup.
+        # When the applied membership first recorded this peer's incarnation, or minus infinity if it already did at
+        # startup.
         self._bound_at: float | None = None
         self.decision: Decision = None
         self._decided = trio.Event()
@@ -97,7 +98,10 @@ class Decisions:
     # -- observed state ------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Update the leader and binding timestamps. Called once per heartbeat interval."""
+        """Record when this peer last had a leader, and when the membership first recorded its incarnation.
+
+        Called once per heartbeat interval.
+        """
         raft, settings, now = self._runtime.driver.node.raft, self._runtime.settings, trio.current_time()
         follows = raft.leader != NO_NODE and raft.leader_contact_elapsed < settings.election_ticks
         if follows or raft.role is Role.LEADER or self._led_at is None:
@@ -121,7 +125,11 @@ class Decisions:
         return trio.current_time() - max(self._led_at, driver.leader_found_at, driver.quiescence.last_heartbeat_at)
 
     def _out_of_touch_s(self) -> float:
-        """Return :attr:`leaderless_s` plus any recent pause, after which a peer briefly still trusts its old leader."""
+        """Return how long this peer has been out of contact with a leader.
+
+        This is :attr:`leaderless_s` plus any recent process pause. The pause is included because a peer that has just
+        resumed briefly believes that it still has a leader.
+        """
         began, ended = self._gap
         now, leaderless_s = trio.current_time(), self.leaderless_s
         confirmed = now - leaderless_s > ended + LEADERLESS_TIMEOUTS * self._runtime.settings.election_timeout_s
@@ -168,7 +176,8 @@ class Decisions:
         # A late refusal may refer to this peer's previous incarnation. The message names the refused incarnation.
         if not runtime.running or (other_data and not_incarnation(runtime.identity.incarnation) not in reason):
             return
-        # It may also refer to a hello sent before this peer was bound. A valid refusal is repeated on the next dial.
+        # A late refusal may also refer to a hello sent before the membership recorded this peer's incarnation. Ignoring
+        # it is safe, because a valid refusal is repeated on the next dial.
         self._record_binding()
         late = self._bound_at is not None and trio.current_time() < self._bound_at + runtime.settings.connect_timeout_s
         if late and reason.startswith((Refused.INCARNATION, Refused.REMOVED)):

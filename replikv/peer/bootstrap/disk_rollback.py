@@ -41,7 +41,10 @@ class RollbackCheck:
         self._acknowledged = (0, 0)
 
     def inspect(self, message: Message) -> str | None:
-        """Return the message's evidence of a disk rollback, or None. Clear its commit index if that is unverifiable."""
+        """Return a description of the disk rollback that this message proves, or None if it proves none.
+
+        If a heartbeat's commit index cannot be verified against the log, it is reset to 0 in the message.
+        """
         raft, log = self._raft, self._raft.log
         if type(message) is AppendEntries:
             term, index = self._acknowledged

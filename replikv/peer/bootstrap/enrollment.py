@@ -61,13 +61,14 @@ class Enrollment:
             return list(dict.fromkeys([*config.addresses, *previous.address_book.addresses()]))
 
         self.step = joiner = self._joiner(joining, rejoin, None if rejoin.other_cluster else previous)
-        # Every in-memory member may be restarting, in which case the one that refused this peer is about to stop too.
+        # All in-memory members may be restarting at once. The member that refused this peer would then be about to stop
+        # too, leaving no cluster to wait for.
         may_bootstrap = config.may_replace and previous.unused and not storage.blocking
         await joiner.join(storage, members, wait_for_cluster=not may_bootstrap or bool(config.expect))
         self.step = None
 
     def _joiner(self, joining: Joining, rejoin: Rejoin | None = None, previous: Runtime | None = None) -> Joiner:
-        """Create a Joiner. ``previous`` is the peer's previous runtime if it must rejoin that runtime's cluster."""
+        """Create a Joiner. To rejoin the same cluster as before, pass the peer's old runtime as ``previous``."""
         outdated = rejoin is not None and rejoin.outdated
         attributes = dict(self._attributes)
         if joining.learner:

@@ -112,7 +112,10 @@ class ExpectBootstrap:
         await transport.run(self, listen=listen, settings=self._settings)
 
     async def _call_all(self, addresses: Sequence[str]) -> tuple[list[Hello], list[str]]:
-        """Return the hellos of processes with our ``cluster_name``, and the reasons why other addresses failed."""
+        """Probe all addresses, and return the hellos and the failure reasons.
+
+        Only hellos from processes with this peer's ``cluster_name`` are included.
+        """
         hellos: list[Hello] = []
         silent: list[str] = []
         name = self._settings.cluster_name

@@ -85,11 +85,12 @@ class Joiner:
         previous_incarnation: str = "",
         rejoin_reason: str = "",
     ) -> None:
-        """If ``recognizes`` is given, contact only peers that it accepts, so that this peer rejoins its own cluster.
+        """Create a joiner. If ``recognizes`` is given, only the peers for which it returns true are contacted.
 
-        ``previous_incarnation`` is given when the local data is too old to recognize every member. Unrecognized peers
-        are then contacted too, with a request that is valid only if their cluster binds that incarnation. Every peer
-        that has an origin enforces this condition.
+        This ensures that a rejoining peer returns to its own cluster. ``previous_incarnation`` is given when the local
+        data is too old to recognize every member. Unrecognized peers are then contacted too, but the request is valid
+        only if their membership records that incarnation. Every peer that knows its cluster's origin (a unique id)
+        enforces this condition.
         """
         self._previous_incarnation = previous_incarnation
         self._recognizes = recognizes
@@ -161,7 +162,7 @@ class Joiner:
                 try:
                     denied = await self._request_join(address, storage, hello)
                 except StorageFullError as exc:
-                    full = full or str(exc)  # keep the first text: each attempt names a new file and would be logged
+                    full = full or str(exc)  # keep the first message, or each new file name would be logged
                     denied, longest_s = Denied(Denial.LATER, full), FULL_PAUSE_MAX_S
                 if denied is None:
                     return
@@ -204,7 +205,10 @@ class Joiner:
         return self._of_one_cluster(chosen)
 
     def _of_one_cluster(self, origins: Mapping[str, str]) -> list[str]:
-        """Return the addresses, or an empty list if they span several clusters: an empty peer cannot choose one."""
+        """Return the addresses if they all belong to one cluster, or else an empty list.
+
+        A peer without data has no way to choose between clusters.
+        """
         clusters = {origin: address for address, origin in origins.items() if origin}
         if len(clusters) <= 1:
             return sorted(origins, key=lambda address: not origins[address])

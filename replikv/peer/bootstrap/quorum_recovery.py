@@ -50,7 +50,10 @@ TIMER_FILE_NAME: Final = "leaderless"
 
 
 class StrandedMember(NamedTuple):
-    """A stranded member. Instances are ordered so that the greatest has the most up-to-date log."""
+    """A member that has been without a leader for long enough to take part in quorum recovery.
+
+    Instances are ordered so that the greatest has the most up-to-date log.
+    """
 
     last_term: int
     last_index: int
@@ -109,7 +112,10 @@ class QuorumRecovery:
         return runtime.decisions.leaderless_s + (self._carried[1] if self._carried and carries else 0.0)
 
     def report(self) -> str:
-        """Return the value of the ``STRANDED`` attribute, or an empty string if this peer is not stranded."""
+        """Return the log state to announce in the ``STRANDED`` hello attribute.
+
+        The result is empty until this peer has been without a leader for long enough to take part in recovery.
+        """
         if self._leaderless_s() < dns_staleness_max_s(self._settings):
             return ""
         raft = self._runtime().driver.node.raft
@@ -183,7 +189,10 @@ class QuorumRecovery:
     # -- the persisted timer -------------------------------------------------------------------------------------------
 
     def _timer_key(self) -> str:
-        """Return a key that any new leader would change. A timer saved under another key predates the last leader."""
+        """Return the key under which the time without a leader is saved.
+
+        Any new leader changes the key, so a time saved under a different key predates the last leader.
+        """
         runtime = self._runtime()
         raft = runtime.driver.node.raft
         return f"{runtime.identity.incarnation} {raft.term} {raft.log.last_index()}"

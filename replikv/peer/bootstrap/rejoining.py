@@ -59,7 +59,8 @@ class Situation:
     addressed: bool = False
     """Whether the peer was configured with the addresses of other members."""
     replaces: bool = False
-    """Whether the peer has both ``members=`` and ``join=``, which means that it resumes or joins as needed."""
+    """Whether the peer has both ``members=`` and ``join=``. Such a peer resumes from its data if it has any, and
+    otherwise joins, replacing the member that has its node id."""
     expires: bool = False
     """Whether the peer's settings enable automatic removal of unreachable durable members."""
     removed_before: bool = False
@@ -69,7 +70,8 @@ class Situation:
     unused: bool = False
     """Whether the peer has never voted and has an empty log, so that the cluster does not depend on it."""
     has_origin: bool = False
-    """Whether the peer knows its cluster's origin, and can therefore recognize every other peer that knows it."""
+    """Whether the peer knows its cluster's origin, a unique id by which peers of the same cluster recognize each
+    other."""
     alone: bool = False
     """Whether the peer is the only member."""
 
@@ -79,8 +81,8 @@ class Situation:
     has_known_leader: bool = False
     """Whether the peer has seen a leader since it started."""
     unbound: bool = False
-    """Whether the peer has seen a leader but has not yet applied the entry that binds its incarnation. Until then, its
-    hello does not include the binding."""
+    """Whether the peer has seen a leader but has not yet applied the entry that records its incarnation in the
+    membership. Until then, its hello does not include that entry's index."""
     leaderless: bool = False
     """Whether the peer has had no leader for longer than an election takes. A leader without a quorum steps down."""
     silent: bool = False
@@ -108,7 +110,7 @@ Decision: TypeAlias = Rejoin | ReplikvError | None
 
 
 def decide_on_removal(situation: Situation, message: str) -> Rejoin | ReplikvError:
-    """Decide what a removed peer does. A process that an operator removed while it was running stops."""
+    """Decide whether a removed peer rejoins or stops. It stops if an operator removed it while it was running."""
     if situation.silent or FOR_SILENCE in message:
         return Rejoin("this peer was removed while the leader could not reach it")
     perhaps_silent = situation.expires and FORGOTTEN in message
@@ -163,10 +165,11 @@ def decide_on_other_cluster(situation: Situation, message: str) -> ReplikvError 
 
 
 def should_dial_back(situation: Situation, *, recognized: bool) -> bool:
-    """Return whether to dial an unknown peer that connected and then refused us, in case all known members are gone.
+    """Return whether to dial back an unknown peer that connected to this peer and then refused it during the handshake.
 
-    The remote peer may instead be looking for a previous owner of this address. A peer without data cannot distinguish
-    the two cases, so it tries its configured addresses first. With ``join=``, it tries only those.
+    Dialing back helps if all known members are gone. However, the remote peer may just be looking for a previous owner
+    of this address. A peer without data cannot distinguish the two cases, so it tries its configured addresses first.
+    With ``join=``, it tries only those.
     """
     if situation.unused:
         return situation.leaderless and not situation.replaces

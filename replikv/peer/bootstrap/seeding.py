@@ -56,7 +56,7 @@ Seed = Callable[[], Awaitable[None]]
 
 
 class Seeder:
-    """Waits until a peer has to seed the log, either to restore a backup or to recover the quorum."""
+    """Waits until this peer has to restart the log from a snapshot, to restore a backup or to recover the quorum."""
 
     def __init__(
         self,
@@ -144,7 +144,8 @@ class Seeder:
         while True:
             survivors = await self._recovery.wait()
             runtime = self._runtime()
-            # Peers with different origins refuse each other, and this peer may not have applied the origin yet.
+            # Peers with different origins (unique cluster ids) refuse each other, and this peer may not have applied
+            # the entry that records the origin yet.
             known = (survivor.hello.attributes.get(ORIGIN, "") for survivor in survivors)
             origin = runtime.admission.origin or max(known) or self._new_id()
             if self._backup is None or survivors[0].last_index:
@@ -265,7 +266,10 @@ async def _copy(replica: Replica) -> Replica:
 
 
 async def _revoke_leases(state: Replica) -> None:
-    """Delete all leases and their keys. Holders no longer rely on them by now (``LeaseHolders.reliance_max_s``)."""
+    """Delete all leases and their keys.
+
+    This is safe because holders have stopped relying on their leases by now (see ``LeaseHolders.reliance_max_s``).
+    """
     leases, keyspace = state.map.leases, state.keyspace
     for lease in list(leases.table):
         while keys := keyspace.attachments.keys(lease, CHANGES_PER_STEP):

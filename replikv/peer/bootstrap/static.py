@@ -49,7 +49,8 @@ class StaticBootstrap:
         self._voters = membership.voters
         self._node_id = node_id
         self.waits_for_all = waits_for_all
-        # Maps each member with data to whether it has applied its own binding (and thus those of all initial members).
+        # Maps each member that has data to whether it has applied the entry that records its own incarnation (and thus
+        # the incarnations of all initial members).
         self._with_data: dict[str, bool] = {}
         self._invited = False
         self.empty_members = {node_id}
@@ -118,7 +119,8 @@ class StaticBootstrap:
 
     @property
     def initiator(self) -> str:
-        """The member whose name sorts first. Only it may restore a backup or, with ``join=``, start the cluster."""
+        """The member whose name sorts first. No other member may restore a backup or, with ``join=``, start the
+        cluster."""
         return min(self._voters)
 
     def restore_diagnosis(self) -> str:

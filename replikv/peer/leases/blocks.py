@@ -24,7 +24,8 @@ class LeaseHolders:
 
     def __init__(self, reliance_max_s: Callable[[], float] = lambda: math.inf) -> None:
         self.reliance_max_s = reliance_max_s
-        """The longest a holder may rely on an unrenewed lease, regardless of TTL, as quorum recovery revokes leases."""
+        """Returns the maximum time for which a holder may rely on a lease without renewing it, regardless of the TTL.
+        The limit exists because quorum recovery revokes all leases."""
         # Maps each lease to the function that cancels its ``async with`` block.
         self._stops: dict[int, Callable[[], None]] = {}
         self._stopping = False

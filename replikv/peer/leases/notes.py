@@ -18,7 +18,10 @@ class NoteKeeper:
     """Runs blocking :class:`LeaseNotes` calls in a thread, one at a time. If ``notes`` is None, all are no-ops."""
 
     def __init__(self, notes: LeaseNotes | None, admission: Callable[[], Admission], host_id: str = "") -> None:
-        """For a worker, whose lease notes can outlive a cluster, ``host_id`` is the node id of the host's peer."""
+        """Wrap ``notes``. In a worker process, ``host_id`` is the node id of the host's peer.
+
+        A worker's notes can outlive the cluster that granted the leases.
+        """
         self._notes = notes
         self._admission = admission
         self._host_id = host_id
@@ -27,7 +30,10 @@ class NoteKeeper:
 
     @property
     def orphaned(self) -> tuple[int, ...]:
-        """The leases that the previous process did not revoke. Before :meth:`claim`, they may be another cluster's."""
+        """The leases that the previous process did not revoke.
+
+        Until :meth:`claim` is called, these may include leases from a different cluster.
+        """
         return () if self._notes is None else self._notes.previous
 
     async def add(self, lease: int, granted: Collection[int]) -> None:
@@ -57,7 +63,8 @@ class NoteKeeper:
         """Call :meth:`LeaseNotes.claim` for the cluster that this peer has joined."""
         notes, admission = self._notes, self._admission()
         if notes is not None and self._host_id and self._claimed != (origin := admission.origin):
-            # A durable host stays in the same cluster across an upgrade, whereas pods on earlier releases did not.
+            # Notes from an earlier release do not name their cluster. Trust them only on a durable host, which stays in
+            # the same cluster across an upgrade. Pods on earlier releases did not.
             durable = is_durable(admission.attributes_of(self._host_id))
             await run_in_thread(partial(notes.claim, origin, trust_unnamed=durable), limiter=self._limiter)
             self._claimed = origin

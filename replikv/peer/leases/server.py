@@ -62,7 +62,7 @@ renewed since. Leases beyond this limit can still be renewed, whereas a proposed
 REVOKES_PER_LEASE: Final = 16
 """The maximum number of REVOKE commands in flight for a single lease with many keys."""
 STALE_DEADLINES_MAX: Final = 64
-"""The number of deadlines for deleted leases that may accumulate before all deadlines are scanned."""
+"""The number of leftover deadlines of deleted leases that may accumulate before a full scan removes them."""
 
 
 class Round(NamedTuple):
@@ -215,7 +215,8 @@ class LeaseServer:
         leases = self._replica.map.leases
         numbers: Iterable[int] = range(self._newest + 1, leases.next_id)
         # Look up the new numbers directly, because iterating to the end of the table is slow after many deletions.
-        # After a leader change or the first caller-chosen id, however, numbers far outnumber leases, so scan the table.
+        # After a leader change or the first lease with a caller-chosen id, however, the range of new numbers is much
+        # larger than the table, so scan the table instead.
         if leases.next_id - self._newest > 2 * len(leases) + STALE_DEADLINES_MAX:
             numbers = [number for number in map(leases.number_of, leases.table) if number > self._newest]
         for number in numbers:

@@ -31,7 +31,8 @@ from replikv.transport.base import Hello, Transport
 __all__ = ["LEADERLESS_TIMEOUTS", "AddressBook", "needs_connection"]
 
 NEWER_MAX: Final = 64
-"""The maximum number of nodes that are dialed before they appear in our log. This exceeds the number of members."""
+"""The maximum number of nodes to dial that joined too recently to appear in this peer's log. The limit is higher than
+the number of members in a cluster."""
 
 
 LEADERLESS_TIMEOUTS: Final = 5
@@ -66,7 +67,7 @@ class AddressBook:
         """The nodes that this peer is connected to or is trying to connect to."""
         self._leader = ""
         self._leaderless = False
-        # The hellos of nodes that are bound at an index that this peer has not applied yet, by node id.
+        # Maps node ids to the hellos of nodes that became members at a log index that this peer has not applied yet.
         self._newer: dict[str, Hello] = {}
         # Maps each removed member to the ticks left until its link is closed, which gives it time to release its
         # leases. This is a countdown because ``_ticks`` is stale while the cluster is quiesced.
@@ -129,7 +130,11 @@ class AddressBook:
             self._dial(moved.node_id, moved.address)
 
     def dial_discovered(self, hello: Hello) -> None:
-        """Dial a member that responded at a configured address, or that dialed this peer and then refused it."""
+        """Dial a member at the address in its hello.
+
+        The hello comes either from probing a configured address, or from an incoming connection on which the member
+        refused this peer.
+        """
         self._dial_newer(hello)
         if hello.address:
             self.moved(Moved(hello.node_id, hello.incarnation, hello.address))
@@ -180,7 +185,10 @@ class AddressBook:
                 self._dial(hello.node_id, hello.address)
 
     def _drop_known_newer(self) -> None:
-        """Stop tracking newer nodes once our log has caught up with them, and disconnect any that are not members."""
+        """Stop tracking recently joined nodes once this peer has applied the entries that added them.
+
+        Any that turn out not to be members are disconnected.
+        """
         ids, applied_index = self._admission.membership.ids, self._admission.applied_index
         for node_id, hello in list(self._newer.items()):
             if hello.bound_index > applied_index and node_id not in ids:
@@ -197,7 +205,10 @@ class AddressBook:
                     self._transport.send(node_id, frame)
 
     def addresses(self) -> list[str]:
-        """Return the addresses to try after :meth:`disconnect_all`, listing those from hellos before recorded ones."""
+        """Return the addresses to try after :meth:`disconnect_all`.
+
+        Addresses learned from hellos come before those recorded in the membership.
+        """
         recorded = (record.address for record in self._admission.membership.members.values())
         others = [*self._last_known.values(), *recorded]
         return list(dict.fromkeys(address for address in others if address not in ("", self._identity.address)))

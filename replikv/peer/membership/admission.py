@@ -66,8 +66,8 @@ __all__ = [
 LEARNER: Final = "learner"
 """The attribute that blocks promotion. The member is a permanent learner unless the value starts with ``LEAVING``."""
 LEAVING: Final = "leaving:"
-"""The ``LEARNER`` value prefix for a member that is shutting down, followed by its ``RUN``. The marker is dropped when
-a different run connects."""
+"""The prefix of the ``LEARNER`` value for a member that is shutting down. The member's ``RUN`` attribute follows the
+prefix, so that the marker can be dropped when the member's next process connects."""
 RUN: Final = "run"
 """The attribute that distinguishes successive processes using one ephemeral directory. Not stored in the membership."""
 EPHEMERAL: Final = "ephemeral"
@@ -88,8 +88,9 @@ VOLATILE: Final = "memory"
 ZONE: Final = "zone"
 """The attribute that holds a member's zone (``settings.zone``)."""
 LEASE: Final = "lease"
-"""With ``settings.lease_reads``, the attribute that holds how long a member withholds its vote after responding to a
-leader. It gives both the election timeout in ticks and the tick length, because the promise may fall one tick short."""
+"""The attribute that holds how long a member withholds its vote after responding to a leader, if
+``settings.lease_reads`` is on. The value gives both the election timeout in ticks and the tick length, because the
+actual time may be one tick shorter."""
 ANNOUNCEMENT_PREFIX: Final = "says:"
 """The name prefix of attributes that a member adds at run time (see ``announcements.py``)."""
 VERSION: Final = "version"
@@ -108,8 +109,8 @@ REJOINS: Final = "rejoins"
 """The attribute that marks a rejoining peer that still responds under its previous incarnation. Sent in hellos only.
 Its value is the index and term of the last entry that the peer knows to be committed, or a placeholder."""
 PREVIOUS_INCARNATION: Final = "former"
-"""The attribute that restricts a join request to a cluster that binds the given earlier incarnation of the peer. Not
-stored in the membership."""
+"""The attribute that holds a rejoining peer's previous incarnation. The join request is then valid only in a cluster
+whose membership records that incarnation. Not stored in the membership."""
 NAME: Final = "cluster"
 """The attribute that holds ``settings.cluster_name``, if set. Restarting without a name keeps the recorded name."""
 ORIGIN: Final = "origin"
@@ -129,7 +130,8 @@ GRANTED: Final = frozenset({LEARNER, RECOVERED})
 """The attributes that are set by the cluster rather than by the member."""
 
 REMOVED_MAX: Final = 1024
-"""The number of removals whose cause is remembered. A member removed before those infers the cause from its clock."""
+"""The number of removals whose cause is remembered. A member that was removed longer ago has to infer the cause from
+how long it was out of contact."""
 
 OTHERS_MAX: Final = 64
 """The maximum number of hellos kept for nodes that are not in our log yet. This exceeds the number of members."""
@@ -202,7 +204,7 @@ class Admission:
         self._attributes = dict(attributes or {})
         self._membership = membership
         self.origin = _origin_in(membership)
-        """The cluster's origin, or an empty string until this peer learns it."""
+        """The cluster's origin, an id that is unique to this cluster. Empty until this peer learns it."""
         self.recovery = _recovery_in(membership)
         """The last quorum recovery that a current member survived, or zeros if there was none."""
         self.changes = 0
@@ -252,7 +254,7 @@ class Admission:
                 del self._logged[node_id]
 
     def record_entry(self, entry: Entry) -> None:
-        """Record the bindings and removals in a MEMBERSHIP log entry."""
+        """Record the incarnations that a MEMBERSHIP log entry assigns to node ids, and the members that it removes."""
         for change in MembershipChange.decode(entry.data).changes:
             if change.incarnation is not None:
                 self._logged[change.node_id] = (entry.index, change.incarnation)
@@ -284,23 +286,27 @@ class Admission:
         return theirs == self.origin
 
     def is_superseded(self, node_id: str) -> bool:
-        """Return whether an admitted peer would now be refused because the log binds a different incarnation."""
+        """Return whether an admitted peer would now be refused because the log records another incarnation for its
+        id."""
         if (claimed := self._claimed.get(node_id)) is None:
             return False
         bound = self._binding_against(node_id, claimed[0])
         return bound is not None and claimed[1] != bound[1] and claimed[0] <= bound[0]
 
     def _applied(self, node_id: str) -> tuple[int, str] | None:
-        """Return the (log index, incarnation) of the node's binding in the applied membership, or None."""
+        """Return the node's incarnation in the applied membership, as (log index, incarnation), or None."""
         record = self.membership.members.get(node_id)
         return (record.bound_index, record.incarnation) if record is not None and record.incarnation else None
 
     def _binding_against(self, node_id: str, bound_index: int) -> tuple[int, str] | None:
-        """Return the binding to validate a peer against, given that it claims to be bound at ``bound_index``."""
+        """Return the recorded (log index, incarnation) to check a connecting peer against, or None.
+
+        ``bound_index`` is the log index at which the peer claims that its incarnation was recorded.
+        """
         return self._applied(node_id) or (None if bound_index else self._bound(node_id))
 
     def _bound(self, node_id: str) -> tuple[int, str] | None:
-        """Return the (log index, incarnation) of the node's newest known binding, committed or not."""
+        """Return the newest incarnation recorded for the node, committed or not, as (log index, incarnation)."""
         applied = self._applied(node_id)
         logged = self._logged.get(node_id)
         if logged is not None and logged[0] <= self.applied_index:
@@ -408,7 +414,10 @@ class Admission:
         return min(times_s) if times_s and not self.durable_members() else math.inf
 
     def known_incarnation(self, node_id: str) -> str:
-        """Return the node's bound incarnation, falling back to the one in its last hello, then to an empty string."""
+        """Return the node's incarnation as recorded in the log or, failing that, in its last hello.
+
+        Return an empty string if it is unknown.
+        """
         bound = self._bound(node_id)
         return bound[1] if bound is not None else self._claimed.get(node_id, (0, ""))[1]
 
@@ -451,10 +460,11 @@ class Admission:
         return None
 
     def _has_foreign_binding(self, hello: Hello) -> bool:
-        """Return whether an unrecognized peer claims a binding that appears to come from another cluster's log.
+        """Return whether an unrecognized peer's incarnation appears to have been recorded in another cluster's log.
 
-        Even without origins, bound peers from two different clusters never admit each other. Each would have to be
-        bound later than everything the other has applied, which includes the other's own binding.
+        Even without origins, two peers whose incarnations are recorded in different clusters never admit each other.
+        Each would need its incarnation recorded at a higher index than the other has applied, and each has applied at
+        least its own record.
         """
         bound = self._bound(hello.node_id)
         if bound is None and hello.node_id in self.membership.ids:
@@ -463,7 +473,8 @@ class Admission:
             return bool(self.origin)  # a later member would have received the origin with its first snapshot
         if bound is None or not hello.bound_index:
             return False
-        # An earlier release would stop on any other refusal, even if it belongs to a different cluster.
+        # A peer on an earlier release would stop on any refusal other than a cluster mismatch, even if the refusal came
+        # from a different cluster.
         would_end = hello.attributes.keys().isdisjoint((ORIGIN, REJOINS))
         return hello.bound_index > bound[0] or (bool(self.origin) and would_end)
 

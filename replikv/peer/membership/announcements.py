@@ -96,7 +96,10 @@ class Announcements:
         }
 
     async def _publish(self) -> None:
-        """Keep this peer's record current. It can go stale if a new leader has an old hello or the peer rejoins."""
+        """Keep this peer's announcements up to date in the membership.
+
+        They can become stale if a new leader has an old hello from this peer, or if this peer rejoins.
+        """
         while True:
             self._changed = trio.Event()
             runtime = self._runtime()

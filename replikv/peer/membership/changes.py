@@ -284,13 +284,16 @@ class MembershipChanges:
             return None
         record = admission.membership.members.get(request.node_id)
         if not names and record is not None and record.address == request.address:
-            return None  # an expected member, e.g. after a recovery whose survivor may be running without settings
+            return None  # a listed member; after a recovery, the survivor may be running without a cluster name
         reason = name_mismatch_reason(request.node_id, name, min(names, default=""))
         self._log.warning("peer refused", peer=request.node_id, reason=reason)
         return Denied(Denial.IDENTITY, reason)
 
     def _check_previous_incarnation(self, request: JoinRequest) -> Denied | None:
-        """Return a denial if a rejoining peer names a previous incarnation and we bind neither it nor the new one."""
+        """Return a denial if a rejoining peer names a previous incarnation that this cluster does not recognize.
+
+        The request is allowed if the membership records either the previous incarnation or the new one.
+        """
         previous = request.attributes.get(PREVIOUS_INCARNATION)
         record = self._driver.admission.membership.members.get(request.node_id)
         if not previous or (record is not None and record.incarnation in (previous, request.incarnation)):
@@ -469,7 +472,7 @@ class MembershipChanges:
         return self._driver.node.transfer_leadership(self._driver.successor(membership.voters & after.voters))
 
     def _lacks_voter(self, membership: Membership, after: Membership) -> bool:
-        """Return whether the change removes a vote that a new member could take over once it has caught up."""
+        """Return whether the change leaves too few voters while a learner that could fill the gap is catching up."""
         wanted = min(len(membership.voters), self._settings.voters_max)
         return len(after.voters) < wanted and not after.ids.isdisjoint(self._driver.voter_manager.newcomers())
 

@@ -134,7 +134,10 @@ def is_last_copy(runtime: Runtime) -> bool:
 
 @trio.lowlevel.enable_ki_protection
 async def reclaim_vote(runtime: Runtime) -> None:
-    """Request promotion while an earlier run's shutdown marker remains. Leaders on earlier releases never clear it."""
+    """Request promotion for as long as the membership still marks this peer as leaving after a restart.
+
+    This is necessary because leaders that run earlier releases never clear the marker.
+    """
     node_id, admission, settings = runtime.identity.node_id, runtime.admission, runtime.settings
     with contextlib.suppress(KeyError):  # this peer may be removed in the meantime
         while True:

@@ -1,6 +1,6 @@
 """The initial members of a cluster bootstrapped with ``expect=``, and their encoding in a hello.
 
-Their incarnations are bound from the start, at index 0, and the cluster id is a hash of those bindings.
+Their incarnations are recorded in the membership from the start, at index 0, and are hashed to form the cluster id.
 """
 
 from __future__ import annotations
@@ -35,6 +35,9 @@ def encode_initial_members(membership: Membership) -> str:
 
 
 def decode_initial_members(text: str) -> Membership:
-    """Decode the output of :func:`encode_initial_members`. Invalid lines are skipped, so verify the cluster id."""
+    """Decode the output of :func:`encode_initial_members`.
+
+    Invalid lines are skipped, so the caller must verify the result against the cluster id.
+    """
     lines = (line.split("\t") for line in text.split("\n"))
     return initial_membership((words[0], words[1], words[2]) for words in lines if len(words) == 3)

@@ -62,7 +62,10 @@ class ChangeRequest:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class JoinRequest:
-    """A request to add a joining peer as a learner, or confirm its membership. Any member relays it to the leader."""
+    """A request to add a joining peer as a learner, or to confirm that the peer is already a member.
+
+    Any member relays the request to the leader.
+    """
 
     node_id: str
     incarnation: str

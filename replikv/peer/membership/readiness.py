@@ -20,7 +20,8 @@ if TYPE_CHECKING:
 __all__ = ["HostPeer", "unready_reason"]
 
 RECHECK_TIMEOUTS: Final = 5
-"""Election timeouts between checks on a host's peer once it has caught up. A lost connection triggers a check early."""
+"""How often a worker rechecks its host's peer after that peer has caught up, in election timeouts. A lost connection
+triggers an earlier check."""
 
 
 def unready_reason(node_id: str, membership: Membership, missing: Sequence[str], settings: Settings) -> str:

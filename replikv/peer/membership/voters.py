@@ -55,7 +55,8 @@ REMOVAL_TIMEOUTS: Final = 5
 """The minimum silence before a member is removed, in election timeouts, regardless of the settings."""
 
 VOTERS_MIN: Final = 3
-"""The minimum number of voters left after removing a silent durable voter, which might return and restore a quorum."""
+"""The minimum number of voters that must remain when a silent durable voter is removed. The limit exists because that
+voter might come back and restore a quorum."""
 
 REMOVALS_MAX: Final = 64
 """The maximum number of members removed in one change, which keeps the log entry small."""
@@ -311,8 +312,8 @@ class VoterManager:
         # A member that is keeping up has reached the index at which the log ended one election timeout ago (or at the
         # election). Thesis 4.2.1 requires the last catch-up round to be shorter than an election timeout.
         enough = stored or (self._last_indexes[0] if self._last_indexes else raft.log.last_index())
-        # Pods on earlier releases keep their data in memory and do not report being ephemeral. Nor does an initial
-        # member that was deleted before it first connected.
+        # Two kinds of members do not report being ephemeral even if they are: pods on earlier releases, which keep
+        # their data in memory, and initial members that were deleted before they first connected.
         among_pods = EPHEMERAL in self._admission.attributes_of(raft.id)
         states = []
         for node_id, progress in raft.tracker.progress.items():
@@ -366,7 +367,7 @@ class VoterManager:
         )
 
     def silent_voter_demotions(self, after: Membership) -> tuple[MemberChange, ...]:
-        """Return changes that demote silent ephemeral voters if the live voters in ``after`` would lack a majority.
+        """Return the demotions of silent ephemeral voters that are needed to keep a live majority in ``after``.
 
         This preserves the quorum when one pod shuts down gracefully soon after another was killed.
         """

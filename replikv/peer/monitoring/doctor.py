@@ -62,10 +62,11 @@ CLOCK_JUMP_S: Final = 1.0
 """The smallest wall clock jump that is reported without lease reads. NTP steps the clock for offsets above 0.128 s."""
 
 LEASE_JUMP_TIMEOUTS: Final = CLOCK_DRIFT_MAX
-"""The smallest clock jump reported with lease reads: their drift allowance, as a fraction of the election timeout."""
+"""The smallest clock jump that is reported with lease reads, as a fraction of the election timeout. It equals the clock
+drift that lease reads tolerate."""
 
 BREAKS_MIN: Final = 2
-"""The number of disconnects without progress that can no longer be explained by a restart."""
+"""The number of disconnects without replication progress at which a follower is reported. Fewer could be a restart."""
 
 NAMED_MAX: Final = 5
 """The number of unreachable learners above which they are summarized in a single finding."""
@@ -185,7 +186,8 @@ class Observations:
 
     divergences: Collection[Divergence] = ()
     blocked_by: Mapping[str, str] = field(default_factory=dict)
-    """The members that prevent the use of a newer command version that this peer supports, each with the reason."""
+    """Maps each member that blocks an upgrade to a newer command version to the reason. Only versions that this peer
+    supports are considered."""
     smaller_limits: Mapping[str, str] = field(default_factory=dict)
     """Maps each member with lower size limits than the others to a description of what it refuses."""
 
@@ -609,13 +611,19 @@ def _misdialed(seen: Observations) -> list[str]:
 
 
 def _without_disk(seen: Observations) -> set[str]:
-    """Return the voters that lost their disks, if that has cost the quorum. They cannot rejoin without a quorum."""
+    """Return the voters that lost their disks, but only if the cluster lost its quorum as a result.
+
+    Without a quorum, they cannot rejoin.
+    """
     emptied = {node_id for node_id, rejection in seen.refused.items() if rejection.cause is Cause.WRONG_INCARNATION}
     return {node_id for _, _, missing in _lost_majorities(seen) if missing <= emptied for node_id in missing}
 
 
 def _is_misconfigured(seen: Observations) -> bool:
-    """Return whether this peer is the misconfigured one, meaning at least two others differ and none matches it."""
+    """Return whether this peer, rather than the other members, is misconfigured.
+
+    This is assumed if its configuration conflicts with at least two other members and matches none.
+    """
     mismatches = _mismatches(seen)
     matching = {contact.node_id for contact in seen.contacts if contact.connected} - mismatches.keys()
     return bool(mismatches) and len(mismatches) + len(_misdialed(seen)) > 1 and not matching

@@ -91,7 +91,7 @@ class HealthTracker:
         self._offset_s = offset_s
         if raft.leader != self._leader:
             self._leader, self._leader_since = raft.leader, now
-            if not raft.leader and raft.id in raft.membership.learners:  # a learner notices the loss late, so backdate
+            if not raft.leader and raft.id in raft.membership.learners:  # learners notice late, so backdate the loss
                 self._leader_since -= raft.leader_contact_elapsed * runtime.settings.heartbeat_interval_s
         self._log_leader(now)
         self._record_recovery(now)
@@ -108,7 +108,10 @@ class HealthTracker:
             runtime.sender.failures.clear()
 
     def _log_leader(self, now: float) -> None:
-        """Log a warning with the cause if there is no leader for longer than an election, and again once one exists."""
+        """Log a warning with the cause if the cluster stays without a leader for longer than an election takes.
+
+        Log again once there is a leader.
+        """
         since = self._leaderless_since
         grace_s = ELECTION_TIMEOUTS * self._runtime.settings.election_timeout_s
         if not self._leader and since is None and now - self._leader_since >= grace_s:

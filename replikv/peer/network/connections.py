@@ -79,7 +79,8 @@ class Connections:
                     f" replace the other one, bring the disk back, or remove {hello.node_id!r} and let this process"
                     " join again"
                 )
-            # An empty peer whose node id is bound to another data directory will rejoin or stop, and logs that itself.
+            # An empty peer whose node id belongs to another data directory will rejoin or stop, and logs the reason
+            # itself.
             settles = reason.startswith(Refused.INCARNATION) and not hello.attributes.keys().isdisjoint(
                 (EMPTY, REJOINS)
             )

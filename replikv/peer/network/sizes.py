@@ -105,7 +105,10 @@ class SizeLimits:
 
     @property
     def accepted_bytes_max(self) -> int:
-        """The largest entry size that every member accepts. If all settings match, at least the configured size."""
+        """The largest entry size that every member accepts.
+
+        If all members have the same settings, this is at least ``Settings.entry_bytes_max``.
+        """
         return self._accepted
 
     @property
@@ -129,7 +132,10 @@ class SizeLimits:
         return min(settings.command_bytes_max, self._accepted - self._accepted // 4)
 
     def check(self, size: int) -> None:
-        """Raise ValueTooLargeError if the command exceeds another member's limit and that is stricter than ours."""
+        """Raise ValueTooLargeError if a command of this size exceeds another member's limit.
+
+        Only limits that are lower than this peer's own limit are checked here.
+        """
         self.find_smallest()
         limit = self.command_bytes_max
         if limit < size and limit < self._settings.command_bytes_max:

@@ -1,4 +1,4 @@
-"""Settles a command's outcome with a SEAL, which either returns its result or prevents it from ever being applied.
+"""Determines a command's outcome by *sealing* it: a SEAL returns the command's result or ensures it is never applied.
 
 A seal belongs to no session and has no sequence number. Any peer that has the token can therefore send one, even
 without a session, and sealing is idempotent. A random nonce in the seal identifies its response. This allows a seal

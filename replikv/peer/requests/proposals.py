@@ -99,7 +99,7 @@ class Proposals:
     """
 
     def __init__(self, node_id: str, in_flight_max: int, randomness: random.Random, timeout_s: float) -> None:
-        """``timeout_s`` is the time from a call to its deadline, except for early deadlines."""
+        """Create an empty session. ``timeout_s`` is the usual time from a call to its deadline."""
         self.timeout_s = timeout_s
         self._node_id = node_id
         self._in_flight_max = min(in_flight_max, UNSETTLED_MAX)
@@ -160,9 +160,9 @@ class Proposals:
 
     @trio.lowlevel.enable_ki_protection
     async def settle(self, token: tuple[int, int], deadline: float) -> bytes:
-        """Seal a command and return the response (see outcomes.py). The caller must wake the driver first.
+        """Determine a command's outcome with a SEAL, and return the response (see outcomes.py).
 
-        A settled command no longer holds back the low watermark.
+        The caller must wake the driver first. A settled command no longer holds back the low watermark.
         """
         answer = await self._seals.submit(token, deadline)
         session, sequence = token
@@ -225,7 +225,10 @@ class Proposals:
         return b"".join(parts)
 
     def take_seals(self, now_ticks: int) -> tuple[bytes, Callable[[], None]] | None:
-        """Return the packed seals to send now and a callback for their rejection, or None if no seals are waiting."""
+        """Return the packed SEAL commands to send now, and a callback to run if they are rejected.
+
+        Return None if no seals are waiting.
+        """
         if not self._seals.waiting:
             return None
         nonces, commands = self._seals.take(now_ticks, self.session, self._advance_low_watermark())
@@ -450,7 +453,10 @@ class Proposals:
         )
 
     def mark_unsettled(self, proposal: Proposal, *, token: bool) -> None:
-        """Record that the caller stopped waiting for the result. With ``token``, it may query the outcome later."""
+        """Record that the caller stopped waiting for the result.
+
+        ``token`` means that the caller received the command's token, and may use it to query the outcome later.
+        """
         if proposal is self._timed:
             self._timed = None
         if self._in_flight.pop(proposal.sequence, None) is None or proposal.attempts == 0:

@@ -168,7 +168,8 @@ class Proposer:
             self.pause()
 
     def _local_batch(self) -> Batch | None:
-        """Return the next batch of local commands, at most one entry in size, or None."""
+        """Return the next batch of this peer's own commands, or None if there are none. A batch fits in one log
+        entry."""
         proposals = self._proposals
         seals = proposals.take_seals(self._ticks)
         if seals is not None:
@@ -251,7 +252,7 @@ class Compactor:
         # (tick, latest revision at that tick) pairs in ascending order. The first may be older than history_age_s.
         self._samples: deque[tuple[int, int]] = deque()
         self._ticks = 0
-        # The last floor that was proposed.
+        # The revision of the last proposed compaction.
         self._proposed = 0
 
     def reset(self) -> None:
@@ -274,7 +275,10 @@ class Compactor:
         self._ticks = ticks
 
     def floor(self, keyspace: Keyspace) -> int | None:
-        """Return the revision to compact to, or None. It is not repeated until :meth:`dropped` or :meth:`reset`."""
+        """Return the revision to compact the history to, or None if no compaction is due.
+
+        The same revision is not returned again until :meth:`dropped` or :meth:`reset` is called.
+        """
         floor = least = max(self._proposed, keyspace.floor)
         # Allow 10% of slack, so that each compaction covers many revisions.
         excess = keyspace.revision - least > self._revisions_max + self._revisions_max // 10

@@ -41,7 +41,7 @@ __all__ = ["ContinuousBackup"]
 T = TypeVar("T")
 
 CHECK_S: Final = 60.0
-"""How often an idle leader checks that its backup still exists, and how much longer a learner waits before writing a
+"""How often an idle leader checks that its backup still exists. This is also the extra delay before a learner writes a
 backup itself."""
 
 RESTORE_GAP: Final = 10 * NUMBERS_LEFT_OUT
@@ -115,7 +115,10 @@ class ContinuousBackup:
         return self._saved >= self._position()
 
     def _position(self) -> int:
-        """Return the position to back up, or 0 if nothing was ever written, so an empty cluster is not backed up."""
+        """Return the replica's position for the backup.
+
+        Return 0 if nothing was ever written, which prevents an empty cluster from being backed up.
+        """
         replica = self._runtime().replica
         return replica.position if replica.keyspace.revision or replica.has_custom_state else 0
 

@@ -164,7 +164,10 @@ class SnapshotReceiver:
                     self._drop()
 
     def failure_at(self, committed: int) -> str:
-        """Return why the last snapshot could not be stored, or "" if it is no longer needed at this commit index."""
+        """Return why the last snapshot could not be stored.
+
+        Return an empty string if the commit index ``committed`` shows that the snapshot is no longer needed.
+        """
         index, reason = self._failure
         return reason if committed < index else ""
 

@@ -74,7 +74,8 @@ class SnapshotTaker:
         self.busy = False
         """Whether a snapshot is in progress."""
         self.last_bytes = 0
-        """The size of the last snapshot. The log size does not trigger a new snapshot until it reaches this value."""
+        """The size of the last snapshot. The log must grow at least this large before its size triggers a new
+        snapshot."""
         self._log = get_logger("snapshots")
 
     def due(self, log_bytes: int, log_entries: int) -> bool:
