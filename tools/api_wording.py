@@ -18,13 +18,13 @@ class Wording:
 
     name: str
     passages: Mapping[str, Mapping[str, str]]
-    """Maps a class or member to its replacements. Each old text must occur exactly once in that docstring."""
+    """Maps a class or member name to ``{old: new}`` replacements for its docstring. Each ``old`` must occur once."""
     phrases: Mapping[str, str]
-    """Whole-word replacements for the prose of every docstring, applied in order. Each must match somewhere."""
+    """Whole-word replacements, applied in order to the prose of every docstring. Each must match at least once."""
     syntax: Mapping[str, str]
     """Regular expression replacements for the lines of examples."""
     forbidden: str
-    """A case-insensitive regular expression for words that must not remain."""
+    """A case-insensitive regular expression for words that must not appear in this API's docstrings."""
 
     def foreign_words(self, text: str) -> list[str]:
         """Return the words in a docstring that belong to another API."""
@@ -45,12 +45,16 @@ TIMEOUTS: Final = {
 """The description of ``timeout_s`` in the threads API, for each kind of callable."""
 
 TIMEOUT_SIDE_EFFECTS: Final = "If the call times out or is interrupted, it may still take effect."
-"""Added to the description of ``timeout_s`` unless the docstring says what a cancelled call leaves behind."""
+"""A sentence appended to the description of ``timeout_s``.
+
+It is omitted if the trio docstring already describes the effects of cancelling the call.
+"""
 
 # Every API raises trio.WouldBlock, so that name is allowed.
 _TRIO_WORDS: Final = r"\btrio\b(?!\.WouldBlock)|\bnurser(?:y|ies)\b|\bcancel scope\b"
 
-# The ``cancel()`` method of a subscription exists in every API, and a text may explain that threads are different.
+# Async vocabulary that is forbidden in the threads API. ``cancel()`` is allowed because subscriptions have that method
+# in every API, and "cannot be cancelled" is allowed so that a docstring can explain how threads differ.
 _ASYNC_WORDS: Final = r"\bawait\w*|\basync\b|\btasks?\b|(?<!cannot be )\bcancel\w*\b(?!\(\))"
 
 _PEER_THREAD: Final = (

@@ -51,7 +51,7 @@ class Wrapper(BaseWrapper[Caller, WrappedT]):
         return f"<replikv.aio: {self._wrapped!r}>"
 
     async def _call(self, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call an async method of the trio object, giving up on a stalled peer after the request timeout."""
+        """Call an async method of the trio object. If the peer's thread is stalled, fail after the request timeout."""
         return cast("T", await self._submit(function, args, kwargs, self._caller.settings.request_timeout_s))
 
     async def _wait(self, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
@@ -72,12 +72,12 @@ class Wrapper(BaseWrapper[Caller, WrappedT]):
     def _block(
         self, manager: Callable[[], AbstractAsyncContextManager[Any]], wrap: Callable[[Caller, Any], Any] | None = None
     ) -> AbstractAsyncContextManager[Any]:
-        """Adapt one of the trio object's context managers for asyncio, passing the value it yields through ``wrap``."""
+        """Adapt one of the trio object's context managers for asyncio. ``wrap`` converts the value that it yields."""
         return AsyncioBlock(self._caller, manager, wrap)
 
 
 def unwrap(obj: Any, kind: type[WrappedT]) -> WrappedT:
-    """Return the trio object behind a wrapper. Raise ConfigurationError if ``obj`` does not wrap a ``kind``."""
+    """Return the trio object inside a wrapper. Raise ConfigurationError unless it is an instance of ``kind``."""
     if isinstance(obj, Wrapper) and isinstance(obj._wrapped, kind):
         return obj._wrapped
     raise ConfigurationError(
@@ -87,7 +87,10 @@ def unwrap(obj: Any, kind: type[WrappedT]) -> WrappedT:
 
 
 class RecipeWrapper(Wrapper[WrappedT]):
-    """A wrapper around a recipe. Recipes track which blocks hold them, so that a task cannot deadlock on itself."""
+    """A wrapper around a recipe, such as a lock.
+
+    It lets the recipe track which task holds it, so that a task that acquires it twice gets an error, not a deadlock.
+    """
 
     __slots__ = ()
 

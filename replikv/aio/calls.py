@@ -54,13 +54,13 @@ class Mailbox:
         self.users = 0
         """The number of times the cluster is currently open in this loop."""
         self.blocks: set[AsyncioBlock[Any]] = set()
-        """The blocks that were entered in this loop and have not exited yet."""
+        """The ``async with`` blocks (leases, locks and so on) that were entered in this loop and have not exited."""
         # Calls that have not been submitted yet, and outstanding calls that have a deadline.
         self._calls: list[Call] = []
         self._watched: set[_AsyncioCall] = set()
         self._watchdog: asyncio.TimerHandle | None = None
         self._deliveries: deque[Callable[[], object]] = deque()
-        # Whether the asyncio loop is already scheduled to run the deliveries.
+        # Whether the asyncio loop is already scheduled to run the functions queued in ``_deliveries``.
         self._woken = False
 
     async def call(
@@ -104,7 +104,10 @@ class Mailbox:
             self._watchdog = self.loop.call_later(POLL_INTERVAL_S, self._abandon_stalled_calls)
 
     def _abandon_stalled_calls(self) -> None:
-        """Fail overdue calls if the peer loop is stalled. Calls share this timer because one each would be too slow."""
+        """Fail overdue calls if the peer loop is stalled.
+
+        One periodic timer checks all calls, because a separate timer for each call would be too slow.
+        """
         self._watchdog = self.loop.call_later(POLL_INTERVAL_S, self._abandon_stalled_calls) if self._watched else None
         self.peer_loop.yield_gil()
         for call in self._watched.copy():
@@ -148,7 +151,8 @@ class Caller(BaseCaller):
 
     def __init__(self, settings: Settings | None = None) -> None:
         super().__init__(settings)
-        # A loop's mailbox is kept after closing until the next ``open``, so that late calls raise the peer's errors.
+        # After the cluster closes in a loop, that loop's mailbox is kept until the next ``open``. Late calls then still
+        # reach the peer and raise its errors.
         self._mailboxes: dict[asyncio.AbstractEventLoop | None, Mailbox] = {}
         self._opening = threading.Lock()
 
@@ -177,7 +181,10 @@ class Caller(BaseCaller):
                 PeerLoop.release((self, mailbox.loop))
 
     def callback_mailbox(self, loop: asyncio.AbstractEventLoop | None = None) -> Mailbox:
-        """Return the mailbox for callbacks: ``loop``'s if the cluster is open there, otherwise the first open one."""
+        """Return the mailbox of the asyncio loop in which callbacks should run.
+
+        This is ``loop`` if the cluster is open there, and otherwise the first loop in which the cluster is open.
+        """
         return max(self._mailboxes.values(), key=lambda mailbox: (mailbox.users > 0, mailbox.loop is loop))
 
     def check(self) -> Mailbox:
@@ -320,7 +327,7 @@ class _Callback:
                 returned = self._function(argument)
                 if inspect.isawaitable(returned):
                     await returned
-                if task.cancelling():  # the next call gets a new task
+                if task.cancelling():  # stop here; the remaining callback calls run in a new task
                     return
                 if time.monotonic() >= pause_at:
                     await asyncio.sleep(0)
@@ -427,7 +434,8 @@ class AsyncioBlock(AbstractAsyncContextManager[T], Generic[T]):
 
     def _set_timer(self, remaining_s: float) -> None:
         if remaining_s < math.inf:
-            # Without a shorter switch interval, these polls are how a busy loop yields the GIL to the peer thread.
+            # If the GIL switch interval was not shortened, a busy asyncio loop could starve the peer's thread. Poll
+            # frequently in that case, because each poll yields the GIL.
             must_poll = not self._caller.settings.shorten_switch_interval
             self._timer = self.mailbox.loop.call_later(
                 min(remaining_s, POLL_INTERVAL_S) if must_poll else remaining_s, self._check_leases

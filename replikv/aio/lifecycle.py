@@ -39,7 +39,8 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         self._blocks: OpenBlocks[AsyncioBlock[object]] = OpenBlocks()
         # The task that runs the peer after ``start``.
         self._peer_task: asyncio.Task[None] | None = None
-        # The last peer task that ``run`` has awaited or is awaiting. The next ``run`` calls ``start`` again.
+        # The peer task that ``run`` most recently awaited. If it is still the current peer task, the next ``run`` calls
+        # ``start`` again.
         self._awaited_task: asyncio.Task[None] | None = None
 
     @classmethod
@@ -85,7 +86,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         *,
         ttl_s: float = 10.0,
     ) -> T:
-        """Run an async function whenever this process holds the named leadership, restarting it after each loss.
+        """Run an async function whenever this process holds the named leadership, restarting it on re-election.
 
         Only one process leads at a time, independently of the Raft leader. This call waits for the leadership without a
         timeout. If the leadership is lost, the function is cancelled, as in :meth:`leading`, and is called again once
@@ -208,8 +209,8 @@ class ClusterBase(Wrapper[replikv.Cluster]):
                 group.create_task(cluster.run())
                 ...
 
-        In both cases the peer shuts down gracefully, which can delay a cancellation by up to
-        ``settings.shutdown_timeout_s``.
+        Whether it is stopped by :meth:`shutdown` or by cancellation, the peer shuts down gracefully. This can delay a
+        cancellation by up to ``settings.shutdown_timeout_s``.
 
         If the peer fails, this raises its error: StorageError, CorruptionError, DataDirInUseError, WrongClusterError,
         RemovedError, UpgradeRequiredError, or InternalError if the replica has diverged. It raises ConfigurationError

@@ -137,8 +137,8 @@ class Semaphore(ContextManagerRecipe[recipes.Semaphore, Claim]):
     Args:
         store: The map, or a scope of it. The semaphore's keys are stored under ``semaphores/NAME/``.
         name: The name that identifies the semaphore across processes. Must not contain a slash.
-        limit: The maximum number of holders, which should be the same in every process. While processes disagree, the
-            higher limit applies.
+        limit: The maximum number of holders, which should be the same in every process. If processes use different
+            limits, the highest one applies.
         ttl_s: How many seconds the cluster waits before releasing the slot of a holder that has died.
         owner: Plain data that describes the holder to other processes.
     """
@@ -193,8 +193,8 @@ class ReadWriteLock(RecipeWrapper[recipes.ReadWriteLock]):
     readers nor writers starve. The lock is not reentrant: a task that already holds it gets RuntimeError if it tries to
     acquire it again in either mode, because a writer queued in between would cause a deadlock.
 
-    Leases, cancellation and errors work as for :class:`Lock`. A holder's token is greater than that of every earlier
-    holder it excludes.
+    Leases, cancellation and errors work as for :class:`Lock`. A writer's fencing token is greater than that of every
+    earlier holder, and a reader's token is greater than that of every earlier writer.
 
     Args:
         store: The map, or a scope of it. The lock's keys are stored under ``read-write-locks/NAME/``.
@@ -615,7 +615,10 @@ class Delivery(RecipeWrapper[recipes.Delivery]):
 
     @property
     def count(self) -> int:
-        """The number of deliveries, including this one. If above 1, an earlier consumer may have done the work."""
+        """How many times the item has been delivered, including this time.
+
+        If this is more than 1, an earlier consumer may already have processed the item.
+        """
         return self._for_read().count
 
     @property
@@ -734,8 +737,8 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
 
         Args:
             service: The name of the service.
-            retry_after_s: How many seconds to avoid an endpoint after a failure. The default is half of the default
-                ``ttl_s``, after which a dead process is removed automatically.
+            retry_after_s: How many seconds to avoid an endpoint after a failure. The default is half of the registry's
+                default ``ttl_s``, which is how long a dead process stays listed.
         """
         return Balancer(self._caller, self._for_read().balancer(service, retry_after_s=retry_after_s))
 

@@ -108,8 +108,8 @@ class Store(Wrapper[replikv.Store], Hints):
     ) -> int:
         """Return the number of keys that :meth:`keys` would yield, in O(log n) time.
 
-        With ``revision``, count the keys as of that revision. This takes time proportional to the number of changes
-        since then or to the number of keys, whichever is smaller.
+        With ``revision``, count the keys as of that revision. This takes O(min(n, c)) time, where c is the number of
+        changes since that revision.
 
         >>> store.count("feature/")
         2
@@ -625,8 +625,8 @@ class Store(Wrapper[replikv.Store], Hints):
         after its lease has expired; where that matters, use a fencing token (see docs/locks.md).
 
         Leaving the block revokes the lease, even on cancellation. Revocation takes at most
-        ``settings.shutdown_timeout_s``, a budget shared by blocks that exit in succession. If revocation fails, the
-        lease simply expires. An exception raised in the body propagates unchanged.
+        ``settings.shutdown_timeout_s``; if several blocks exit one after another, that limit applies to all of them
+        together. If revocation fails, the lease simply expires. An exception raised in the body propagates unchanged.
 
         If the cluster shuts down while the block is active, the body is cancelled, the lease is revoked once the body
         has finished, and the block raises ClusterClosedError. If the call is cancelled while entering the block, it may
@@ -650,7 +650,7 @@ class Store(Wrapper[replikv.Store], Hints):
 
         Args:
             ttl_s: The time to live. The lease expires no sooner than this many seconds after the call.
-            id: An explicit lease ID from 1 to 2**63 - 1, for processes that locate a lease by an agreed number. The
+            id: An explicit lease ID from 1 to 2**63 - 1, so that several processes can agree on the ID in advance. The
                 2**40 IDs starting at 2**48 are reserved for the cluster. The ID of an expired or revoked lease can be
                 reused. By default, the cluster assigns a new ID.
 
@@ -761,8 +761,8 @@ class TypedStore(Wrapper[replikv.TypedStore[T]], Hints, Generic[T]):
     ) -> int:
         """Return the number of keys that :meth:`keys` would yield, in O(log n) time.
 
-        With ``revision``, count the keys as of that revision. This takes time proportional to the number of changes
-        since then or to the number of keys, whichever is smaller.
+        With ``revision``, count the keys as of that revision. This takes O(min(n, c)) time, where c is the number of
+        changes since that revision.
 
         >>> store.count("feature/")
         2
@@ -1086,8 +1086,9 @@ class Claim(Wrapper[replikv.Claim]):
 
     @property
     def token(self) -> int:
-        """The fencing token: the key's create revision. Of two mutually exclusive holders, the later has the higher
-        one.
+        """The fencing token, which is the key's create revision.
+
+        If two claims exclude each other, the one that is held later has the higher token.
         """
         return self._for_read().token
 

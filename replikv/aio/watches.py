@@ -62,7 +62,8 @@ class Watch(ProcessLocal, Generic[C_co]):
         self._on_error = on_error
         self._changes = Inbox()
         self._block: Block | None = None
-        # Closes the watch. ``__del__`` would run after every use, and would swallow exceptions from signal handlers.
+        # The finalizer that closes the watch. ``__del__`` is not used, because it would run even for a watch that is
+        # already closed, and would swallow exceptions raised by signal handlers.
         self._finalize: Callable[[], object] = lambda: None
         self._watch: Changes | None = None
         self._opening = asyncio.Lock()
@@ -74,7 +75,9 @@ class Watch(ProcessLocal, Generic[C_co]):
                 self._finalize()  # clean up after a cancelled attempt
                 self._block = Block(self._caller.peer_loop, self._manager, lambda: None)
                 self._finalize = finalizer = weakref.finalize(self, self._block.leave)
-                finalizer.atexit = False  # at exit the peer loop closes it, without raising in a waiting daemon thread
+                # At program exit, leave it to the peer loop to close the watch, which avoids raising an exception in a
+                # daemon thread that is still waiting for changes.
+                finalizer.atexit = False
                 self._watch = await self._caller.call(self._block.enter)
         return self
 

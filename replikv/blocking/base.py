@@ -54,13 +54,13 @@ class Wrapper(BaseWrapper[Caller, WrappedT]):
     def _call(
         self, timeout_s: float | None, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """Call an async method of the trio object, giving up on a stalled peer after the request timeout."""
+        """Call an async method of the trio object. If the peer's thread is stalled, fail after the request timeout."""
         return cast("T", self._submit(timeout_s, function, args, kwargs, self._caller.settings.request_timeout_s))
 
     def _wait(
         self, timeout_s: float | None, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """Like ``_call``, but for a method without a timeout: only ``timeout_s`` limits the wait for a stalled peer."""
+        """Like ``_call``, but ignore the request timeout: keep waiting for a stalled peer until ``timeout_s``."""
         return cast("T", self._submit(timeout_s, function, args, kwargs, math.inf))
 
     def _submit(
@@ -90,12 +90,12 @@ class Wrapper(BaseWrapper[Caller, WrappedT]):
         manager: Callable[[], AbstractAsyncContextManager[Any]],
         wrap: Callable[[Caller, Any, threading.Event], Any] | None = None,
     ) -> ThreadBlock[Any]:
-        """Adapt one of the trio object's context managers for threads, passing the value it yields through ``wrap``."""
+        """Adapt one of the trio object's context managers for threads. ``wrap`` converts the value that it yields."""
         return ThreadBlock(self._caller, timeout_s, manager, wrap)
 
 
 def unwrap(obj: Any, kind: type[WrappedT]) -> WrappedT:
-    """Return the trio object behind a wrapper. Raise ConfigurationError if ``obj`` does not wrap a ``kind``."""
+    """Return the trio object inside a wrapper. Raise ConfigurationError unless it is an instance of ``kind``."""
     if isinstance(obj, Wrapper) and isinstance(obj._wrapped, kind):
         return obj._wrapped
     raise ConfigurationError(
@@ -119,7 +119,10 @@ class HeldWrapper(Wrapper[WrappedT]):
         """
 
     def _end(self, timeout_s: float | None, function: Callable[[], Awaitable[None]]) -> None:
-        """Call a function that asks the body to stop. Wait for the block to exit, unless called from the body."""
+        """Call ``function``, which tells the code in the ``with`` block to stop, and wait for the block to exit.
+
+        When called from the thread that is running the block, return without waiting.
+        """
         if threading.current_thread() is not self._body_thread:
             self._call(timeout_s, function)
             return
@@ -134,7 +137,11 @@ class LeaseBase(HeldWrapper[replikv.Lease]):
 
 
 class RecipeWrapper(Wrapper[WrappedT]):
-    """A wrapper around a recipe. Recipes track which blocks hold them, so that a thread cannot deadlock on itself."""
+    """A wrapper around a recipe, such as a lock.
+
+    It lets the recipe track which thread holds it, so that a thread that acquires it twice gets an error, not a
+    deadlock.
+    """
 
     __slots__ = ()
 

@@ -46,11 +46,11 @@ class Caller(BaseCaller):
         super().__init__(settings)
         self._users: set[object] = set()
         self.lazy_start: Callable[..., object] | None = None
-        """The function that starts a lazily started cluster, or None once it has started in this process."""
+        """For a cluster that starts on first use, the function that starts it. None once it has started here."""
         self.starting = threading.local()
         """Thread-local state whose ``now`` attribute is true while this thread is starting the cluster."""
         self.is_child = False
-        """Whether this process is a forked child of a process that ran this lazily started cluster."""
+        """Whether this process was forked while its parent was running the cluster, which starts on first use."""
         # The cancel scopes of calls that run until the cluster closes.
         self._cancel_on_close: list[trio.CancelScope] = []
 
@@ -222,7 +222,10 @@ class _ThreadCall(Call):
         self._running.release()
 
     def wait(self, peer_loop: PeerLoop, timeout_s: float) -> Exception | None:
-        """Wait up to ``timeout_s`` for the result. If the call is abandoned because of a stall, return that error."""
+        """Wait up to ``timeout_s`` for the call to finish.
+
+        If the call is abandoned because the peer loop is stalled, return the error to raise. Otherwise return None.
+        """
         until = time.monotonic() + timeout_s
         while not self.answered and (now := time.monotonic()) < until:
             if self._running.acquire(timeout=min(until - now, STEP_S if now < self.deadline else POLL_INTERVAL_S)):
@@ -276,7 +279,7 @@ class ThreadBlock(AbstractContextManager[T], Generic[T]):
             raise
 
     def lose(self) -> None:
-        """Set ``lost`` to ask the body to stop."""
+        """Set the ``lost`` event, which tells the code in the ``with`` block to stop."""
         if self._block is not None:
             self._block.lose()
 

@@ -32,7 +32,7 @@ __all__ = ["ClusterBase"]
 T = TypeVar("T")
 
 AFTER_FORK_S: Final = 0.2
-"""How long a forked child waits before starting its cluster, in case it is about to close all its files or exec."""
+"""How long a forked child waits before starting its cluster, in case it is about to call exec or close all files."""
 
 _lazy_clusters: Final[weakref.WeakSet[ClusterBase]] = weakref.WeakSet()
 """The clusters created by ``from_env``, which start on first use in each process."""
@@ -42,7 +42,10 @@ _inherited: Final[list[object]] = []
 
 
 class _ClusterBlock(ThreadBlock[object]):
-    """One ``with`` block or ``start()`` call of a cluster. Exiting is idempotent because ``close`` exits them all."""
+    """Represents one ``with cluster`` block or one ``cluster.start()`` call.
+
+    Exiting it is idempotent, because ``cluster.close()`` may already have exited it.
+    """
 
     def __init__(self, peer: ClusterBase, timeout_s: float | None) -> None:
         caller, run = peer._caller, peer._run
@@ -112,7 +115,8 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         self._caller.forget_parent()
         ClusterBase.__init__(self, self._wrapped, self._caller)
         self._caller.lazy_start = self.start
-        if self._wrapped._bindings:  # reading a bound setting cannot trigger a lazy start
+        # Reading a settings object passed to ``Cluster.bind`` cannot start the cluster, so start it in the background.
+        if self._wrapped._bindings:
             timer = threading.Timer(AFTER_FORK_S, self._start_in_background)
             timer.daemon = True
             timer.start()
@@ -172,7 +176,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         return Lock(self.store, name, ttl_s=ttl_s, owner=owner, timeout_s=timeout_s)
 
     def lead(self, name: str, function: Callable[[Leadership], T] | Callable[[], T], *, ttl_s: float = 10.0) -> T:
-        """Run a function whenever this process holds the named leadership, restarting it after each loss.
+        """Run a function whenever this process holds the named leadership, restarting it on re-election.
 
         Only one process leads at a time, independently of the Raft leader. This call blocks without a timeout until
         this process is elected, and then runs the function in the calling thread. A thread cannot be interrupted, so

@@ -1,4 +1,4 @@
-"""Keeps threads that wait indefinitely for changes or for a ``lost`` event from blocking program exit."""
+"""Lets a program exit even while some of its threads are waiting indefinitely for a change or a ``lost`` event."""
 
 from __future__ import annotations
 
@@ -17,12 +17,15 @@ _listeners: Final[set[threading.Thread]] = set()
 """The threads that are waiting for changes or for a ``lost`` event without a timeout."""
 
 _alone_since: Final[dict[threading.Thread, float]] = {}
-"""Maps each listening thread to the time when it first saw that only listeners keep the program alive."""
+"""Maps each thread in ``_listeners`` to the time when it first found that only such threads keep the program alive."""
 
 
 @contextlib.contextmanager
 def listening() -> Iterator[None]:
-    """Mark this thread as a listener, which only waits and periodically calls :func:`exit_if_only_listeners_remain`."""
+    """Mark this thread as a listener: a thread that is only waiting, and so should not keep the program alive.
+
+    While it waits, the thread must periodically call :func:`exit_if_only_listeners_remain`.
+    """
     thread = threading.current_thread()
     _listeners.add(thread)
     try:
@@ -33,7 +36,7 @@ def listening() -> Iterator[None]:
 
 
 def exit_if_only_listeners_remain() -> None:
-    """Raise SystemExit in a listening thread if the program is exiting and only listeners keep it alive.
+    """Raise SystemExit in this thread if the program is exiting and only threads marked by :func:`listening` remain.
 
     The thread first gets a grace period of ``STEP_S`` to receive the program's final changes.
     """
@@ -64,7 +67,7 @@ class LostEvent(ExpiringEvent):
         return True
 
     def _should_stop_waiting(self) -> bool:
-        """Return whether a wait without a timeout should return even though nothing was lost."""
+        """Return whether ``wait()`` without a timeout should return even though the event has not been set."""
         return False
 
 

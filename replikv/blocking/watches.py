@@ -62,7 +62,8 @@ class Watch(ProcessLocal, Generic[C_co]):
         on_error: Callable[[SchemaError], object] | None = None,
     ) -> None:
         self._block: Block | None = None
-        # Closes the watch. ``__del__`` would run after every use, and would swallow exceptions from signal handlers.
+        # The finalizer that closes the watch. ``__del__`` is not used, because it would run even for a watch that is
+        # already closed, and would swallow exceptions raised by signal handlers.
         self._finalize: Callable[[], object] = lambda: None
         self._caller = caller
         self._timeout_s = timeout_s
@@ -80,7 +81,9 @@ class Watch(ProcessLocal, Generic[C_co]):
                 self._finalize()  # clean up after an interrupted attempt
                 self._block = Block(self._caller.peer_loop, self._manager, lambda: None)
                 self._finalize = finalizer = weakref.finalize(self, self._block.leave)
-                finalizer.atexit = False  # at exit the peer loop closes it, without raising in a waiting daemon thread
+                # At program exit, leave it to the peer loop to close the watch, which avoids raising an exception in a
+                # daemon thread that is still waiting for changes.
+                finalizer.atexit = False
                 self._watch = self._caller.call(self._timeout_s, self._block.enter)
         return self
 

@@ -79,8 +79,8 @@ class Cluster(Runner):
             contains a peer's data.
         members: Maps the node ID of each initial voter to its ``"host:port"`` address. Every peer must list the same
             IDs on its first start; later starts read the membership from disk. If omitted, this peer is the only voter.
-            The cluster is bootstrapped once all initial members have responded and none has data, or by a majority of
-            them after ``settings.founding_timeout_s``.
+            The cluster is bootstrapped once all initial members have responded and none has data. After
+            ``settings.founding_timeout_s``, a majority of them is enough.
         address: The address that other peers connect to. Defaults to this peer's entry in ``members``.
         listen: The address to bind to. Defaults to ``address``.
         join: Addresses of one or more members of a running cluster, or ``True`` to use the addresses in ``members``.
@@ -102,10 +102,10 @@ class Cluster(Runner):
         backup: A directory shared by all peers, or a URL such as ``s3://bucket/app``. The cluster is continuously
             backed up to this location, and a new cluster restores the latest backup during startup. See docs/backup.md.
         workers: Whether several processes on this host use these same arguments, as gunicorn workers do. One process
-            runs the peer that the arguments describe (the host's peer), and another takes it over when that process
-            exits. Each process also runs its own in-memory learner; the first is named ``f"{node_id}.1"`` and listens
-            on the next port. Startup completes when this learner has joined or, if there is no quorum, when it has
-            received the host's data. See docs/workers.md.
+            runs the peer that the arguments describe (the host's peer); if it exits, another process takes over that
+            peer. Each process also runs its own in-memory learner. The first learner is named ``f"{node_id}.1"`` and
+            listens on the next port. Startup completes when this process's learner has joined or, if there is no
+            quorum, when it has received the host's data. See docs/workers.md.
         transport: The transport used between peers. Defaults to TCP, or to no transport for a single peer without an
             address.
         machine: Your own state machine, replicated alongside the map.
@@ -263,8 +263,8 @@ class Cluster(Runner):
             settings.discount  # 15 here, and shortly afterwards in every other process
 
         The object must be an instance of a pydantic model, dataclass, attrs class or msgspec Struct, and may be frozen.
-        A field whose key is missing falls back to the value it had when the object was bound. In this process, putting
-        a value that fails the class's validation raises SchemaError.
+        If a field's key is missing, the field falls back to the value it had before this call. In this process,
+        putting a value that fails the class's validation raises SchemaError.
 
         Can be called from any thread, before or after the cluster starts. Raises ConfigurationError if the object
         cannot be bound. See docs/live-settings.md.
@@ -424,7 +424,7 @@ class Cluster(Runner):
 
         This works on any peer, even after the process that sent the command has restarted. A token is a pair of
         integers that you can store anywhere. Query each token only once, because outcomes are not retained
-        indefinitely. If the call is cancelled, the command's outcome may still be finalized.
+        indefinitely. If the call is cancelled, it may still prevent a pending command from being applied.
 
         Raises:
             OutcomeUnknownError: The outcome is no longer available: it was already queried, the originating peer has
@@ -499,7 +499,7 @@ class Cluster(Runner):
         *,
         ttl_s: float = 10.0,
     ) -> T:
-        """Run a function whenever this process holds a named leadership, restarting it after each loss.
+        """Run a function whenever this process holds a named leadership, restarting it if the leadership is regained.
 
         If the function takes an argument, it is passed the :class:`Leadership`. Losing the leadership cancels the
         function, as in :meth:`leading`, and makes this process a candidate again. The call finishes only when the

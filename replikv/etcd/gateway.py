@@ -39,7 +39,10 @@ __all__ = ["EtcdGateway", "services_of"]
 PORT_MAX: Final = 65535
 
 STALE_TEXTS_INTERVAL_S: Final = 60.0
-"""How often to delete the stored JSON texts of values that have since changed."""
+"""How often to delete stale JSON texts.
+
+The gateway stores the original text of JSON values that clients write. A text becomes stale when its value changes.
+"""
 
 
 class EtcdGateway:
@@ -213,14 +216,17 @@ class EtcdGateway:
         log.info("etcd gateway started", address=self._address, access=access, encrypted=self._tls is not None)
 
     def _url(self) -> str:
-        """Return the client URL that every gateway advertises for this one in its member list."""
+        """Return this gateway's client URL, which appears in the etcd member list of every gateway in the cluster."""
         host, port = _split(self._address)
         if ipaddress.ip_address(host).is_unspecified:  # bound to all interfaces: use the address that peers dial
             host = self._member_host() or host
         return f"{'http' if self._tls is None else 'https'}://{_join(host, port)}"
 
     def _allowed_hosts(self) -> set[str] | None:
-        """Return the hostnames that JSON API clients may use, or None with TLS, where the client verifies the name."""
+        """Return the hostnames that JSON API clients may use to reach this gateway.
+
+        With TLS, return None to allow any name, because clients verify the name against the certificate.
+        """
         if self._tls is not None:
             return None
         return {self._host, self._member_host(), socket.gethostname(), *self._hosts}

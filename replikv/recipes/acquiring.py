@@ -21,23 +21,29 @@ T = TypeVar("T")
 
 
 class User(Protocol):
-    """A block or call in the asyncio or threads API, on whose behalf a trio task uses a recipe."""
+    """A ``with`` block or a call through which an asyncio or threaded application uses a recipe.
+
+    The recipe itself runs in a trio task, which acts on behalf of this user.
+    """
 
     kind: str
     """Either "thread" or "task"."""
 
     @property
     def enclosing(self) -> Sequence[object]:
-        """The users whose ``with`` blocks enclose this one."""
+        """The :class:`User` objects of the ``with`` blocks that enclose this block or call."""
         ...
 
 
 current_user: Final[ContextVar[User | None]] = ContextVar("current_user", default=None)
-"""The user that the current trio task is acting for, or None if the application uses trio directly."""
+"""The asyncio or threaded caller that the current trio task acts for, or None if the application uses trio directly."""
 
 
 class Holders:
-    """Tracks the tasks that hold or wait for one recipe object, on top of its queue of contenders."""
+    """Tracks which tasks hold or are waiting for one recipe object, such as a ``Lock``.
+
+    The order in which they acquire it is determined by a :class:`Contenders` queue.
+    """
 
     def __init__(self, store: Store, prefix: str, ttl_s: float) -> None:
         check_seconds("ttl_s", ttl_s)
@@ -153,7 +159,8 @@ class Acquirable:
         return [entry.value for entry in self._holders.contenders.all()[: self._limit]]
 
     def _blockers(self, ahead: Sequence[Entry]) -> Sequence[Entry]:
-        # Blocked while at least ``limit`` contenders are ahead. Wait for the closest ones, which will release last.
+        # A claim is blocked while at least ``limit`` contenders are ahead of it. Wait for the contenders closest to it
+        # in the queue, because they will release last.
         return ahead[-self._limit :] if len(ahead) >= self._limit else ()
 
 

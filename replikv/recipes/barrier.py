@@ -66,8 +66,9 @@ class Barrier:
 
     def __init__(self, store: Store, name: str, parties: int, *, ttl_s: float = 10.0) -> None:
         check_count("parties", parties)
-        # A contender's value is None while it waits, and its index once it has passed. The revision of that change is
-        # the generation, and the key exists as long as the party is inside the barrier.
+        # Each party has a key, which exists as long as the party is inside the barrier. The key's value is None while
+        # the party waits, and is set to the party's index when the barrier opens. The revision of that write is the
+        # generation.
         self._holders = Holders(store, recipe_prefix(store, "barriers", name), ttl_s)
         self._contenders = self._holders.contenders
         self._store = store
@@ -129,7 +130,7 @@ class Barrier:
 
 
 def _is_inside(entry: Entry, claim: Claim, passage: Passage) -> bool:
-    """Return whether the entry belongs to another party of the same generation.
+    """Return whether the entry belongs to another party that passed the barrier together with the caller.
 
     The caller's own key is excluded, because it may not have been deleted yet.
     """

@@ -16,7 +16,7 @@ def _any_change(_: Change) -> bool:
 async def wait_changed(
     store: Store, prefix: str, *, since: int, wanted: Callable[[Change], bool] = _any_change
 ) -> None:
-    """Wait until a key under ``prefix`` has a change after revision ``since`` for which ``wanted`` returns true.
+    """Wait for a change to a key under ``prefix`` that is newer than revision ``since`` and satisfies ``wanted``.
 
     To avoid missing a change, read the replica, note ``store.revision`` and call this function with no ``await`` in
     between. It may return early if there were too many changes or ``since`` has been compacted, so always read the

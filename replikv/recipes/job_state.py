@@ -30,7 +30,7 @@ def time_of_day() -> float:
 
 
 class JobKeys:
-    """A job's keys, and the name of the leadership whose holder runs the job."""
+    """The keys that store a job's state, and the name of the leadership that decides which process runs the job."""
 
     def __init__(self, name: str) -> None:
         self.prefix = f"{PREFIX}{name}/"
@@ -49,7 +49,7 @@ class JobState:
     """When the next run is due."""
     paused: bool = False
     resumed: bool = False
-    """Whether the job was just resumed, in which case ``next`` may still fall within the paused period."""
+    """Whether the job was just resumed. If so, ``next`` may be a time that passed while the job was paused."""
     asked: bool = False
     """Whether an immediate run has been requested manually."""
     # -- the last run --

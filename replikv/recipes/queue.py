@@ -65,7 +65,10 @@ from replikv.recipes.names import recipe_prefix
 __all__ = ["DeadItem", "Delivery", "Queue", "QueueStatistics"]
 
 MAX_DELIVERIES: Final = 25
-"""The same default as River and Sidekiq. With backoff, an item that always fails is retried for about 2.5 hours."""
+"""The default ``max_deliveries``, which matches River and Sidekiq.
+
+With backoff, an item that always fails is retried for about 2.5 hours.
+"""
 
 BACKOFF_MAX_S: Final = 600.0
 """The maximum delay between two deliveries of an item. Celery uses the same default."""
@@ -74,10 +77,10 @@ ERROR_CHARACTERS_MAX: Final = 500
 """The maximum length of the error message stored with a dead item."""
 
 PAGE_SIZE: Final = 64
-"""The number of items read per batch when searching for a free one, since the first items may all be claimed."""
+"""The number of items read per batch when searching for an unclaimed item. The oldest items may all be claimed."""
 
 CANDIDATES_MAX: Final = 8
-"""The maximum number of candidate items in one command, which claims the first one that is still free.
+"""The maximum number of candidate items that one command tries. The command claims the first that is still unclaimed.
 
 Under contention, up to this many processes can each claim an item in a single round trip. Each candidate adds about 400
 bytes to the command.
@@ -146,7 +149,10 @@ class Delivery:
         self.item = item
         """This consumer's own copy of the item."""
         self.count = count
-        """The number of deliveries, including this one. If above 1, an earlier consumer may have done the work."""
+        """How many times the item has been delivered, including this time.
+
+        If this is more than 1, an earlier consumer may already have processed the item.
+        """
         self.fence = claim.fence
         """A comparison that is true only while this consumer holds its claim on the item.
 
@@ -264,7 +270,7 @@ class Queue:
         self._waiting: trio.CancelScope | None = None
         # Items that tasks in this process are about to claim, so that each task tries a different one.
         self._reserved: set[str] = set()
-        # The number of candidate items per command. Doubled whenever other processes claim all of them first.
+        # How many items each claim command tries. Doubled whenever other processes claim all of those items first.
         self._candidates = 1
         self._log = get_logger("queue")
 
@@ -372,7 +378,7 @@ class Queue:
     async def _receive(self, *, wait: bool) -> AsyncGenerator[Delivery]:
         self._store.check_thread()
         while True:
-            # Leases are not free, so wait without one until there is an item to claim.
+            # Granting a lease costs a write, so wait until there is an item to claim before requesting one.
             number = await (self._reserve() if wait else self._reserve_or_raise())
             try:
                 async with self._store.lease(self._visibility_s) as lease:
@@ -520,8 +526,9 @@ class Queue:
         If the cluster is unreachable, the item is redelivered when the claim expires.
         """
         number, count = f"{delivery.number:020}", delivery.count
-        # A cancellation may mean that the process is shutting down, or that the item always takes too long. The first
-        # one therefore does not count as a failure, and the item is redelivered immediately.
+        # A cancellation may mean that the process is shutting down, or that the item always takes too long. If the
+        # first delivery is cancelled, that therefore does not count as a failure, and the item is redelivered
+        # immediately.
         failures = count if error is None or isinstance(error, Exception) else count - 1
         if delivery.acknowledged or not failures or not delivery._claim.lease.remaining_s:
             return

@@ -31,8 +31,8 @@ class ReadWriteLock:
     readers nor writers starve. The lock is not reentrant: a task that already holds it gets RuntimeError if it tries to
     acquire it again in either mode, because a writer queued in between would cause a deadlock.
 
-    Leases, cancellation and errors work as for :class:`Lock`. A holder's token is greater than that of every earlier
-    holder it excludes.
+    Leases, cancellation and errors work as for :class:`Lock`. A writer's fencing token is greater than that of every
+    earlier holder, and a reader's token is greater than that of every earlier writer.
 
     Args:
         store: The map, or a scope of it. The lock's keys are stored under ``read-write-locks/NAME/``.

@@ -1,4 +1,4 @@
-"""A service registry, in which any process can look up addresses and an address disappears when its process dies.
+"""A service registry: any process can look up a service's addresses, and the addresses of dead processes disappear.
 
 Endpoints are stored as ``services/SERVICE/ADDRESS`` keys in the registry's store. Each key is attached to the lease of
 the registration that wrote it last. If an address is registered twice, the later registration therefore wins, and
@@ -169,8 +169,8 @@ class ServiceRegistry:
 
         Args:
             service: The name of the service.
-            retry_after_s: How many seconds to avoid an endpoint after a failure. The default is half of the default
-                ``ttl_s``, after which a dead process is removed automatically.
+            retry_after_s: How many seconds to avoid an endpoint after a failure. The default is half of the registry's
+                default ``ttl_s``, which is how long a dead process stays listed.
         """
         return Balancer(self, self._store, service, retry_after_s)
 
@@ -234,7 +234,10 @@ class Registration:
 
     @trio.lowlevel.enable_ki_protection
     async def _keep_registered(self, *, task_status: trio.TaskStatus[None]) -> None:
-        """Register, and re-register whenever the lease is lost, until cancelled. Only the first attempt can raise."""
+        """Register the endpoint, and register it again whenever the lease is lost, until cancelled.
+
+        Only an error from the first registration attempt is raised.
+        """
         begun = False
         while True:
             try:
@@ -298,7 +301,7 @@ class EndpointWatch:
         self._service = service
         self._prefix = recipe_prefix(self._store, "services", service)
         self._revision = 0
-        """The revision at which the last list of endpoints was read, or an earlier one."""
+        """A lower bound on the revision at which the last list of endpoints was read."""
         self._last_yielded: list[Endpoint] | None = None
 
     def __aiter__(self) -> EndpointWatch:

@@ -43,14 +43,18 @@ class Run:
     fence: Compare
     """A comparison that holds until the run finishes or loses its lease: ``cluster.store.txn([run.fence], [...])``."""
     lost: threading.Event
-    """Set when the lease is lost or the cluster shuts down. A regular function should then return; a coroutine is
-    cancelled.
+    """An event that is set when the run's lease is lost or the cluster shuts down.
+
+    A regular job function should then return. An async job function is cancelled.
     """
     _lease: Lease = dataclasses.field(repr=False)
 
     @property
     def remaining_s(self) -> float:
-        """The seconds left, by this process's clock, before another run could start; 0 once that time is up."""
+        """The number of seconds until the run's lease may expire and another run could start; 0 after that.
+
+        The time is measured on this process's clock.
+        """
         return 0.0 if self.lost.is_set() else self._lease.remaining_s
 
 
@@ -79,7 +83,7 @@ def _cancelled_by_clock(run: Run) -> Iterator[None]:
 
 
 class Attempt:
-    """Tracks a run from just before it is claimed in the map until its outcome is recorded there."""
+    """Tracks one run of a job, from just before this process claims it until its outcome is recorded in the map."""
 
     def __init__(
         self, function: Callable[..., object], takes_run: bool, on_error: Callable[[BaseException], None]
@@ -120,12 +124,16 @@ class Attempt:
             run.lost.set()
 
     async def wait_thread(self) -> None:
-        """Wait until the function is no longer running in a thread. It cannot start once :meth:`call` has finished."""
+        """Wait until the job's function is no longer running in a thread.
+
+        Once :meth:`call` has finished, a thread that has not called the function yet will never do so.
+        """
         while self._in_thread:  # noqa: ASYNC110 - the event loop may end before the thread
             await trio.sleep(THREAD_POLL_INTERVAL_S)
 
     def _in_own_thread(self, run: Run, with_loop: bool) -> None:
-        self._in_thread = True  # set before checking ``lost``; ``call`` sets ``lost`` before this flag is read
+        # Set this flag before checking ``lost``. ``call`` sets ``lost`` before ``wait_thread`` reads the flag.
+        self._in_thread = True
         try:
             awaitable = self._awaitable = self._begin(run)
             if awaitable is not None and with_loop:

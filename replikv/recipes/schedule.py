@@ -46,7 +46,7 @@ Missed: TypeAlias = Literal["once", "all", "skip"]
 CutOff: TypeAlias = Literal["skip", "repeat"]
 
 LATE_S: Final = 60.0
-"""The maximum lateness of a run with ``missed="skip"``. Long enough to cover a failover or a restart."""
+"""How late a run may start before ``missed="skip"`` drops it. Long enough to cover a failover or a restart."""
 
 SKEW_S: Final = 86_400.0
 """The maximum tolerated clock skew. A run scheduled further ahead than this is attributed to a faulty clock."""
@@ -55,7 +55,7 @@ SLEEP_MAX_S: Final = 30.0
 """The maximum sleep duration, because the wall clock may be adjusted or the host suspended during a sleep."""
 
 RETRY_S: Final = 1.0
-"""The delay before retrying a failed or unanswered request, and before a process repeats its own aborted run."""
+"""The delay before retrying a request that failed or timed out. A process also waits this long after an aborted run."""
 
 
 class Schedule:
@@ -194,7 +194,10 @@ class _Job:
     cut_off: CutOff
 
     def planned(self, state: JobState, now: float) -> JobState:
-        """Return the state with the next run time recomputed for this job's trigger. No run may be in progress."""
+        """Return the job's state with the next run time recomputed from the job's trigger.
+
+        Call this only while the job is not running.
+        """
         due = state.next
         if state.when != self.trigger.description and not 0 < due <= now:
             due = self.trigger.first(now, state.due)
@@ -204,8 +207,9 @@ class _Job:
             # Go back only half of LATE_S, so that the selected run is not itself too late by the time it is claimed.
             due = self.trigger.after(now - LATE_S / 2, now - LATE_S / 2)
         elif self.missed != "all" and due > self.trigger.after(now + SKEW_S, now + SKEW_S):
-            # Skipped for "all": if this process's clock is the faulty one, the next holder would repeat every run since
-            # that clock's time.
+            # The next run is implausibly far ahead, so move it back. This is not done with missed="all": if this
+            # process's clock is the faulty one, the next process to run the job would repeat every run since the time
+            # that clock showed.
             due = self.trigger.after(now, now)
         outcome = "cut off" if state.outcome == "running" else state.outcome
         return dataclasses.replace(state, when=self.trigger.description, next=due, resumed=False, outcome=outcome)
@@ -281,8 +285,9 @@ class _Runner:
         running = state.stored(
             run=attempt.id, started=time_of_day(), node=self._node, outcome="running", duration_s=-1.0, error=""
         )
-        # Shielded so that shutdown waits for the response: it could not release a run whose claim commits later. The
-        # wait is bounded, because the request fails when the peer stops.
+        # Shield the transaction so that shutdown waits for its result. Otherwise the claim could commit after shutdown,
+        # when this process can no longer release it. The wait is bounded, because the request fails when the peer
+        # stops.
         with trio.CancelScope(shield=True):
             claim = await self._store.txn(unchanged, [Put(keys.state, running), Put(keys.running, attempt.id, lease)])
         await trio.lowlevel.checkpoint_if_cancelled()
@@ -292,7 +297,7 @@ class _Runner:
             lost = ExpiringEvent(lambda: lease.remaining_s)
             await attempt.call(Run(job.name, due, claim.revision, fence, lost, lease), self._awaiter)
         await self._end_run()
-        if attempt.outcome == "cut off":  # the run aborted on its own, and may do so every time
+        if attempt.outcome == "cut off":  # avoid a busy loop if the job aborts on every run
             await trio.sleep(RETRY_S)
 
     def _log_failure(self, error: BaseException) -> None:

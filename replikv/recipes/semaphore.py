@@ -26,8 +26,8 @@ class Semaphore(Acquirable):
     Args:
         store: The map, or a scope of it. The semaphore's keys are stored under ``semaphores/NAME/``.
         name: The name that identifies the semaphore across processes. Must not contain a slash.
-        limit: The maximum number of holders, which should be the same in every process. While processes disagree, the
-            higher limit applies.
+        limit: The maximum number of holders, which should be the same in every process. If processes use different
+            limits, the highest one applies.
         ttl_s: How many seconds the cluster waits before releasing the slot of a holder that has died.
         owner: Plain data that describes the holder to other processes.
     """

@@ -33,7 +33,7 @@ def check_key(key: str) -> str:
 
 
 def check_text(name: str, text: str) -> str:
-    """Validate a prefix or range bound like :func:`check_key`. Any str is valid, because it is not stored."""
+    """Like :func:`check_key`, but for a prefix or range bound. These are never stored, so any str is valid."""
     if not isinstance(text, str):
         raise EncodingError(f"{name} must be a str, not {type(text).__qualname__}: {short_repr(text)}")
     return str.__str__(text)
@@ -55,7 +55,10 @@ def check_count(name: str, count: int, least: int) -> int:
 
 
 def range_of(scope: str, prefix: str | None, start: str | None, stop: str | None) -> KeyRange:
-    """Convert a range within a scope to a range of full keys. Raise EncodingError if a bound is not a str."""
+    """Convert a key range that is relative to the prefix ``scope`` into the corresponding range of the whole map.
+
+    Raises EncodingError if ``prefix``, ``start`` or ``stop`` is not a str.
+    """
     return KeyRange(
         "" if start is None else scope + check_text("start", start),
         None if stop is None else scope + check_text("stop", stop),
@@ -71,5 +74,8 @@ _ERRORS: dict[int, type[ReplikvError]] = {
 
 
 def refusal(result: bytes) -> ReplikvError:
-    """Return the error for a rejected command. Rejection depends on the state, so it cannot be checked in advance."""
+    """Return the exception to raise for a command that the state machine rejected.
+
+    Whether a command is rejected depends on the state it is applied to, so this cannot be checked before proposing it.
+    """
     return _ERRORS.get(result[0], EncodingError)(result[1:].decode(errors="replace"))

@@ -26,9 +26,9 @@ class Change:
     previous: Any
     """The previous value, or None if the key did not exist or the watch has ``previous=False``."""
     revision: int
-    """The revision of the change, which all changes from one ``update`` share. Pass it as ``since=`` to resume after
-    it. For the initial state of a ``snapshot=True`` watch, this is the revision of that state. In a progress
-    notification, it means that the watch has delivered all changes up to and including this revision."""
+    """The revision of the change. All changes made by one ``update`` have the same revision. Pass it as ``since=`` to
+    resume watching after this change. For the initial state of a ``snapshot=True`` watch, this is the revision of that
+    state. In a progress notification, the watch has delivered all changes up to and including this revision."""
     kind: Kind
     """The kind of change. ``"expire"`` means that the key was deleted because its lease expired or was revoked.
     ``"progress"`` is a progress notification: nothing changed, the key is "", and there are no values."""
@@ -36,9 +36,9 @@ class Change:
     """Whether this put created the key. ``previous`` cannot tell you this, because None is a valid value. Always False
     for the initial state of a ``snapshot=True`` watch, where the earlier state is unknown."""
     last: bool = dataclasses.field(default=True, compare=False)
-    """Whether this is the last change that this watch delivers for its revision. At that point you have seen only
-    complete revisions, never half of an ``update``. For the initial state of a ``snapshot=True`` watch, it is true for
-    the last key. With ``coalesce=True``, a revision's changes may be split up, so it means that no other change is
+    """Whether this is the watch's last change for this revision. If so, you have seen only complete revisions, never
+    half of an ``update``. For the initial state of a ``snapshot=True`` watch, the flag is true for the last key. With
+    ``coalesce=True``, a revision's changes may be split up, so the flag only means that no other change is
     buffered."""
     entry: Entry | None = dataclasses.field(default=None, repr=False, compare=False)
     """The key's entry after a put, with its revisions, version and lease, or None if the key was deleted."""
@@ -56,7 +56,7 @@ class Change:
         last: bool = True,
         entry: Entry | None = None,
         previous_entry: Entry | None = None,
-    ) -> None:  # hand-written: the generated __init__ is twice as slow, and would be half the cost of a delivery
+    ) -> None:  # hand-written, as the generated __init__ is twice as slow (half the total cost of delivering a change)
         _set_key(self, key)
         _set_value(self, value)
         _set_previous(self, previous)

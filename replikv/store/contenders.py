@@ -59,7 +59,10 @@ class Claim:
     key: str
     """The key that represents this claim in the map."""
     token: int
-    """The fencing token: the key's create revision. Of two mutually exclusive holders, the later has the higher one."""
+    """The fencing token, which is the key's create revision.
+
+    If two claims exclude each other, the one that is held later has the higher token.
+    """
     lease: Lease
     """The key's lease. The key will exist for at least ``lease.remaining_s`` seconds, even if every renewal fails."""
 
@@ -178,7 +181,7 @@ class Contenders:
                 body.cancel()
 
         def on_error(_: Exception) -> None:
-            # Some changes were missed, because this replica installed a snapshot with a shorter history.
+            # Some changes were missed, because this replica installed a snapshot whose history no longer has them.
             if not self._exists(claim):
                 losses.append(None)
                 body.cancel()

@@ -20,7 +20,7 @@ _DECIMAL_NAN: Final = decimal.Decimal("NaN")
 
 def equals_itself(data: bytes) -> bool:
     """Return whether a replica considers an encoded value equal to itself, which means that it contains no NaN."""
-    if b"\xf9\x7e\x00" not in data and b"NaN" not in data:  # float or Decimal NaN; other data can match too
+    if b"\xf9\x7e\x00" not in data and b"NaN" not in data:  # every encoded float or Decimal NaN contains one of these
         return True
     return equal_values(data, data)
 
@@ -45,4 +45,4 @@ def _with_one_nan(value: Any) -> Any:
         made = kind(map(_with_one_nan, value))
     else:
         return value
-    return made if len(made) == len(value) else value  # two keys are NaN, so the value equals only itself
+    return made if len(made) == len(value) else value  # several NaN keys would merge into one, so keep the original

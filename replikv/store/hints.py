@@ -53,14 +53,17 @@ def _present(names: Iterable[str], owner: object) -> list[str]:
 
 
 class _Unlisted(ABCMeta):
-    """A metaclass that hides the hints from ``dir``. It extends ABCMeta to be compatible with MutableMapping."""
+    """A metaclass that hides the names in ``HINTS`` from ``dir``.
+
+    It extends ABCMeta so that it is compatible with MutableMapping.
+    """
 
     def __dir__(cls) -> list[str]:
         return _present(super().__dir__(), cls)
 
 
 class Hints(metaclass=_Unlisted):
-    """A base class that adds the hints to the trio, asyncio and blocking maps."""
+    """A base class for the store in all three APIs. Accessing a name in ``HINTS`` raises a helpful AttributeError."""
 
     __slots__ = ()
 

@@ -60,7 +60,10 @@ class Leadership:
 
 
 class LeadershipRound(Generic[T]):
-    """One round of ``Cluster.lead``, in any API: a context manager that suppresses the error from a lost leadership."""
+    """A context manager for one iteration of the loop in ``Cluster.lead``, shared by all three APIs.
+
+    It suppresses the LeaseExpiredError raised when the leadership is lost, so that the loop can campaign again.
+    """
 
     def __init__(self, name: str, function: Callable[..., T]) -> None:
         self._name = name
@@ -69,7 +72,10 @@ class LeadershipRound(Generic[T]):
 
     @contextlib.contextmanager
     def running(self, leadership: Any) -> Iterator[Callable[[], T]]:
-        """Wrap the function's execution. Yield the function, bound to the leadership if it requires an argument."""
+        """Return a context manager to run the application's function in, which yields that function ready to call.
+
+        If the function requires an argument, ``leadership`` is filled in for it.
+        """
         call = self._function
         try:
             inspect.signature(call).bind()

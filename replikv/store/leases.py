@@ -35,7 +35,7 @@ __all__ = ["KEEP", "HeldLease", "Keep", "Lease", "LeaseStatus", "held_leases", "
 MARGIN: Final = 0.1
 """The fraction of the TTL that a holder leaves unused, to allow for its clock running slower than the leader's."""
 RENEWALS: Final = 3
-"""The number of keep-alive requests per TTL. Three, as in etcd, tolerates one lost request followed by a late one."""
+"""The number of keep-alive requests per TTL. With three, as in etcd, a lease survives one lost and one late request."""
 
 
 class _Keep(enum.Enum):
@@ -50,7 +50,7 @@ class _Keep(enum.Enum):
 
 
 KEEP: Final = _Keep.KEEP
-"""Pass as the ``lease`` of a put to leave the key's current lease, or lack of one, unchanged."""
+"""A sentinel for the ``lease`` argument of a put: the key keeps its current lease, or stays without one."""
 
 Keep: TypeAlias = Literal[_Keep.KEEP]
 """The type of :data:`KEEP`."""
@@ -146,7 +146,10 @@ class Lease(ProcessLocal):
 
     @property
     def _lost(self) -> bool:
-        """Whether the deadline has ever passed. If so, the body was cancelled, even if a renewal succeeded later."""
+        """Whether the renewal deadline has ever been missed.
+
+        A missed deadline cancels the ``async with`` body, so the lease counts as lost even if a later renewal succeeds.
+        """
         return self._overdue or self._scope.cancel_called or trio.current_time() >= self._expires
 
     @property
@@ -189,8 +192,8 @@ class Lease(ProcessLocal):
                 with lease.cleanup():
                     await store.put("workers/a", "stopped")
 
-        The scope exits silently after ``settings.shutdown_timeout_s``, a budget shared by blocks that exit in
-        succession.
+        The scope exits silently after ``settings.shutdown_timeout_s``. If several lease blocks exit one after another,
+        the timeout applies to all of them together.
         """
         return trio.CancelScope(deadline=self._replicator.shutdown_deadline.deadline(), shield=True)
 
@@ -211,7 +214,9 @@ class Lease(ProcessLocal):
                 del held[task]
 
     def _left_s(self) -> float:
-        """Return the seconds until the body must stop. Lets a body in another thread check without the event loop.
+        """Return the number of seconds until the lease is lost and the body of its ``with`` block must stop.
+
+        Code in another thread can call this without involving the event loop.
 
         Invariant: once this has returned 0, the lease stays lost and its block raises, even if a renewal succeeds
         later.
@@ -305,7 +310,7 @@ _held: Final = trio.lowlevel.RunVar[dict[trio.lowlevel.Task, list[Lease]]]("held
 
 
 def held_leases() -> dict[trio.lowlevel.Task, list[Lease]]:
-    """Return a live dict that maps each task in this event loop to the leases whose blocks it is currently in."""
+    """Return a live dict that maps each task in this event loop to the leases it currently holds via ``async with``."""
     try:
         return _held.get()
     except LookupError:

@@ -1,4 +1,4 @@
-"""Revokes the leases that this peer's previous process still held when it exited."""
+"""After a restart, revokes the leases that this peer still held when its previous process exited."""
 
 from __future__ import annotations
 
@@ -31,7 +31,8 @@ async def revoke_orphaned_leases(
         return
     leases = await recorded()
     granted = replicator.replica.map.leases
-    # Lease context managers never choose their own id, so a lease with a caller-chosen id is a different lease.
+    # The recorded leases all had cluster-assigned IDs. If one of those IDs now belongs to a lease that was granted with
+    # an explicit ``id=``, that is a different lease and must not be revoked.
     left = [lease for lease in leases if lease in granted.table and lease not in granted.numbers]
     limiter = trio.CapacityLimiter(CONCURRENT_REVOKES_MAX)
 

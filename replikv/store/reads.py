@@ -34,7 +34,7 @@ class LocalReads(Hints, ProcessLocal):
         self._replicator = replicator
         self._recent = replicator.replica.keyspace.value_cache
         self._prefix = prefix
-        """The scope: the prefix that is prepended to each key to form its key in the whole map."""
+        """The prefix of this scoped view, which is prepended to each key to form the key in the whole map."""
 
     # -- one key -------------------------------------------------------------------------------------------------------
 
@@ -77,8 +77,8 @@ class LocalReads(Hints, ProcessLocal):
     ) -> int:
         """Return the number of keys that :meth:`keys` would yield, in O(log n) time.
 
-        With ``revision``, count the keys as of that revision. This takes time proportional to the number of changes
-        since then or to the number of keys, whichever is smaller.
+        With ``revision``, count the keys as of that revision. This takes O(min(n, c)) time, where c is the number of
+        changes since that revision.
 
         >>> store.count("feature/")
         2
@@ -319,7 +319,10 @@ class LocalMap(Mapping[str, Any]):
 
 
 class _Items(ItemsView[str, Any]):
-    """An ItemsView that scans one revision. The default iterator would fail on a key deleted during iteration."""
+    """An ItemsView whose iterator reads a single revision of the map.
+
+    The default iterator would fail if a key were deleted during iteration.
+    """
 
     def __init__(self, reads: LocalReads, mapping: Mapping[str, Any]) -> None:
         super().__init__(mapping)

@@ -28,7 +28,7 @@ class Replicator(Protocol):
     replica: Replica
     """This process's replica. Installing a snapshot replaces ``replica.keyspace`` with a new object."""
     lease_holders: LeaseHolders
-    """The context managers in this process that hold leases. Each one registers itself."""
+    """The registry of active ``store.lease()`` blocks in this process. Each block adds itself."""
     shutdown_deadline: ShutdownDeadline
     """The deadline that limits how long a context manager may wait while exiting."""
 
@@ -44,7 +44,10 @@ class Replicator(Protocol):
         ...
 
     def call_soon(self, function: Callable[[], object]) -> None:
-        """Run a function that must not raise in the loop's thread: immediately if already there, otherwise soon."""
+        """Run a function in the event loop's thread: immediately if called from that thread, otherwise soon.
+
+        The function must not raise.
+        """
         ...
 
     async def propose(self, kind: int, payload: bytes, deadline: float | None = None) -> bytes:
@@ -63,7 +66,7 @@ class Replicator(Protocol):
         ...
 
     async def wait_commands(self, version: int) -> None:
-        """Wait until every member supports map commands up to this version, so that they can take effect.
+        """Wait until every member supports this version of the map's command set, so that its commands can be used.
 
         Raises UnavailableError after ``settings.request_timeout_s``, or ClusterClosedError. Cancellation has no side
         effects.
@@ -98,8 +101,8 @@ class Replicator(Protocol):
     def add_listener(self, listener: Callable[[], None]) -> None:
         """Call ``listener()`` whenever commands have been applied or a snapshot has been installed.
 
-        The listener runs inside a driver iteration, so it must be fast, must not raise, and must not call application
-        code other than the validators of bound settings.
+        The listener runs inside an iteration of the peer's main loop, so it must be fast and must not raise. The only
+        application code it may call is the validators of settings objects passed to ``Cluster.bind``.
         """
         ...
 

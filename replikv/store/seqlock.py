@@ -5,8 +5,8 @@ reading, and retries if a write happened in between. Retries are rare, because a
 and the interpreter switches threads every 5 ms. This relies on the GIL, and a cluster refuses to start without it.
 
 In the event loop's thread, a write cannot interrupt a read, but a signal handler or finalizer can interrupt a write.
-Such a reader cannot wait, and raising an error would stop the peer, so it takes a slower path that reads the revision
-before the write.
+A reader inside such a handler cannot wait for the write to finish, and raising an error would stop the peer. It
+therefore takes a slower path, which reads the map as it was before the write.
 """
 
 from __future__ import annotations
@@ -35,9 +35,12 @@ __all__ = [
 T = TypeVar("T")
 
 PAUSE_S: Final = 0.0002
-"""The delay between polls for a write in progress. Writing a thousand keys takes a few milliseconds."""
+"""How long a reader sleeps between checks for the end of a write. Writing a thousand keys takes a few milliseconds."""
 PAUSES_MAX: Final = 10_000
-"""The poll limit. After two seconds, assume that the writer is waiting for the reader and will never finish."""
+"""The maximum number of times a reader sleeps while waiting for a write to finish (two seconds in total).
+
+After that, the reader assumes that it is blocking the writer, so that the write would never finish.
+"""
 
 
 def check_interpreter_lock() -> None:
@@ -74,8 +77,9 @@ def read_consistent(
 ) -> T:
     """Call ``read`` on a consistent state of the replica, retrying as needed, and pass on its result or exception.
 
-    If the caller has interrupted a write, ``interrupting`` is called instead. ``keyspace`` defaults to the replica's
-    current keyspace. Raises ClusterClosedError if the cluster is closed.
+    If the caller is a signal handler or finalizer that has interrupted a write, ``interrupting`` is called instead of
+    ``read``. ``keyspace`` defaults to the replica's current keyspace. Raises ClusterClosedError if the cluster is
+    closed.
     """
     while True:
         replica = keyspace
@@ -100,7 +104,7 @@ def _is_unchanged(replicator: Replicator, read: Keyspace, sequence: int, wanted:
 
 
 def record_during_change(replicator: Replicator, key: str) -> Record | None:
-    """Return a key's record, for a caller that found a write in progress."""
+    """Return a key's record safely while a write is in progress. This is the slow path for single-key reads."""
 
     def read(keyspace: Keyspace) -> Record | None:
         return keyspace.version_at(key, keyspace.revision)
@@ -121,7 +125,7 @@ def scan(
 
 
 def count_slowly(keyspace: Keyspace, keys: KeyRange | None = None) -> int:
-    """Count the keys in a range, or in the whole map, for a caller that has interrupted a write."""
+    """Count the keys in a range, or in the whole map, from a signal handler or finalizer that interrupted a write."""
     return len(keyspace.search(keys or KeyRange(), keyspace.revision))
 
 
@@ -158,8 +162,8 @@ def _scan(
     block = min(limit, SCAN_KEYS_MIN)
 
     def read(keyspace: Keyspace) -> tuple[list[tuple[str, Record]], str | None]:
-        # If a write interrupts this attempt, the next one reads fewer keys. Reading a key gets slower the more often it
-        # has changed since the pin, so an attempt with too many keys might never finish between two writes.
+        # If a write interrupts this attempt, the next attempt reads fewer keys. The more often a key has changed since
+        # the scan's revision, the slower it is to read, so a large batch might never finish between two writes.
         nonlocal block
         count, block = block, max(1, block // 2)
         return keyspace.run(pin, keys, after, reverse, count)

@@ -373,7 +373,8 @@ class Store(LocalReads):
                 (inner,) = result.results
                 assert isinstance(inner, TransactResult)
                 return convert_result(txn, inner, revision, self._prefix)
-            # The lease of a key put with KEEP changed concurrently. This replica has now applied that change, so retry.
+            # Another write changed the lease of a key that is put with KEEP. This replica has now applied that write,
+            # so retry.
 
     async def transact(self, fn: Callable[[Transaction, *Ts], T], *args: *Ts) -> T:
         """Run ``fn(tx, *args)`` as a single transaction, retrying on conflict, and return its result.
@@ -640,8 +641,8 @@ class Store(LocalReads):
         after its lease has expired; where that matters, use a fencing token (see docs/locks.md).
 
         Leaving the block revokes the lease, even on cancellation. Revocation takes at most
-        ``settings.shutdown_timeout_s``, a budget shared by blocks that exit in succession. If revocation fails, the
-        lease simply expires. An exception raised in the body propagates unchanged.
+        ``settings.shutdown_timeout_s``; if several blocks exit one after another, that limit applies to all of them
+        together. If revocation fails, the lease simply expires. An exception raised in the body propagates unchanged.
 
         If the cluster shuts down while the block is active, the body is cancelled, the lease is revoked once the body
         has finished, and the block raises ClusterClosedError. If the call is cancelled while entering the block, it may
@@ -690,7 +691,7 @@ class Store(LocalReads):
 
         Args:
             ttl_s: The time to live. The lease expires no sooner than this many seconds after the call.
-            id: An explicit lease ID from 1 to 2**63 - 1, for processes that locate a lease by an agreed number. The
+            id: An explicit lease ID from 1 to 2**63 - 1, so that several processes can agree on the ID in advance. The
                 2**40 IDs starting at 2**48 are reserved for the cluster. The ID of an expired or revoked lease can be
                 reused. By default, the cluster assigns a new ID.
 
@@ -792,14 +793,15 @@ class Store(LocalReads):
         return commands.decode_outcome_result(await self._run(payload)).done
 
     async def _lease(self, lease: HeldLease | int | None) -> int:
-        """Return the result of :func:`lease_id`, with an extra check for command types that predate leases.
+        """Return the lease ID to encode in a command, or raise LeaseExpiredError if leases are not enabled yet.
 
-        Leases do not exist before the first UPGRADE entry, and such a command must not refer to one until then: members
-        without lease support would apply the command, while the others would reject it.
+        This extends :func:`lease_id` for command types that are older than leases. Leases are enabled by the first
+        UPGRADE entry in the log. Until then, such a command must not refer to a lease, because members without lease
+        support would apply the command while the others would reject it.
         """
         number = lease_id(lease)
         if number and not self._replicator.replica.cluster_settings.versions.commands:
-            await self._replicator.barrier()  # this replica may just not have applied the UPGRADE yet
+            await self._replicator.barrier()  # this replica may be lagging behind the UPGRADE entry
             if not self._replicator.replica.cluster_settings.versions.commands:
                 raise LeaseExpiredError(no_lease(number))
         return number

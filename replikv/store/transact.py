@@ -193,7 +193,7 @@ class Transaction:
             )
 
     def _name(self, key: object) -> str | None:
-        """Return the full key including the scope, or None if the key cannot be stored and therefore cannot exist."""
+        """Return the key with the scope's prefix prepended, or None if it is not a valid key and so cannot exist."""
         try:
             return self._lowering.key(cast("str", key))
         except EncodingError:
@@ -250,11 +250,11 @@ class Transaction:
     # -- for run_transaction -------------------------------------------------------------------------------------------
 
     def _end(self) -> None:
-        """Invalidate the transaction after its function has returned."""
+        """Mark the transaction as finished once the transaction function has returned, so that further use raises."""
         self._ended = True
 
     def _command(self) -> bytes:
-        """Encode the command that applies the writes if nothing that was read has changed."""
+        """Encode the transaction as a command that applies its writes only if the data it read is unchanged."""
         compares = [
             Comparison(Target.MOD_REVISION, key, Relation.EQUAL, revision) for key, revision in self._keys_read.items()
         ]
@@ -291,7 +291,8 @@ async def run_transaction(
         )
     replicator.check_thread()
     settings = replicator.settings
-    # Like the peer's deadlines, this is one tick early, so that the caller sees the error within request_timeout_s.
+    # Like the peer's own deadlines, this one is a tick shorter than request_timeout_s, so that the caller gets the
+    # timeout error within request_timeout_s.
     deadline = trio.current_time() + settings.request_budget_s
     runs, fresh = 0, False
     while True:
@@ -300,7 +301,8 @@ async def run_transaction(
         answer = _run(fn, tx, args)
         runs += 1
         if isinstance(answer, Raised) or not tx._writes:
-            # An exception such as "no such account" can also result from stale data, so confirm the reads first.
+            # A read-only result, or an exception such as "no such account", may be based on stale data. Check that the
+            # reads are current before returning or raising.
             if not fresh:
                 await _barrier(replicator, deadline, answer)
                 fresh = True

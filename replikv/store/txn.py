@@ -139,7 +139,10 @@ class Compare:
         start: str | None = None,
         stop: str | None = None,
     ) -> Compare:
-        """Compare the revision of the key's last change, which is 0 if it does not exist. Ranges skip deleted keys."""
+        """Compare the revision of the key's last change, which is 0 if the key does not exist.
+
+        A range comparison ignores keys that have been deleted.
+        """
         return cls(Target.MOD_REVISION, key, operator, revision, prefix, start, stop)
 
     @classmethod
@@ -163,7 +166,7 @@ class Compare:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Put:
-    """An operation that sets a key. Its result is the revision. ``lease`` works as in ``store.put``."""
+    """An operation that sets a key. Its result is the write's revision. ``lease`` works as in ``store.put``."""
 
     key: str
     value: Any
@@ -235,7 +238,10 @@ class TxnResult:
 # -- conversion for the state machine ----------------------------------------------------------------------------------
 
 _NO_LEASE: Final = 2**64 - 1
-"""A lease id that is never granted. A ``KEEP`` put to a missing key uses it, so that every replica rejects the put."""
+"""A lease ID that is never granted.
+
+A put with ``lease=KEEP`` is given this ID if its key does not exist, so that every replica rejects the put.
+"""
 
 
 class Lowering:
@@ -253,16 +259,21 @@ class Lowering:
         self._keyspace = keyspace
         self._depth = 0
         self.kept: list[Comparison] = []
-        """Comparisons that check that the keys of ``KEEP`` puts still have the leases seen on this replica. If there
-        are any, they guard an outer transaction that wraps the caller's. If they fail, the conversion must be
-        repeated."""
+        """Comparisons that check that each key put with ``lease=KEEP`` still has the lease it has on this replica.
+
+        If there are any, the caller's transaction is nested in an outer transaction with these comparisons. If one of
+        them fails, the transaction must be converted and proposed again.
+        """
         self.missing: list[str] = []
-        """The keys of ``KEEP`` puts that do not exist."""
+        """The keys that are put with ``lease=KEEP`` but do not exist on this replica."""
         self._operations = 0
         self._value_bytes = 0
 
     def lower(self, txn: Txn) -> tuple[RawTxn, Txn]:
-        """Return the converted transaction, and a tuple-based copy of the original for :func:`convert_result`."""
+        """Return the transaction in the state machine's form, along with a copy of the original.
+
+        The copy holds its comparisons and operations in tuples, and is later passed to :func:`convert_result`.
+        """
         choice, kept = self._choice(txn, 1)
         if (key := machine_txn.written_twice(choice)) is not None:
             key = key[len(self._scope) :]
@@ -396,7 +407,7 @@ def _too_deep() -> ValueTooLargeError:
 
 
 def nothing_to_keep(keys: Iterable[str]) -> LeaseExpiredError:
-    """Return the error for a ``KEEP`` put to a key that does not exist."""
+    """Return the error for a put with ``lease=KEEP`` whose key does not exist."""
     names = ", ".join(map(repr, itertools.islice(keys, 3)))
     return LeaseExpiredError(f"there is no lease to keep: {names:.300} does not exist; nothing was changed")
 
