@@ -80,10 +80,10 @@ class Block:
         self.lose = lose
         self._scope = trio.CancelScope()
         self._running = False
-        # Set, respectively, when entering succeeds or fails, when the body exits, and when the context manager exits.
+        # Set when entering the context manager succeeds or fails.
         self._started = trio.Event()
-        self._left = trio.Event()
-        self._ended = trio.Event()
+        self._left = trio.Event()  # set when the ``with`` body exits
+        self._ended = trio.Event()  # set when the context manager exits
         self._value: Any = None
         self._leases: tuple[Lease, ...] = ()
         self._error: BaseException | None = None
@@ -112,8 +112,12 @@ class Block:
         return self._started.is_set() and not self._ended.is_set()
 
     def remaining_s(self) -> float:
-        """Return the time until the block's first lease expires, or infinity if it holds no lease. Thread-safe."""
-        if self.peer_loop.forked or self.peer_loop.exiting:  # the leases are the parent's, or are being revoked
+        """Return the time until the earliest expiry among the context manager's leases. Thread-safe.
+
+        The result is infinity if the context manager holds no lease.
+        """
+        # A forked child's leases belong to its parent process, and an exiting process is revoking its leases.
+        if self.peer_loop.forked or self.peer_loop.exiting:
             return 0.0 if self._leases else math.inf
         self.peer_loop.yield_gil()
         remaining_s = math.inf
@@ -122,7 +126,7 @@ class Block:
         return remaining_s
 
     def expiry(self) -> ReplikvError | None:
-        """Return the error for an expired lease of this block, or None if no lease has expired. Thread-safe."""
+        """If one of the context manager's leases has expired, return its error, and otherwise None. Thread-safe."""
         return next((lease._reason() for lease in self._leases if not lease._left_s() and lease._overdue), None)
 
     def leave(self, end: BodyEnd = BodyEnd.DONE, error: BaseException | None = None) -> None:
@@ -159,7 +163,7 @@ class Block:
         except (UnavailableError, OutcomeUnknownError, ClusterClosedError) as exc:
             if exc is self._error or (needs_result and not isinstance(exc, UnavailableError)):
                 raise
-            if needs_result:  # the wait never started, but the block was left
+            if needs_result:  # the stalled loop never started the wait, but the body's exit was already reported
                 stall = self.peer_loop.stall_detector.stall(math.inf)
                 raise OutcomeUnknownError(
                     f"the with block has exited, but its cleanup has not finished: {stall}", (0, 0)
@@ -173,8 +177,8 @@ class Block:
     async def wait_ended(self) -> bool:
         """After :meth:`leave`, wait for the context manager to exit, and return whether it exited without an exception.
 
-        The result is also true if it suppressed an exception from the body. Any exception from the context manager is
-        re-raised, unless it is the body's own.
+        The result is also true if the context manager suppressed an exception from the ``with`` body. An exception from
+        the context manager is re-raised, unless it is the one that the body raised.
         """
         try:
             await self._ended.wait()
@@ -186,7 +190,7 @@ class Block:
         return self._error is None and not self._scope.cancelled_caught
 
     async def abandon(self) -> None:
-        """Cancel the block if it was entered, and wait for it to exit."""
+        """Cancel the context manager if :meth:`enter` has been called, and wait for it to exit."""
         if not self._running:
             return
         self._end = self._end or BodyEnd.CANCELLED

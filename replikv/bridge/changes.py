@@ -57,7 +57,7 @@ async def next_item(step: Callable[[], Awaitable[Any]]) -> list[Any]:
 async def next_changes(watch: Changes) -> list[Any]:
     """Wait for the next change, and return it along with the changes buffered behind it.
 
-    A change whose value does not match the typed map's class is represented by its SchemaError.
+    If a change's value does not match the class of a typed map, the list holds the SchemaError in place of the change.
     """
     batch: list[Any] = []
     try:

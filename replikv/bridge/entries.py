@@ -31,7 +31,8 @@ _entries: Final[ContextVar[tuple[BlockEntry, ...]]] = ContextVar("entries", defa
 class BlockEntry:
     """A record of entering a ``with`` block or calling a recipe's method.
 
-    Recipes use it to detect self-deadlock: they reject an entry that would wait for an enclosing entry.
+    Recipes use these records to detect self-deadlock, such as acquiring a lock inside a ``with`` block that already
+    holds that lock.
     """
 
     __slots__ = ("_frame", "_runner", "enclosing", "kind")
@@ -42,11 +43,12 @@ class BlockEntry:
         stack = list(_stack(sys._getframe(1)))
         # The frame that contains the body, or None once the body has exited.
         self._frame = next((frame for frame in stack if not _enters_for_caller(frame)), None)
-        # The current task, executor job or thread. Other kinds of pool give each job its own context.
+        # The current task, ``concurrent.futures`` job or thread. Other thread pools need no special case, because they
+        # give each job its own context variables.
         jobs = (frame for frame in stack if frame.f_globals.get("__name__") == "concurrent.futures.thread")
         self._runner: object = asyncio_task() or next(jobs, threading.current_thread())
         self.enclosing = tuple(entry for entry in _entries.get() if entry._encloses(self, stack))
-        """The enclosing entries, which cannot exit before this entry does."""
+        """The records of the ``with`` blocks and calls that enclose this one, and therefore cannot exit before it."""
 
     def _encloses(self, other: BlockEntry, stack: list[FrameType]) -> bool:
         frame = self._frame
@@ -70,8 +72,8 @@ class BlockEntry:
 class OpenBlocks(Generic[T]):
     """The ``with`` blocks that were entered through one object and have not exited yet. Thread-safe.
 
-    ``guessed`` is called with a block that had to be picked arbitrarily from several candidates, which means that its
-    body may still be running.
+    If :meth:`find` cannot tell which block is exiting and has to pick one arbitrarily, it calls ``guessed`` with the
+    chosen block, whose body may in fact still be running.
     """
 
     def __init__(self, guessed: Callable[[T], None] = lambda _: None) -> None:
@@ -127,7 +129,7 @@ def _is_manager(frame: FrameType) -> bool:
 
 
 def _enters_for_caller(frame: FrameType) -> bool:
-    """Return whether the frame enters the block on behalf of a caller that contains the body."""
+    """Return whether the frame belongs to a wrapping context manager, so that the ``with`` body is in a caller."""
     return _is_manager(frame) or (_is_generator(frame) and frame.f_back is not None and _is_manager(frame.f_back))
 
 

@@ -120,7 +120,8 @@ class PeerLoop:
         self._users: set[object] = set()
         self._calls: deque[Call] = deque()
         self._idle: list[trio.lowlevel.Task] = []
-        # The callbacks that wake the callers' loops, and the task that runs them (set only while it is asleep).
+        # The callbacks that wake the callers' event loops. ``_sleeper`` is the task that runs these callbacks, and is
+        # None unless that task is asleep.
         self._pending_wakeups: list[Callable[[], object]] = []
         self._sleeper: trio.lowlevel.Task | None = None
         # Whether the loop is already scheduled to process the pending calls.
@@ -131,9 +132,9 @@ class PeerLoop:
         # Unregisters the exit handler.
         self._unregister_at_exit: Callable[[], object] = lambda: None
         self.exiting = False
-        """Whether the process is exiting, in which case blocks no longer wait for their bodies to finish."""
+        """Whether the process is exiting, in which case context managers exit without waiting for their bodies."""
         self.awaited_bodies: set[trio.Event] = set()
-        """The events on which cancelled blocks are waiting for their bodies to exit."""
+        """One event for each ``with`` body that a cancelled context manager is waiting for. Set when the body exits."""
         self._started = threading.Event()
         # The exception that prevented the loop from starting.
         self._failure: Exception | None = None
@@ -270,10 +271,10 @@ class PeerLoop:
             time.sleep(GIL_YIELD_S)
 
     def call_soon(self, function: Callable[[], object]) -> None:
-        """Schedule a function that must not raise to run in the loop. Do nothing if the loop has stopped."""
+        """Schedule a function to run in the loop, unless the loop has stopped. The function must not raise."""
         if self._ended:  # in a forked child, one of the parent's threads may have been holding trio's lock
             return
-        # This call wakes the loop, so it is due to run now even if it had planned a long sleep.
+        # This call wakes the loop, so tell the stall detector to expect an iteration now, not after the planned sleep.
         self.stall_detector.due = min(self.stall_detector.due, time.monotonic())
         with contextlib.suppress(trio.RunFinishedError):
             self._token.run_sync_soon(function)

@@ -18,12 +18,16 @@ __all__ = ["begin_put"]
 
 
 class _Put(Proposal):
-    """A proposal whose ``task`` attribute holds a bridge call. It also serves as that call's cancel scope."""
+    """A put that is proposed directly, without a trio task.
+
+    The ``task`` attribute holds the application's :class:`Call` instead, and this object acts as that call's cancel
+    scope.
+    """
 
     __slots__ = ("end",)
 
     end: Callable[[Call, Any, BaseException | None], None]
-    """The callback that completes a call with a value or an error, or as cancelled if both are None."""
+    """The callback that completes a call with a value or an error. If both are None, the call was cancelled."""
 
     def answer(self, result: bytes) -> None:
         call: Any = self.task

@@ -1,4 +1,4 @@
-"""Shares one run of a cluster among all the ``with`` blocks and ``start()`` calls that use it concurrently."""
+"""Keeps a cluster running for as long as any ``with`` block or ``start()`` call is using it."""
 
 from __future__ import annotations
 
@@ -39,9 +39,10 @@ _runs: Final = trio.lowlevel.RunVar[tuple[_Run, ...]]("the runs of all clusters"
 
 
 class SharedRun:
-    """Starts a cluster for its first user and stops it after its last. The methods run in the peer loop.
+    """Starts a cluster when its first user arrives, and stops it when its last user leaves.
 
-    ``remedy`` is the statement, quoted in error messages, that shuts down every cluster in the process.
+    The methods run in the peer loop. ``remedy`` is a line of Python code that shuts down every cluster in the process.
+    Error messages suggest it to the user.
     """
 
     def __init__(self, cluster: Cluster, remedy: str) -> None:
@@ -129,7 +130,10 @@ class SharedRun:
             run.ended.set()
 
     def _with_remedy(self, error: BaseException) -> BaseException:
-        """Return the error, adding how to shut down another cluster in this process if that may be the cause."""
+        """Return the startup error, with advice added if another cluster in this process may have caused it.
+
+        The advice explains how to shut down the other cluster, which may be using the same address or data directory.
+        """
         if len(_runs.get()) > 1:
             remedy = (
                 "; another Cluster is running in this process: if you no longer have a reference to it, for example"

@@ -6,9 +6,11 @@ wakes up. This restarts the interval each time, so the peer thread can starve fo
 
 The interval is process-wide. It is shortened in two steps, each only for as long as it is needed:
 
-1. While the process holds a lease or has bound settings, which are read without calling into replikv. This has to
-   happen in advance, because a starved thread cannot change the interval.
-2. By one more step whenever the loop runs late while other threads are CPU-bound. This is undone when they go idle.
+1. The first step applies while the process holds a lease or has a settings object passed to ``Cluster.bind``, which the
+   application reads without calling into replikv. This step is taken in advance, because a starved thread cannot change
+   the interval.
+2. The interval is shortened by one more step whenever the loop runs late while other threads are CPU-bound. This is
+   undone when those threads go idle.
 """
 
 from __future__ import annotations
@@ -28,22 +30,28 @@ from replikv.store.leases import held_leases
 __all__ = ["LATE_S", "SwitchIntervalTuner"]
 
 INTERVALS_S: Final = (math.inf, 0.0002, 0.00002)
-"""The maximum switch interval at each step. See docs/busy.md for the overhead."""
+"""The maximum GIL switch interval at each step of shortening. See docs/busy.md for the overhead."""
 
 LATE_S: Final = 0.03
-"""The delay after which the loop counts as late. Next to one purely CPU-bound thread, it waits 5 ms at a time."""
+"""The delay after which the peer loop counts as running late.
+
+For comparison, a single purely CPU-bound thread delays the loop by 5 ms at a time.
+"""
 
 CHECK_INTERVAL_S: Final = 1.0
 """How often to check whether the application is still CPU-bound."""
 
 LAST_STEP_S: Final = 5.0
-"""How long to stay at the shortest interval before retrying the previous one.
+"""How long to keep the shortest GIL switch interval before trying the next longer one again.
 
 The shortest interval is expensive when several threads are CPU-bound.
 """
 
 BUSY_SHARE: Final = 0.1
-"""The fraction of a core above which other threads count as CPU-bound. On an overloaded host they get little more."""
+"""The fraction of a core that the other threads must use to count as CPU-bound.
+
+The threshold is low because on an overloaded host, even CPU-bound threads get little more CPU time than this.
+"""
 
 CALL_S: Final = 0.0001
 """The CPU time that a thread spends per call into replikv.
@@ -63,7 +71,7 @@ class SwitchIntervalTuner(trio.abc.Instrument):
         self._vetoes = 0
         self.calls = 0
         """The number of calls so far, incremented by the peer loop."""
-        # The step required because the loop ran late, and when it was last raised.
+        # The index into INTERVALS_S that the loop's lateness calls for, and the time when that index last increased.
         self._needed = 0
         self._needed_at = 0.0
         self._step = 0

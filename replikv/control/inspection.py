@@ -33,7 +33,7 @@ SEARCH_TIMEOUT_S: Final = 0.1
 """The time limit for one search call, after which it returns the key to resume from."""
 
 CONTENDERS_MAX: Final = 500
-"""The maximum number of contenders examined for each kind of lock."""
+"""The maximum number of contenders (holders and waiters) examined for each kind of lock."""
 
 KINDS: Final = {
     "leadership": LEADING,
@@ -42,7 +42,7 @@ KINDS: Final = {
     "read-write lock": "read-write-locks/",
     "semaphore": "semaphores/",
 }
-"""Maps each kind of lock to its key prefix. The rest of the key is the lock's name, followed by the contender."""
+"""Maps each kind of lock to its key prefix. Each holder or waiter has a key ``<prefix><lock name>/<contender>``."""
 
 
 def describe_record(key: str, record: Record) -> dict[str, Any]:

@@ -50,7 +50,7 @@ PROGRESS_INTERVAL_S: Final = 0.2
 
 
 class Operations:
-    """The calls available to a request. Streaming calls use ``send`` to emit each item."""
+    """The operations that a control socket client can call. Streaming calls use ``send`` to emit each item."""
 
     def __init__(self, cluster: ServedCluster, send: Callable[[object], Awaitable[None]]) -> None:
         self._cluster = cluster
@@ -186,11 +186,18 @@ class Operations:
     # -- bound settings ------------------------------------------------------------------------------------------------
 
     async def bindings(self) -> Sequence[dict[str, Any]]:
-        """Describe this process's bound settings objects: their prefixes, keys, secret keys and key aliases."""
+        """Describe the settings objects that this process has passed to ``Cluster.bind``.
+
+        Each description has the object's prefix, its keys, the keys whose values are secret, and alternative spellings
+        of the keys.
+        """
         return self._cluster._bindings.describe()
 
     async def check(self, values: dict[str, Any]) -> None:
-        """Validate values against the bound settings without writing them. Raise SchemaError as ``update`` would."""
+        """Validate values against the settings objects passed to ``Cluster.bind``, without writing anything.
+
+        Raise SchemaError as ``update`` would.
+        """
         store = self._cluster.store
         self._cluster._bindings.check({key: store._value(key, from_json(value)) for key, value in values.items()})
 
@@ -231,7 +238,7 @@ class Operations:
         await self._hold(name, f"locks/{name}/", ttl_s, from_json(owner), wait, heartbeat_s)
 
     async def lead(self, name: str, ttl_s: float = 10.0, wait: bool = True, heartbeat_s: float | None = None) -> None:
-        """Like ``lock``, but hold the ``cluster.leading`` leadership with this name."""
+        """Like ``lock``, but acquire the leadership that ``cluster.leading(name)`` would acquire."""
         await self._hold(name, candidates(name), ttl_s, self._cluster.status().node_id, wait, heartbeat_s)
 
     async def _hold(
@@ -309,9 +316,10 @@ class Operations:
         await self._cluster.snapshot()
 
     async def stranded_state(self) -> dict[str, Any] | None:
-        """Stream a snapshot of this replica, in Base64 chunks, to a worker that cannot join, then return the status.
+        """Stream a snapshot of this replica in Base64 chunks, then return the peer's status.
 
-        Return None without streaming anything if this peer has no data or can reach a quorum.
+        This serves a worker process that cannot join the cluster because there is no quorum. Return None without
+        streaming anything if this peer has no data or can reach a quorum.
         """
         status, replica = await self.status(), self._cluster._open_peer().replica
         reached = [member["reachable"] for member in status["members"].values() if member["role"] == "voter"]
@@ -350,7 +358,8 @@ class Operations:
 
         while True:
             await trio.sleep(PROGRESS_INTERVAL_S)
-            # The file was just renamed, or the client disconnected, in which case its whole connection is shut down.
+            # Ignore errors: either the finished file was just renamed, or the client disconnected, in which case all of
+            # its calls are about to be cancelled.
             with contextlib.suppress(OSError, trio.BrokenResourceError, trio.ClosedResourceError):
                 await self._send(await run_in_thread(size))
 
@@ -358,7 +367,7 @@ class Operations:
 _CALLS: Final = {
     name: inspect.signature(method) for name, method in sorted(vars(Operations).items()) if not name.startswith("_")
 }
-"""Maps each call's name to its signature. Inspecting it on every request would take longer than most calls do."""
+"""Maps each call's name to its signature. This is cached because ``inspect.signature`` is slower than most calls."""
 
 
 async def call(operations: Operations, name: object, arguments: object) -> Any:

@@ -40,9 +40,9 @@ The subdirectory is named after the node id, or is ``LOCAL_NODE_DIR`` if no addr
 def default_data_dir() -> Path | None:
     """Return the data directory that CLI commands use by default.
 
-    This is REPLIKV_DATA_DIR if set. Otherwise, look for the default directory of ``from_env`` in the current directory
-    and its parents. One found in a parent must have the same owner as the current directory, because anyone can create
-    one in /tmp.
+    This is REPLIKV_DATA_DIR if set. Otherwise, look for the default data directory of ``Cluster.from_env`` in the
+    current directory and its parents. A data directory found in a parent must have the same owner as the current
+    directory, because any user could have created it in a shared directory such as /tmp.
     """
     if named := os.environ.get("REPLIKV_DATA_DIR"):
         return Path(os.path.expanduser(named))

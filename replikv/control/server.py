@@ -114,7 +114,11 @@ def _listen(path: Path) -> socket.socket:
 
 
 class _Sockets:
-    """The open sockets. A forked child closes its copies, because clients would otherwise hang waiting for it."""
+    """The server's open sockets.
+
+    A forked child closes its inherited copies. Otherwise the child would keep the sockets open without serving them,
+    and clients would hang.
+    """
 
     def __init__(self, listening: trio.socket.SocketType) -> None:
         self.open = {listening}

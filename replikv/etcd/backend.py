@@ -47,10 +47,16 @@ from replikv.etcd.values import ValueCodec
 __all__ = ["COMPACTED", "FIRST_REVISION_KEY", "FUTURE_REVISION", "NO_LEADER", "NO_LEASE", "Backend", "etcd_id"]
 
 TERM_MAX_AGE_S: Final = 0.1
-"""How long the term in response headers is cached. ``cluster.status()`` takes 20 µs, as long as a small response."""
+"""How long the Raft term for response headers is cached.
+
+Reading it with ``cluster.status()`` takes 20 µs, which is as long as building a small response.
+"""
 
 OPERATIONS_PER_SLICE: Final = 200
-"""A generous estimate of the peer operations (``peer/placement.py``) in one time slice and the calls it starts."""
+"""The number of operations that one time slice, including the calls it starts, adds to the peer's count of its work.
+
+This is a generous estimate. ``peer/placement.py`` uses the count to tell the peer's CPU time from the application's.
+"""
 
 SLICE_KEYS: Final = 256
 """The number of keys read per time slice, which takes less than a millisecond."""
@@ -109,7 +115,10 @@ class Backend:
     ) -> None:
         self.cluster = cluster
         self.peer = cluster._open_peer()
-        """The internal peer, for features outside the public API: announcements, negative lease IDs, history bounds."""
+        """The internal peer object, for features that the public API lacks.
+
+        These are announcing the gateway's URL to other members, negative lease IDs, and the oldest retained revision.
+        """
         self.nursery = nursery
         """The nursery for tasks that are shared between calls."""
         self.users = users
@@ -118,7 +127,7 @@ class Backend:
         self.read_only = read_only
         self.values = ValueCodec(self.store, json)
         self.time_slice = TimeSlice(self.count_work)
-        """Held during each slice of a large read. See :meth:`slices`."""
+        """The lock held during each time slice of a large read. See :meth:`slices`."""
         status = cluster.status()
         self.member_id = etcd_id(status.node_id)
         self._cluster_id = etcd_id(status.cluster_id)
@@ -126,9 +135,9 @@ class Backend:
         self._term_expires = 0.0
 
     def count_work(self) -> None:
-        """Count a time slice as the peer's own work.
+        """Attribute one time slice of CPU time to the peer rather than to the application.
 
-        If it counted as application work, it would cause a leader to transfer leadership.
+        A leader whose application appears CPU-bound transfers leadership, and serving clients should not trigger that.
         """
         self.peer.supervisor.driver.placement.operations += OPERATIONS_PER_SLICE
 
@@ -156,14 +165,18 @@ class Backend:
         )
 
     async def slices(self, entries: Iterable[T]) -> AsyncGenerator[list[T]]:
-        """Yield the entries in batches. Clients read one batch at a time, and other tasks run between batches."""
+        """Yield the entries in batches. Only one batch is read at a time across all clients.
+
+        Other tasks get to run between batches.
+        """
         left = iter(entries)
         is_complete = False
         while not is_complete:
             async with self.time_slice:
                 part = list(itertools.islice(left, SLICE_KEYS))
             is_complete = len(part) < SLICE_KEYS
-            yield part  # no other task runs before the caller handles the batch, so that is part of the slice
+            # No other task runs until the caller has handled the batch, so its work falls within the same time slice.
+            yield part
 
     @property
     def compacted(self) -> int:
@@ -176,10 +189,11 @@ class Backend:
         return floor + 1 if floor else 0
 
     def check_retained(self, revision: int) -> None:
-        """Raise GrpcError for the revision just before a compaction, which the map can still read but etcd cannot.
+        """Raise GrpcError if etcd would report the revision as compacted, even though the map can still read it.
 
-        The check is skipped unless all members support announcements. Gateways from earlier releases compact the map to
-        exactly the revision the client requested, and that revision must stay readable.
+        This applies to the revision just before a compaction (see :attr:`compacted`). The check is skipped while any
+        member runs an earlier release, recognized by its lack of support for announcements. Such a member's gateway
+        compacts the map to exactly the revision the client requested, and that revision must stay readable.
         """
         if 0 < revision < min(self.compacted, self.store.revision) and self.peer.announcements.supported_by_all():
             raise GrpcError(Status.OUT_OF_RANGE, COMPACTED)

@@ -19,7 +19,10 @@ __all__ = ["Batch", "BatchReader", "Feed", "Feeds", "WatchFilter"]
 
 BATCH_CHANGES: Final = 128
 BATCH_BYTES: Final = 128 * 1024
-"""A batch ends with the revision that reaches either limit, which is about a millisecond of work."""
+"""The limits on a batch's number of changes and size, which amount to about a millisecond of work.
+
+Once either limit is reached, the batch ends as soon as the current revision is complete.
+"""
 
 SUBSCRIBERS_PER_SLICE: Final = 1000
 """The number of watches that receive a batch before other tasks get to run."""
@@ -57,7 +60,7 @@ class BatchReader:
         self._changes: Watch | None = None
 
     def request_progress(self) -> None:
-        """Request a batch that reaches the latest revision."""
+        """Request a batch, even an empty one, that brings this reader up to the latest revision."""
         if self._changes is not None:
             self._changes.request_progress()
 
@@ -86,7 +89,10 @@ class BatchReader:
                         self._changes = None
 
     def _collect_batch(self, change: Change, changes: Watch) -> Batch:
-        """Build a batch from this change and those queued behind it. The queue always holds whole revisions."""
+        """Build a batch from this change and those queued behind it.
+
+        All changes of a revision are queued together, so the queue never holds only part of a revision.
+        """
         batch = Batch()
         count = 0
         with contextlib.suppress(trio.WouldBlock):
@@ -166,7 +172,7 @@ class Feed(BatchReader):
 
 
 class Feeds:
-    """A gateway's feeds. Each feed runs for as long as a watch is using it."""
+    """The event feeds that a gateway's watches share. Each feed runs for as long as a watch is using it."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend

@@ -40,7 +40,10 @@ LINGER_S: Final = 1.0
 """How long to drain the rest of a rejected request. Closing a socket with unread data would discard the response."""
 
 KEEPALIVE: Final = {"TCP_KEEPIDLE": 60, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4}
-"""HTTP/1.1 has no pings, so TCP keepalive is used to detect dead clients. This takes 80 s, the same as for HTTP/2."""
+"""The TCP keepalive options, which detect dead clients because HTTP/1.1 has no pings.
+
+Detection takes 80 s, the same as with HTTP/2 pings.
+"""
 
 
 class Limits(Protocol):

@@ -43,7 +43,7 @@ STREAMS_MAX: Final = 1000
 """The maximum number of streams per connection. A client needs one for each lock it waits for, plus one to unlock."""
 
 STREAMS_PER_COUNT: Final = 100
-"""The number of requests between exact counts of the open streams."""
+"""How many new streams may be opened before the open streams are recounted. In between, their number is estimated."""
 
 HEADERS_BYTES_MAX: Final = 16 * 1024
 """The size limit for a request's headers, compressed or not. gRPC libraries accept between 8 KiB and 16 KiB."""
@@ -63,10 +63,13 @@ LARGE_BYTES: Final = 256 * 1024
 RECEIVE_BYTES_MAX: Final = 64 * 1024
 
 OUTBOX_BYTES_MAX: Final = 128 * 1024
-"""The outbox size at which streams must wait before sending more data."""
+"""The amount of unsent output on a connection at which its streams must wait before sending more data."""
 
 UNREAD_BYTES_MAX: Final = 2 * OUTBOX_BYTES_MAX
-"""The outbox size at which the server stops reading. Only replies to pings and similar frames can fill it this far."""
+"""The amount of unsent output on a connection at which the server stops reading from the client.
+
+Streams stop sending at a lower limit, so only replies to pings and similar frames can add up to this much.
+"""
 
 FRAMES_PER_SLICE: Final = 48
 """The number of frames handled before other tasks get to run.
@@ -76,7 +79,9 @@ A request consists of two frames and costs up to 0.1 ms. Requests in the same ti
 
 BUDGET_FRAMES: Final = 1000
 BUDGET_FRAMES_PER_S: Final = 100
-"""The budget for overhead frames: pings, settings, resets, priorities, window updates and empty data frames.
+"""The maximum size and the refill rate of a client's budget for overhead frames.
+
+Overhead frames are pings, settings, resets, priorities, window updates and empty data frames.
 
 Each data frame that the server sends adds ``BUDGET_PER_SENT`` to the budget, because clients respond to data with pings
 and window updates.
@@ -85,7 +90,7 @@ and window updates.
 BUDGET_PER_SENT: Final = 4
 
 HANDSHAKE_TIMEOUT_S: Final = 10.0
-"""The timeout for the TLS handshake, which applies again to the first frames."""
+"""The timeout for the TLS handshake. The client then has the same time again to send its first frames."""
 
 PING_AFTER_S: Final = 60.0
 """How long a connection may be idle before the server pings the client."""

@@ -1,8 +1,8 @@
 """etcd's JSON API, which exposes each gRPC method at its own path, plus ``/version`` and ``/health``.
 
-A web page can send a POST to any address, and can also read the response by pointing its own host name at that address
-(DNS rebinding). The first kind of request has a foreign ``Origin`` and the second a foreign ``Host``. Both are
-rejected.
+A web page can send a POST to any address, and such a request has a foreign ``Origin`` header. A page can also read the
+response by pointing its own host name at that address (DNS rebinding), in which case the request has a foreign ``Host``
+header. Both kinds of request are rejected.
 """
 
 from __future__ import annotations

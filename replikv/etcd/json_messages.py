@@ -124,7 +124,8 @@ class JsonRequests:
         try:
             with trio.CancelScope() if may_pause else trio.move_on_after(READ_TIMEOUT_S):
                 data = await self._exchange.receive_some()
-                async with limits.time_slice:  # also covers the caller's scan, as no other task runs before it
+                # No other task runs until the caller has scanned the new data, so the scan is in this time slice too.
+                async with limits.time_slice:
                     self._text += data
                     return bool(data)
         finally:

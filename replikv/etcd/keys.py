@@ -36,7 +36,10 @@ RESERVED_END: Final = "_replikv0"
 """The first key after the reserved range, since "0" follows "/" in ASCII."""
 
 GATEWAYS_PREFIX: Final = RESERVED_PREFIX + "gateways/"
-"""The prefix of the keys that store gateway URLs while any member does not support announcements."""
+"""The prefix of the keys that store gateway URLs while the cluster has a member from an earlier release.
+
+Such a member does not support announcements, which are the usual way to publish the URLs (see ``urls.py``).
+"""
 
 MAX_CODE_POINT: Final = "\U0010ffff"
 """The highest code point, which Unicode will never assign."""

@@ -30,7 +30,10 @@ from replikv.etcd.transactions import run_transaction
 __all__ = ["KVService"]
 
 DELETE_BATCH_KEYS: Final = 512
-"""The batch size for a range that is too large to delete in one transaction. This is half the default limit."""
+"""The number of keys deleted per transaction when a range is too large to delete at once.
+
+This is half the default limit for one transaction.
+"""
 
 
 class KVService:
@@ -57,7 +60,8 @@ class KVService:
             await self._store.barrier()
         if keys.is_single and request.revision <= 0 and is_key_ordered(request) and not request.count_only:
             return self._get(keys.start, keys_only=request.keys_only)
-        # Avoid checkpoints until the entries are pinned, so that a watch from the header's revision misses nothing.
+        # There must be no checkpoint between building the header and starting the scan. Both then see the same
+        # revision, so a watch that starts from the header's revision misses nothing.
         response = RangeResponse(header=self._backend.header(), count=count_entries(self._backend, keys, request))
         if request.count_only:
             return response
@@ -119,7 +123,10 @@ class KVService:
             keys = dataclasses.replace(keys, start=decode_key(stop))
 
     async def _run(self, operation: RequestOp) -> ResponseOp:
-        """Run one operation as a transaction, and give its response the full header that nested responses lack."""
+        """Run one operation as a transaction, and return the operation's response.
+
+        A response nested in a transaction lacks a full header, so the transaction's header is copied into it.
+        """
         response = await run_transaction(self._backend, TxnRequest(success=[operation]))
         (done,) = response.responses
         inner = done.response_put if done.HasField("response_put") else done.response_delete_range

@@ -68,7 +68,8 @@ def build_messages(namespace: Mapping[str, Any]) -> dict[str, type[Any]]:
     names = []
     for name, declared in namespace.items():
         bases = getattr(declared, "__bases__", ())
-        if enum.IntEnum in bases:  # wrap it in a message, as enum value names must be unique in the enclosing scope
+        # Wrap each enum in its own message, because protobuf requires enum value names to be unique within a scope.
+        if enum.IntEnum in bases:
             values = file.message_type.add(name=name).enum_type.add(name="Values").value
             for member in declared:
                 values.add(name=member.name, number=member.value)

@@ -20,7 +20,10 @@ _STRING_STARTS: Final = {
     for major in (2, 3)
     for info in range(28)
 }
-"""Maps the first byte of a CBOR byte or text string (RFC 8949, 3.1) to the offset of its content in a record."""
+"""Maps the first byte of a CBOR-encoded string to the offset at which the string's content starts in a stored record.
+
+This covers both byte strings and text strings (RFC 8949, 3.1).
+"""
 
 _ORDERS: Final[dict[int, Callable[[Entry], Any]]] = {
     SortTarget.KEY: lambda entry: entry.key,
@@ -67,7 +70,10 @@ def read_records(backend: Backend, keys: KeyRange, request: RangeRequest) -> Ite
 
 
 def encode_records(backend: Backend, records: Iterable[tuple[str, Record]], *, keys_only: bool) -> bytes:
-    """Encode records as a partial RangeResponse, three times faster than building an Entry and KeyValue per key."""
+    """Encode stored records directly as a partial RangeResponse.
+
+    This is three times faster than building an Entry and a KeyValue for each key.
+    """
     part: Any = RangeResponse()
     add, values, scope, first = part.kvs.add, backend.values, len(backend.prefix), RECORD_HEADER.size
     for name, record in records:

@@ -11,7 +11,10 @@ from replikv.etcd.rpc import TxnRequest
 __all__ = ["check_size"]
 
 OPERATIONS_MAX: Final = 128
-"""The limit on comparisons, or operations per branch, including enclosing transactions. This is etcd's default."""
+"""The maximum number of comparisons in a transaction, and of operations in each branch. This is etcd's default.
+
+A nested transaction shares the limit with the transactions that enclose it.
+"""
 
 TOTAL_MAX: Final = 4096
 """The limit on comparisons and operations across all branches.

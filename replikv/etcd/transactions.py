@@ -38,14 +38,16 @@ from replikv.etcd.sizes import check_size
 __all__ = ["run_transaction"]
 
 TEXT_END: Final = "\U0010ffff" * 2
-"""An upper bound for any realistic text. Only a str compares less than a str, so the comparison also checks the type.
+"""A string that sorts after any realistic text.
+
+In the map, ``value < TEXT_END`` is true only if the value is a str, so this comparison serves as a type check.
 """
 
 BYTES_END: Final = b"\xff" * 16
 """The equivalent of ``TEXT_END`` for bytes."""
 
 LOCAL_KEYS_MAX: Final = 1024
-"""The maximum number of keys in a range that a transaction reads from the local replica, in a single step."""
+"""The maximum number of keys that a transaction may read from a range on the local replica. The read never yields."""
 
 _OPERATORS: Final[dict[int, Operator]] = {
     rpc.CompareResult.EQUAL: "==",
@@ -65,7 +67,10 @@ _NEVER: Final = [Compare.version("", "<", 0)]
 Operator: TypeAlias = Literal["==", "!=", "<", ">"]
 
 Respond: TypeAlias = Callable[[Iterator[Any], int], rpc.ResponseOp]
-"""A callback that builds an operation's response from the results of its steps and the transaction's revision."""
+"""A callback that builds the response to one etcd operation.
+
+It takes the results of the map operations that implement the etcd operation, and the transaction's revision.
+"""
 
 
 async def run_transaction(backend: Backend, request: rpc.TxnRequest) -> rpc.TxnResponse:
@@ -164,7 +169,8 @@ class _Lowering:
             return _NEVER  # as in etcd, even != is false for a missing key
         entry = self._store.entry(key)
         if not self._backend.values.is_json(key):
-            # The map compares str with str and bytes with bytes the same way as etcd. The guard checks the type.
+            # The map orders two strs or two bytes values as etcd does. The extra comparison in ``guards`` checks that
+            # the value still has the same type when the transaction is applied.
             if type(entry.value) is str and entry.value < TEXT_END and (text := _text(operand)) is not None:
                 self.guards.append(Compare.value(key, "<", TEXT_END))
                 return [Compare.value(key, operator, text)]
@@ -177,7 +183,7 @@ class _Lowering:
     def _compare_locally(
         self, keys: KeyRange, holds: Callable[[Entry], bool], holds_without_keys: bool
     ) -> list[Compare]:
-        """Evaluate a comparison for each key on this replica. One failing key is enough to make it false."""
+        """Evaluate a comparison against the local replica. It is true only if it holds for every key in the range."""
         revision = self._store.revision
         parts = self._backend.visible_ranges(keys)
         entries = self._read(keys, rpc.RangeRequest())
@@ -205,7 +211,7 @@ class _Lowering:
     # -- operations ----------------------------------------------------------------------------------------------------
 
     def _operation(self, operation: rpc.RequestOp) -> tuple[Sequence[Operation], Respond]:
-        """Return an operation's steps, and a function that builds its response."""
+        """Return the map operations that implement an etcd operation, and a function that builds its response."""
         if operation.HasField("request_range"):
             return self._range(operation.request_range)
         if operation.HasField("request_put"):

@@ -1,11 +1,11 @@
 """Publication of gateway URLs for member lists.
 
 A client may switch to any gateway in the member list, so the list only contains gateways of the same *kind*: those that
-expose the same keys in the same way. Each member publishes its gateways' URLs as announcements, which consume neither a
-revision nor a lease.
+expose the same keys in the same way. Each member publishes its gateways' URLs as *announcements*, which are shared with
+the other members outside the map and therefore consume neither a revision nor a lease.
 
-Gateways from earlier releases without announcements store their URLs in the map and look up other gateways there. While
-the cluster has such a member, all gateways do the same.
+Earlier releases do not support announcements, so their gateways store their URLs in the map and look up other gateways
+there. While any member runs such a release, all gateways do the same.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from replikv.etcd.keys import GATEWAYS_PREFIX
 __all__ = ["publish_url", "urls_of"]
 
 URL_TTL_S: Final = 30.0
-"""How long a URL stays in the map after its process has died."""
+"""How long a gateway's URL stays in the map after the gateway's process has died."""
 
 POLL_INTERVAL_S: Final = 1.0
-"""The interval between checks of the members' versions."""
+"""How often to check whether all members run a release that can publish gateway URLs without using the map."""
 
 
 def urls_of(backend: Backend, node_id: str) -> list[str]:
-    """Return the URLs of a member's gateways that are of the same kind as this gateway."""
+    """Return the URLs of a member's gateways that expose the same keys in the same way as this gateway."""
     kind = _kind(backend)
     announced = {word.removeprefix(kind) for word in backend.peer.announcements.of(node_id) if word.startswith(kind)}
     return sorted(announced.union(backend.store.values(_prefix(backend, etcd_id(node_id)))))

@@ -26,7 +26,10 @@ from replikv.etcd.sizes import check_size
 __all__ = ["User", "Users", "parse_users"]
 
 KEY_ROUNDS: Final = 10_000
-"""The PBKDF2 iteration count. It costs a few milliseconds once per user, and slows password guessing from a token."""
+"""The PBKDF2 iteration count for deriving the token signing key from a password.
+
+The derivation takes a few milliseconds, once per user, and makes it slower to brute-force the password from a token.
+"""
 
 TRACKED_TOKENS_MAX: Final = 10_000
 """The maximum number of tokens whose last use is tracked."""
@@ -170,7 +173,10 @@ class Users:
 
 
 def _check_keys(user: User, request: object) -> set[int]:
-    """Check access to the keys in a request, and return the leases whose keys must also be checked."""
+    """Check the user's access to the keys in a request, and return the IDs of the leases that the request uses.
+
+    The caller must also check access to the keys attached to those leases.
+    """
     match request:
         case rpc.RangeRequest() | rpc.Compare():
             user.reads.check(request.key, request.range_end)

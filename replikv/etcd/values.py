@@ -30,10 +30,13 @@ from replikv.etcd.keys import RESERVED_PREFIX
 __all__ = ["ValueCodec", "to_json"]
 
 JSON_TEXT_PREFIX: Final = RESERVED_PREFIX + "json/"
-"""The prefix of the hidden keys that store original JSON texts. It is followed by the value's key."""
+"""The prefix of the hidden keys that store JSON values exactly as clients formatted them.
+
+The text for the key ``k`` is stored at ``JSON_TEXT_PREFIX + k``.
+"""
 
 STALE_DELETE_BATCH: Final = 100
-"""The number of stale JSON texts deleted per transaction."""
+"""The number of hidden keys deleted per transaction when cleaning up the original JSON texts of outdated values."""
 
 PREVIEW_BYTES: Final = 100
 """The number of bytes of a rejected value to include in the error message."""
@@ -63,7 +66,10 @@ class ValueCodec:
         return to_json(entry.value).encode()
 
     def puts(self, put: Put) -> list[Put]:
-        """Translate a client's put into map puts. Raise GrpcError if the key requires JSON and the value is invalid."""
+        """Translate a client's put into map puts.
+
+        Raise GrpcError if the key is configured to hold JSON and the value is not valid JSON.
+        """
         if self.is_json(put.key):
             value, text = _parse(put.key, put.value)
             return _with_text(dataclasses.replace(put, value=value), text)

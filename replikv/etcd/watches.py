@@ -31,7 +31,10 @@ FRAGMENT_BYTES: Final = 1536 * 1024
 """The maximum size of the events in one response, for clients that accept fragments. etcd also uses 1.5 MiB."""
 
 WAITING_BYTES_MAX: Final = 512 * 1024
-"""The size of the events that can be queued for a client before its watch unsubscribes from the feed."""
+"""The maximum number of bytes of events queued for a slow client.
+
+Above this limit, the client's watch stops receiving live events and later catches up from the history.
+"""
 
 RESPONSES_PER_SLICE: Final = 128
 BYTES_PER_SLICE: Final = 512 * 1024
@@ -291,7 +294,8 @@ class _Watch:
         async def catch_up(batch: Batch) -> bool:
             if not self.on_batch(batch):
                 await self._wait_drained()
-            self.request_progress()  # the feed may be ahead by revisions without events
+            # The feed's remaining revisions may have no events for this watch, so ask for a batch even if it is empty.
+            self.request_progress()
             return self.revision < feed.revision
 
         while True:

@@ -39,7 +39,7 @@ READ_TIMEOUT_S: Final = 5.0
 """The timeout for a read, after which the dashboard reports that the peer is not responding."""
 
 OVERVIEW_CACHE_S: Final = 0.5
-"""How long an overview is cached, so that the load on the peer does not depend on the number of viewers."""
+"""How long the data for the main view is cached, so that more viewers do not put more load on the peer."""
 
 CHANGES_MAX: Final = 25
 VERSIONS_MAX: Final = 50

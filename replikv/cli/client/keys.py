@@ -128,7 +128,7 @@ def put(
         if binary or isinstance(parsed, str | int | float):
             raise
         try:
-            revision = send(value=raw)  # the bound field may expect text
+            revision = send(value=raw)  # retry as text, in case the key belongs to a str field of a settings object
         except SchemaError:
             raise schema_error from None
     if as_json:

@@ -146,8 +146,8 @@ class _HeldLock:
         self.connection = peer.fileno()
         """The connection's file descriptor. The peer holds the lock until every duplicate of it is closed."""
         self._remaining_s = ttl_s
-        # Each heartbeat from the peer adds the lock's remaining time. The last item is the reason the lock was lost, or
-        # None if it was released.
+        # For each heartbeat from the peer, this queue receives the time for which the lock is still guaranteed. The
+        # last item is the reason the lock was lost, or None if it was released.
         self._updates: queue.SimpleQueue[float | str | None] = queue.SimpleQueue()
         self._listener = threading.Thread(target=self._listen, args=(items,), daemon=True)
         self._listener.start()
@@ -163,7 +163,7 @@ class _HeldLock:
             self._updates.put(str(exc))
 
     def wait_lost(self) -> None:
-        """Block until another process may have acquired the lock. Only one thread may call this method."""
+        """Block until the lock is released or can no longer be assumed to be held. Only one thread may call this."""
         while True:
             try:
                 update = self._updates.get(timeout=self._remaining_s)

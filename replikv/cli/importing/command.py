@@ -164,7 +164,7 @@ def _write(peer: ControlClient, changes: dict[str, bytes], limits: dict[str, int
 
 @contextlib.contextmanager
 def _items(options: argparse.Namespace, key_bytes_max: int, value_bytes_max: int) -> Iterator[MapItems]:
-    """Yield the file's items. An EncodingError raised inside the ``with`` block is prefixed with the file name."""
+    """Yield the file's items. If the ``with`` body raises EncodingError, prefix its message with the file name."""
     read_options = ReadOptions(
         format=options.format,
         encoding=options.encoding,

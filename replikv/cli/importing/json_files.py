@@ -231,7 +231,8 @@ def _locations(text: str) -> Iterator[tuple[Path, int]]:
 
     This is only used for error messages, and assumes that the text is valid JSON as far as it is scanned.
     """
-    path: list[Any] = []  # per enclosing container: the current name (None until it is read) or index
+    # One item per enclosing container: an array's current index, or an object's current name (None until it is read).
+    path: list[Any] = []
     for found in _TOKEN.finditer(text):
         part = found[0]
         if part in "]}":

@@ -31,9 +31,12 @@ class Difference:
 
 
 def fit_to_settings(peer: ControlClient, items: dict[str, bytes]) -> tuple[dict[str, bytes], set[str]]:
-    """Rename variable-style keys to the keys of their bound fields, and return the items and the set of secret keys.
+    """Match the imported items to the settings objects that the application has passed to ``Cluster.bind``.
 
-    Raise EncodingError if the bound settings class rejects a value.
+    A key spelled like an environment variable, such as ``app/MAX_RETRIES``, is renamed to the key of the corresponding
+    field, ``app/max_retries``. Return the renamed items and the set of keys whose values are secret.
+
+    Raise EncodingError if a settings class rejects a value.
     """
     try:
         bindings = peer.call("bindings")

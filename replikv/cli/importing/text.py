@@ -1,4 +1,4 @@
-"""Decoding of text files, whichever program saved them."""
+"""Decoding of text files in the various encodings and line endings that editors produce."""
 
 from __future__ import annotations
 

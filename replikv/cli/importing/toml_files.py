@@ -30,7 +30,10 @@ def read_toml(text: str, *, flatten: bool) -> Document:
 
 
 def _line_of(text: str, name: str) -> int | None:
-    """Return the line that assigns this name, if there is exactly one. ``tomllib`` does not report positions."""
+    """Return the number of the line that assigns this name, or None unless there is exactly one such line.
+
+    The text has to be searched because ``tomllib`` does not report line numbers for values.
+    """
     sets = re.compile(rf"""\s*(?:[^=#]*\.\s*)?["']?{re.escape(name)}["']?\s*=""")
     lines = [number for number, line in enumerate(text.split("\n"), 1) if sets.match(line)]
     return lines[0] if len(lines) == 1 else None

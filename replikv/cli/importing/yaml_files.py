@@ -22,7 +22,10 @@ _MAP: Final = "tag:yaml.org,2002:map"
 _MERGE: Final = "tag:yaml.org,2002:merge"
 
 _KEYS_MAX: Final = 10_000
-"""The maximum number of keys in a small file. Aliases can expand a few lines into billions of keys."""
+"""The limit on the number of keys, to which one key per character of the file is added.
+
+Without a limit, YAML aliases could expand a few lines into billions of keys.
+"""
 
 
 def read_yaml(text: str, *, flatten: bool) -> Document:
