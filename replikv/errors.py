@@ -178,7 +178,7 @@ class LeaseExistsError(ReplikvError):
 
 
 class LeaseExpiredError(ReplikvError):
-    """A context manager lost the lease or leadership that it held. In async code, its body was cancelled."""
+    """The lease or leadership held by a context manager was lost. In async code, the block's body was cancelled."""
 
 
 class ClusterClosedError(ReplikvError, RuntimeError):
@@ -309,7 +309,10 @@ _E = TypeVar("_E", bound=ReplikvError)
 
 
 def with_cli_message(error: _E, message: str | None) -> _E:
-    """Attach the message that the CLI prints for this error, such as one that says ``--force`` for ``force=True``."""
+    """Attach an alternative message for the CLI to print, such as one that says ``--force`` instead of ``force=True``.
+
+    Returns the same error.
+    """
     error._cli_message = message
     return error
 

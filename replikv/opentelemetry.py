@@ -25,7 +25,9 @@ TRACED_OPERATIONS: Final = (*SINGLE_KEY_OPERATIONS, "delete_prefix", "update", "
 
 
 def traced(store: S, tracer: Tracer | None = None) -> S:
-    """Return a view of the store that records a span for each write, lasting until the local replica has applied it.
+    """Return a view of the store that records an OpenTelemetry span for each write.
+
+    The span ends when the local replica has applied the write.
 
     ``store`` can come from a ``replikv``, ``replikv.aio`` or ``replikv.blocking`` cluster, and may be scoped or typed.
     Neither the original store nor stores derived from the result are traced. Each span is named after its operation, as

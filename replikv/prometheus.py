@@ -85,7 +85,7 @@ class ClusterCollector(Collector):
         self._cluster = cluster
 
     def describe(self) -> Iterator[Metric]:
-        """Yield an empty family for each metric, so that the registry knows their names."""
+        """Yield a metric family with no samples for each metric, so that the registry can record the metric names."""
         yield _gauge("healthy", "Whether this process is healthy. If not, restart it.")
         yield _gauge("ready", "Whether this peer can serve requests.")
         yield _gauge("problems", "Number of cluster.doctor() findings, each of which needs operator attention.")

@@ -1,7 +1,7 @@
 """All of replikv's settings. Each name includes its unit, and each docstring explains the default.
 
-Settings are local to a peer, and ``apply`` never reads them. Limits that all replicas must agree on are carried in
-commands that the leader proposes (``machine/commands.py``, ``machine/cluster_settings.py``).
+Settings are local to a peer, so they never affect how a command is applied. Limits that all replicas must agree on are
+carried in commands that the leader proposes (``machine/commands.py``, ``machine/cluster_settings.py``).
 """
 
 from __future__ import annotations
@@ -43,17 +43,17 @@ class Settings:
     socket. An in-memory peer has a control socket only if this path is absolute."""
 
     shorten_switch_interval: bool = True
-    """Whether the asyncio and threads APIs may shorten Python's GIL switch interval while this process holds a lease or
-    has bound settings, and while CPU-bound threads are starving the peer. If this is disabled, a busy application may
-    lose its leases."""
+    """Whether the asyncio and threads APIs may shorten Python's GIL switch interval. They do so while this process
+    holds a lease or has a settings object registered with ``Cluster.bind``, and while CPU-bound threads are starving
+    the peer. If this is disabled, a busy application may lose its leases."""
 
     # -- time (Raft paper, section 5.6: broadcast time << election timeout << time between failures) ------------------
     heartbeat_interval_s: float = 0.1
     """The interval between leader heartbeats, which is also the length of a tick. An idle cluster may skip every other
     heartbeat. etcd also uses 0.1."""
     election_timeout_s: float = 1.0
-    """The election timeout. A follower campaigns after one to two times this long without hearing from a leader. etcd
-    also uses 1.0, which is ten heartbeats."""
+    """The election timeout. A follower starts an election if it has not heard from a leader for a random period of one
+    to two times this value. etcd also uses 1.0, which is ten heartbeats."""
     request_timeout_s: float = 10.0
     """How long an operation waits for the cluster before it raises UnavailableError or OutcomeUnknownError."""
     founding_timeout_s: float = 9.0
@@ -85,7 +85,8 @@ class Settings:
     default is shorter than the interval at which a rollout deletes pods."""
     recover_quorum: bool = True
     """Whether an ephemeral cluster with ``expect=`` recovers from the newest surviving replica once a majority of its
-    voters is permanently lost. Recovery may lose recent writes. It is prevented if any survivor sets this to False."""
+    voters is permanently lost. Recovery may lose recent writes, and does not happen if any surviving peer has this set
+    to False."""
     memory_member_remove_after_s: float = 45.0
     """How long an ephemeral or in-memory member can be silent before the leader removes it. A removed member that is
     still running rejoins."""
@@ -93,7 +94,7 @@ class Settings:
     """How long a durable member can be silent before the leader removes it. A voter is removed only if three voters
     remain. With None, members stay until you remove them. Consul uses 72 hours."""
 
-    # -- sizes of what is proposed: value < command < entry < frame ----------------------------------------------------
+    # -- size limits for proposals: value < command < entry < frame ----------------------------------------------------
     value_bytes_max: int = 1 * MIB
     """The maximum size of an encoded value. etcd allows 1.5 MiB per request. replikv defaults to 1 MiB because a value
     is processed in one uninterrupted step."""
@@ -106,7 +107,7 @@ class Settings:
     frame_bytes_max: int = 16 * MIB
     """The maximum size of a frame sent between peers. Larger frames are rejected before any memory is allocated."""
 
-    # -- limits of the whole map: the leader's settings are in force on all replicas (docs/settings.md) ----------------
+    # -- limits on the whole map: the leader's values apply to all replicas (docs/settings.md) -------------------------
     state_bytes_max: int = 1024 * MIB
     """The approximate memory limit for all keys and values. Every peer holds the whole map, and a new peer has to
     receive all of it. etcd allows 2 GB on disk."""
@@ -119,8 +120,8 @@ class Settings:
     limit, the least recently used session is evicted, along with the results of its last commands. The default is far
     above the number of peers."""
     operations_per_command_max: int = 1024
-    """The maximum number of changes in one command, which bounds the longest uninterrupted step. etcd allows 128
-    operations per transaction."""
+    """The maximum number of changes in one command. A command is applied without yielding, so this bounds how long it
+    can block the event loop. etcd allows 128 operations per transaction."""
 
     # -- flow control --------------------------------------------------------------------------------------------------
     message_bytes_max: int = 1 * MIB
@@ -134,9 +135,9 @@ class Settings:
     """The maximum total size of a leader's uncommitted entries, beyond which proposals wait. This bounds the log of a
     partitioned leader."""
     proposals_max: int = 2048
-    """The maximum number of operations that this peer has in flight. Further operations, such as ``put``, wait. The
-    limit is at most half of a session's window, since the other half is reserved for commands with an unknown outcome.
-    """
+    """The maximum number of operations that this peer has in flight. Further operations, such as ``put``, wait. Values
+    above 2,048 have no effect, because the cluster retains the results of 4,096 commands per peer, and half of those
+    are reserved for commands whose outcome is unknown."""
     outbox_bytes_max: int = 64 * MIB
     """The maximum number of bytes queued per connection. Further frames are dropped, and Raft retransmits them."""
     apply_slice_s: float = 0.001
@@ -157,8 +158,8 @@ class Settings:
     trailing_bytes: int = 16 * MIB
     """The maximum total size of the entries retained by ``trailing_entries``."""
     snapshot_chunk_bytes: int = 64 * KIB
-    """The unit in which a sender reads a snapshot, 16 units at a time. The state machine determines the actual size of
-    each chunk."""
+    """Controls the read size when sending a snapshot: the sender reads 16 times this many bytes at a time. The actual
+    size of each chunk is determined by the state machine."""
     snapshots_kept: int = 2
     """The number of snapshot files to keep on disk."""
 
@@ -171,12 +172,13 @@ class Settings:
     snapshot_resume_s: float = 30.0
     """How long to keep a partially received snapshot after its connection breaks, so that a sender can resume it."""
     catch_up_log_bytes: int = 128 * MIB
-    """The maximum size of the log entries retained during a snapshot transfer, which the follower needs afterwards.
-    This bounds the cost of a slow follower."""
+    """The maximum total size of the log entries retained during a snapshot transfer, so that the follower can catch up
+    from the log afterwards. This bounds the cost of a slow follower."""
 
     # -- continuous backup (``backup=``) -------------------------------------------------------------------------------
     backup_interval_s: float = 3.0
-    """How long the leader accumulates changes before writing a backup. Other voters step in after twice this time."""
+    """How long the leader accumulates changes before writing a backup. If no backup has been written after twice this
+    time, another voter writes one."""
     backup_bytes_per_s: int = 1 * MIB
     """The average bandwidth limit for backups. To stay within it, a large map is backed up less often than every
     ``backup_interval_s``."""
@@ -190,7 +192,7 @@ class Settings:
     history_bytes_max: int = 64 * MIB
     """The maximum total size of past revisions. Beyond this limit, the oldest revisions are compacted."""
     history_age_s: float = 86_400.0
-    """The maximum age of past revisions. Each leader measures age from its own start, so revisions may be kept longer.
+    """The maximum age of past revisions. A new leader restarts the age measurement, so revisions may be kept longer.
     The default of one day lets a watcher that was offline overnight resume, provided that there were few changes."""
 
     # -- watches -------------------------------------------------------------------------------------------------------
@@ -198,8 +200,8 @@ class Settings:
     """The maximum number of open watches and subscriptions in this process. Each uses about 5 KB, including its tasks,
     plus any changes that have not been read yet."""
     watch_progress_interval_s: float = 10.0
-    """How long a watch with ``progress=True`` can be idle before it reports its current revision. etcd uses 600, but in
-    replikv a progress report does not require a request."""
+    """How long a watch with ``progress=True`` can be idle before it reports its current revision. etcd uses 600, but
+    replikv can afford a shorter interval because its progress reports are generated locally."""
 
     # -- the transport -------------------------------------------------------------------------------------------------
     connect_timeout_s: float = 5.0

@@ -1,4 +1,4 @@
-"""From the arguments of a Cluster to a running peer."""
+"""The Cluster class, and the code that turns its arguments into a running peer."""
 
 from replikv.cluster.cluster import Cluster
 

@@ -123,7 +123,7 @@ class ClusterConfig:
 
     @property
     def may_bootstrap(self) -> bool:
-        """Whether this peer is one of the initial members, in case the cluster does not exist yet."""
+        """Whether this peer would be one of the initial members if the cluster does not exist yet."""
         return self.members is not None and self.node_id in self.members if self.join else True
 
     @property

@@ -106,14 +106,16 @@ VARIABLES: Final[Mapping[str, tuple[str, Callable[[str], object]]]] = {
     "EPHEMERAL": ("ephemeral", _boolean),
     "BACKUP": ("backup", BackupLocation),
 }
-"""The argument and parser for each variable, without its prefix. The transport reads REPLIKV_SECRET itself."""
+"""Maps each environment variable (without the ``REPLIKV_`` prefix) to the Cluster argument that it sets and the
+function that parses it. REPLIKV_SECRET is not listed, because the transport reads it directly."""
 
 
 @contextlib.contextmanager
 def arguments_from_env(**given: Any) -> Iterator[dict[str, Any]]:
     """Yield the arguments for a Cluster. Explicit values override environment variables, which override defaults.
 
-    Raises ConfigurationError. If the ``with`` block raises one, the variables that were used are added to its message.
+    Raises ConfigurationError. If the ``with`` block raises a ConfigurationError, the environment variables that were
+    used are appended to its message.
     """
     _check_spelling(given)
     arguments, origins = dict(given), []
@@ -151,7 +153,10 @@ def _add_defaults(arguments: dict[str, Any]) -> None:
 
 
 def _check_spelling(given: Mapping[str, Any]) -> None:
-    """Reject a misspelled variable, which could make each host its own cluster or leave it without a secret."""
+    """Raise ConfigurationError if the name of a ``REPLIKV_`` environment variable looks misspelled.
+
+    Ignoring the typo could make each host form its own cluster, or run without a secret.
+    """
     known = {name: argument for name, (argument, _) in VARIABLES.items()} | {"SECRET": "secret"}
     for variable in os.environ:
         name = variable.removeprefix(PREFIX)

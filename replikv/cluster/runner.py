@@ -51,7 +51,7 @@ __all__ = ["Runner", "block_error"]
 
 
 class Runner(ProcessLocal):
-    """Holds a Cluster's configuration and the state of its current or most recent run."""
+    """Holds a Cluster's configuration, and its runtime state since it was last started."""
 
     def __init__(self, config: ClusterConfig) -> None:
         self._config = config
@@ -61,7 +61,7 @@ class Runner(ProcessLocal):
         self._background_tasks = BackgroundTasks()
         # Whether this is a single-host cluster of workers, whose address is stored in its data directory.
         self._is_local = False
-        # Whether this is a host's peer, which a worker runs alongside its own.
+        # Whether this runner is for the peer that all workers on a host share, rather than for a worker's own peer.
         self._is_hosted = False
         # Each task's open ``async with`` blocks, innermost last. None marks a block that did not start the peer.
         self._blocks: dict[trio.lowlevel.Task, list[RunningBlock | None]] = {}
@@ -70,15 +70,15 @@ class Runner(ProcessLocal):
             self._for_workers()  # validates the arguments
 
     def _reset(self) -> None:
-        """Reset the per-run state to what it is before the first start."""
-        # With ``workers``, the runner for the host's peer, which this process may run alongside its own.
+        """Reset the runtime state to its initial values."""
+        # With ``workers``, the runner for the host's shared peer. This process may run it alongside its own peer.
         self._host_runner: Runner | None = None
         # Whether to stop this process's web server if the peer fails.
         self._stops_server = False
-        # The first is set as soon as the peer is created, and the second once it is ready for use.
+        # _created_peer is set as soon as the peer is created, and _peer once it is ready for use.
         self._created_peer: Peer | None = None
         self._peer: Peer | None = None
-        # The peer after it has stopped, kept so that errors can say why.
+        # The stopped peer, kept so that later errors can report why it stopped.
         self._stopped_peer: Peer | None = None
         self._hub: WatchHub | None = None
         self._store: Store | None = None
@@ -100,7 +100,10 @@ class Runner(ProcessLocal):
         raise NotImplementedError
 
     def _for_workers(self, local: LocalCluster | None = None) -> tuple[WorkerSlots, Runner]:
-        """Create the worker slots and the host's peer for one run. ``local`` supplies the missing arguments."""
+        """Create the worker slots and the runner for the host's peer. This is done each time the cluster starts.
+
+        For a zero-configuration cluster, ``local`` supplies the arguments that the application omitted.
+        """
         config = dataclasses.replace(self._config, data_dir=self._startup.data_dir, workers=False)
         if local is not None:
             config = local.complete(config)
@@ -132,7 +135,7 @@ class Runner(ProcessLocal):
         """Run the peer until :meth:`shutdown` is called or the task is cancelled.
 
         Start it with ``await nursery.start(cluster.run)``, which returns at the point where an ``async with`` block
-        would be entered. The peer then shuts down gracefully, shielded from cancellation for at most
+        would be entered. When stopped, the peer shuts down gracefully, shielded from cancellation for at most
         ``settings.shutdown_timeout_s``.
 
         If the peer fails, this raises the cause: StorageError, CorruptionError, DataDirInUseError, WrongClusterError,
@@ -261,8 +264,8 @@ class Runner(ProcessLocal):
         """Shut the peer down, and wait until all acknowledged writes are on disk and its tasks have finished.
 
         If you call this inside an ``async with`` block, the body keeps running without the cluster unless it holds a
-        lease, so exit the block yourself. Calling it again does nothing. If you call it before the first start, that
-        start raises ClusterClosedError. If the call is cancelled, the peer still shuts down.
+        lease, so exit the block yourself. Repeated calls do nothing. If the cluster has never been started, the next
+        attempt to start it raises ClusterClosedError. If this call is cancelled, the peer still shuts down.
 
         From another thread, use ``trio.from_thread.run(cluster.shutdown)``, passing ``trio_token=`` unless trio started
         that thread.
@@ -400,7 +403,11 @@ class RunningBlock:
         error: BaseException | None = None,
         traceback: TracebackType | None = None,
     ) -> bool:
-        """Wait for the peer to stop. Only cancellations are passed to the nursery, which would wrap other errors."""
+        """Wait for the peer to stop.
+
+        If the body raised an exception, it is passed to the nursery only if it is a cancellation, because the nursery
+        would wrap any other error in an exception group.
+        """
         manager, self._nursery_manager = self._nursery_manager, None
         assert manager is not None
         if isinstance(error, trio.Cancelled):
@@ -410,7 +417,10 @@ class RunningBlock:
 
 
 def _stop_server(failure: Exception) -> None:
-    """Send SIGTERM, so that the server does not keep serving without the cluster. Skipped if there is no handler."""
+    """Send SIGTERM to this process, so that its web server does not keep serving requests without the cluster.
+
+    The signal is not sent if the process has no SIGTERM handler.
+    """
     get_logger("cluster").error("the peer has failed", reason=str(failure))
     if callable(signal.getsignal(signal.SIGTERM)):
         os.kill(os.getpid(), signal.SIGTERM)
@@ -425,7 +435,10 @@ def block_error(failure: BaseException, error: BaseException | None) -> BaseExce
 
 
 def own_error(error: BaseException) -> BaseException | None:
-    """Return the body's exception, minus the cancellations and call errors that the peer's failure caused."""
+    """Return the exception from the ``async with`` body, without the parts that the peer's failure caused.
+
+    Those parts are cancellations, ClusterClosedError and OutcomeUnknownError. Returns None if nothing else remains.
+    """
     consequences = (trio.Cancelled, ClusterClosedError, OutcomeUnknownError)
     if isinstance(error, BaseExceptionGroup):
         return error.split(consequences)[1]
@@ -433,7 +446,7 @@ def own_error(error: BaseException) -> BaseException | None:
 
 
 class _Started:
-    """A task status that ignores repeated ``started()`` calls, and runs a callback before the first."""
+    """A trio task status that runs a callback just before the first ``started()`` call, and ignores later calls."""
 
     def __init__(self, task_status: trio.TaskStatus[None], before: Callable[[], None]) -> None:
         self._task_status: trio.TaskStatus[None] | None = task_status

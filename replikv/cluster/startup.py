@@ -37,8 +37,8 @@ SLOW_OPEN_S: Final = 5.0
 class Startup:
     """Opens the storage and creates the peer for each start of a cluster.
 
-    ``host`` and ``lease_notes`` are given for the peer of a worker process. ``local_dir`` is where this program would
-    keep its data as a single-host cluster.
+    ``host`` and ``lease_notes`` are passed only for the peer of a worker process. ``local_dir`` is the data directory
+    that this program would use if it ran as a single-host cluster.
     """
 
     def __init__(
@@ -56,7 +56,8 @@ class Startup:
         self._transport = config.transport
         # Created now, so that an invalid secret raises immediately.
         self._tcp = TcpTransport(secret=config.secret) if config.transport is None else None
-        # The state machine's snapshot from before the first start, or the error from taking it. None until that start.
+        # A snapshot of the state machine's initial state, used to reset it on a restart, or the exception raised while
+        # taking that snapshot. None until the cluster is first started.
         self._first_state: list[bytes] | Exception | None = None
         self._host_peer = host
         self._local_dir = local_dir
@@ -91,7 +92,10 @@ class Startup:
             self._transport = copy.copy(self._transport)
 
     def _find_data(self) -> None:
-        """Look for data where earlier releases kept it. They resolved a relative ``data_dir`` at startup instead."""
+        """Fall back to the data directory that an earlier release would have used, if only that one has data.
+
+        Earlier releases resolved a relative ``data_dir`` when the cluster started, rather than when it was created.
+        """
         given, own = self._given_dir, self._data_dir
         if given is None or own is None or not os.path.isdir(given / "wal") or given.resolve() == own.resolve():
             return

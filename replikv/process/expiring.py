@@ -1,4 +1,7 @@
-"""An event that expires based on the clock in the calling thread, so it works even if the peer's thread is starved."""
+"""A threading event with an expiry time.
+
+Expiry is checked in the calling thread, so the event fires on time even if the peer's thread is starved.
+"""
 
 from __future__ import annotations
 

@@ -5,9 +5,9 @@ directory locked and the port bound after the parent exits. Objects that own des
 the child closes its copies before doing anything else. This does not affect the parent, because a lock (flock), socket
 or file stays open until its last descriptor is closed.
 
-A signal that reached the child before then would be lost, either because its handler needs the parent's event loop or
-because Python discards it during its own post-fork cleanup. Signals are therefore blocked until the child has closed
-its descriptors.
+A signal that reached the child before this cleanup would be lost, either because its handler needs the parent's event
+loop or because Python discards it during its own post-fork cleanup. Signals are therefore blocked until the child has
+closed its descriptors.
 """
 
 from __future__ import annotations

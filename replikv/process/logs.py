@@ -154,7 +154,10 @@ class Logger:
 
 
 class Deduplicator:
-    """Tracks recent log lines and their repeat counts. Holds at most ``CAUSES_MAX`` lines, plus one per event."""
+    """Tracks recent log lines and their repeat counts.
+
+    At most ``CAUSES_MAX`` distinct lines are tracked. Beyond that, lines with the same event name share one counter.
+    """
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock

@@ -43,8 +43,8 @@ def check_trio() -> None:
 class LoopThread:
     """A handle to the thread and event loop in which this object was created.
 
-    Tasks in another event loop must not wait on this peer, because this loop would reschedule them, which breaks both
-    loops.
+    Tasks from another event loop must not wait on the peer. The peer's loop would then reschedule tasks that it does
+    not own, which breaks both loops.
     """
 
     def __init__(self) -> None:
@@ -135,7 +135,10 @@ class LoopThread:
 
 
 class _RunOfParentError(ClusterClosedError, trio.RunFinishedError):
-    """A ClusterClosedError that is also a RunFinishedError, which trio's worker threads expect after loop exit."""
+    """A ClusterClosedError for calls from a forked child into its parent's event loop.
+
+    It is also a RunFinishedError, because that is what trio's worker threads expect when their loop is gone.
+    """
 
 
 class _LoopOfParent:

@@ -25,8 +25,8 @@ class StallDetector(trio.abc.Instrument):
 
     def __init__(self) -> None:
         self.due = math.inf
-        """The ``time.monotonic`` time at which the current iteration started or the next is due. It is infinite while
-        the loop is not being monitored."""
+        """The ``time.monotonic`` time at which the current loop iteration started or, between iterations, at which the
+        next one should start. It is infinite while the loop is not being monitored."""
         self._thread = threading.get_ident()
         self._node_ids: list[str] = []
         # The duration and end time of the last stall.

@@ -42,8 +42,8 @@ PAUSE_S: Final = 0.00005
 _limiter: Final = trio.lowlevel.RunVar[trio.CapacityLimiter]("replikv's threads")
 
 SIMULATED_WAIT: Final = trio.lowlevel.RunVar[Callable[[], Awaitable[None]] | None]("instead of threads", default=None)
-"""A wait function that is set in simulated processes, which have no threads. Blocking calls then run in the event loop,
-with a simulated wait before and after."""
+"""An async function that simulates the duration of a blocking call. It is set only in simulated processes, which have
+no threads. Blocking calls then run in the event loop, and this function is awaited before and after each call."""
 
 
 class NoThreadError(OSError):

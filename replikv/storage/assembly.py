@@ -37,8 +37,8 @@ class RecoveredState(NamedTuple):
     following: list[Entry]
     """The entries after the snapshot."""
     log_matches: bool
-    """Whether the log agrees with the snapshot. If not, the snapshot must be recorded in the log before any other
-    write."""
+    """Whether the log is consistent with the newest snapshot. If not, the snapshot must be recorded in the log before
+    anything else is written."""
     hard_state: HardState
 
 

@@ -82,7 +82,10 @@ class Storage(abc.ABC):
 
     @abc.abstractmethod
     def initialize(self, identity: Identity, snapshot: SnapshotMetadata) -> None:
-        """Initialize an empty storage with an identity and a membership (a data-less snapshot, usually at index 0)."""
+        """Initialize an empty storage with the peer's identity and its first membership.
+
+        The membership is passed as snapshot metadata, usually at index 0, in which case the snapshot has no data.
+        """
 
     @property
     def unused(self) -> bool:
@@ -92,7 +95,7 @@ class Storage(abc.ABC):
 
     @property
     def abandoned(self) -> bool:
-        """Whether a new incarnation was generated after :meth:`initialize`.
+        """Whether the stored identity was given up, by generating a new incarnation after :meth:`initialize`.
 
         If so, the peer clears the storage and rejoins the cluster.
         """
@@ -159,7 +162,7 @@ class Storage(abc.ABC):
         """Allow the storage to delete entries up to ``index``, which a durable snapshot now covers."""
 
     def check(self) -> None:  # noqa: B027  # most storages have no files
-        """Check that the files are still where the next startup expects them.
+        """Check that no file needed for the next startup has been moved or deleted.
 
         The writer thread calls this, possibly between :meth:`begin` and :meth:`finish`. Raises StorageError if a file
         is missing, because further writes would be lost.

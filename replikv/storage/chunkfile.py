@@ -20,7 +20,8 @@ from replikv.storage.filesystem import File, FileSystem
 __all__ = ["SYNC_BYTES", "ChunkFileReader", "ChunkFileWriter", "ChunkFormat"]
 
 SYNC_BYTES: Final = 1 << 20
-"""The number of bytes written between syncs, so that a log sync never waits for a whole chunk file to be flushed."""
+"""How many bytes of a snapshot or backup file are written between syncs. Syncing incrementally means that a sync of the
+write-ahead log never has to wait for the whole file to be flushed."""
 
 _HEADER: Final = struct.Struct(">8sII")  # magic, format version, body length; followed by the body and a checksum
 _CHECKSUM: Final = struct.Struct(">I")

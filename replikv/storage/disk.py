@@ -290,7 +290,7 @@ class DiskStorage(Storage):
         self.identity = identity
 
     def _log_for(self, writes: Sequence[Write]) -> Wal:
-        """Return the write-ahead log, prepared for these writes."""
+        """Check that any snapshot in the writes is durable, and return the write-ahead log to append them to."""
         wal = self._initialized()
         for write in writes:
             if write.snapshot is not None:

@@ -306,7 +306,7 @@ class ReadOnlyFileSystem(OsFileSystem):
     """A read-only view of the real file system. It needs no write permission and rejects all changes."""
 
     def open(self, path: Path, *, create: bool = False) -> File:
-        """Implement :meth:`FileSystem.open`,. The file is opened read-only."""
+        """Implement :meth:`FileSystem.open`. The file is opened read-only."""
         if create:
             raise InternalError(f"cannot create {path}: this file system is read-only")
         try:

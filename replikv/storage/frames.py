@@ -38,7 +38,8 @@ _CONTINUED: Final = b"\x5a"
 _MAGIC: Final = b"\xa5rkF"
 # magic (whose first byte is the first sector's marker), payload length, sequence number, previous frame's checksum
 _FIXED: Final = struct.Struct(">4sIQI")
-# Used twice: a checksum of those fields and the payload, then a checksum of all preceding header bytes.
+# A header has two checksums. The first covers the fields above and the payload, and the second covers all the header
+# bytes that precede it.
 _CHECKSUM: Final = struct.Struct(">I")
 HEADER_BYTES: Final = _FIXED.size + 2 * _CHECKSUM.size
 _PAYLOAD_PER_SECTOR: Final = SECTOR_BYTES - 1

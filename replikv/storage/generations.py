@@ -25,15 +25,16 @@ _UNFINISHED: Final = re.compile(r"(.+)\.[0-9a-f]{8}\.tmp")
 
 
 class Generation(NamedTuple):
-    """A backup or claim file. The one that sorts last is the newest, and its cluster owns the location.
+    """The parsed name of a backup file, or of the empty claim file with which a cluster takes over a backup location.
 
-    Timestamps only break ties.
+    The generation that sorts last is the newest, and the cluster that wrote it owns the location. The creation time is
+    used only to break ties.
     """
 
     epoch: int
     origin: str
     position: int
-    """The position of the replica that was backed up, or 0 for a claim file."""
+    """The replica's position (its count of applied commands) at the time of the backup, or 0 for a claim file."""
     created: datetime
 
     @classmethod
@@ -70,7 +71,10 @@ def newest_backup(generations: Iterable[Generation]) -> Generation | None:
 
 
 def first_epoch(generations: Iterable[Generation], origin: str) -> int:
-    """Return the first epoch in which this cluster wrote to the location. It must have at least one file there."""
+    """Return the first epoch in which the cluster identified by ``origin`` wrote to the backup location.
+
+    At least one of the generations must belong to that cluster.
+    """
     return min(each.epoch for each in generations if each.origin == origin)
 
 

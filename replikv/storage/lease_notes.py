@@ -32,7 +32,7 @@ __all__ = ["NAME", "LeaseNotes"]
 NAME: Final = "leases"
 ORIGIN_NAME: Final = "origin"
 PRUNE_THRESHOLD: Final = 64
-"""The number of leases that can be added before the records of nonexistent leases are pruned."""
+"""The minimum number of lease records to accumulate before pruning the records of leases that no longer exist."""
 _FINGERPRINT_BYTES: Final = 16
 _LEASE: Final = struct.Struct(">Q")
 
@@ -59,7 +59,8 @@ class LeaseNotes:
     def claim(self, origin: str, *, trust_unnamed: bool) -> None:
         """Record which cluster the leases belong to, and drop earlier records from a different cluster.
 
-        ``trust_unnamed`` says whether to keep records from an earlier release, which did not identify the cluster.
+        Files written by earlier releases do not identify their cluster. Their records are kept only if
+        ``trust_unnamed`` is true.
         """
         path = self._path.with_name(ORIGIN_NAME)
         try:

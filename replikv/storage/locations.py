@@ -46,7 +46,10 @@ class BackupLocation:
         """The file system used to read and write the files under ``path``."""
 
     def names(self) -> list[str]:
-        """Return the names of the files. Some URL protocols report a missing location as empty; see :meth:`touch`."""
+        """Return the names of the files in the location.
+
+        Some URL protocols report a missing location as empty. Use :meth:`touch` to verify that the location works.
+        """
         if self._remote is not None:
             return self._remote.list_directory(self.path)
         try:

@@ -35,7 +35,8 @@ META_NAME: Final = "meta"
 INCARNATION_NAME: Final = "incarnation"
 """The name of the file that holds the incarnation of a joining peer that has no ``meta`` file yet."""
 OUTDATED_NAME: Final = "outdated"
-"""The name of the file that records an incarnation affected by a disk rollback. It is kept until the peer rejoins."""
+"""The name of the file that marks the peer's incarnation as outdated, because its disk was rolled back and lost writes.
+The file is kept until the peer rejoins."""
 FORMAT: Final = 1
 """The format version of the whole directory. In every version, ``meta`` is a JSON line followed by a checksum line."""
 

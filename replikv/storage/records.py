@@ -35,8 +35,8 @@ class RecordKind(enum.IntEnum):
     IDENTITY = 1
     """Identifies the peer that owns the log (see ``assembly.encode_owner``). It is every segment's first record."""
     MARKER = 2
-    """The newest snapshot at the time the segment was started. It does not affect any entries, and the log may start
-    before or after it."""
+    """Records which snapshot was the newest when the segment was started. Unlike a ``SNAPSHOT`` record, it does not
+    discard any entries, and the log may start before or after the snapshot's index."""
     SNAPSHOT = 3
     """A received snapshot that replaces the whole log. Subsequent entries continue after its index."""
     ENTRY = 4
@@ -55,7 +55,10 @@ Record = bytes | Marker | SnapshotMetadata | Entry | HardState
 
 
 def encode_header_records(identity: bytes, marker: SnapshotMetadata, hard_state: HardState) -> list[bytes]:
-    """Encode a segment's first records, which repeat the state needed so that earlier segments can be deleted."""
+    """Encode the records at the start of a segment.
+
+    They repeat the identity, newest snapshot and hard state, so that earlier segments can be deleted.
+    """
     body = pack_snapshot(marker)
     return [
         _RECORD.pack(RecordKind.IDENTITY, len(identity)),

@@ -28,8 +28,8 @@ BLOCK_BYTES: Final = 8 * 1024 * 1024
 """The size of one upload or download request. S3 needs at least 5 MiB."""
 
 RECONNECT_AFTER_S: Final = 15.0
-"""The age after which a failed call causes the client to be replaced, so that new credentials are picked up. Creating a
-client takes a few tenths of a second of CPU time, which is too expensive for every retry."""
+"""When a call fails, the fsspec client is replaced if it is older than this, so that new credentials are picked up.
+Creating a client takes a few tenths of a second of CPU time, which is too expensive to do on every retry."""
 
 
 class _Connection(NamedTuple):
@@ -218,7 +218,10 @@ class _InlineExecutor(ThreadPoolExecutor):
 
 
 class _EventLoop(asyncio.SelectorEventLoop):
-    """A private event loop for fsspec's async clients, since we must not replace the executor of its shared loop."""
+    """A private event loop for fsspec's async clients.
+
+    We need a custom executor, and must not install it on the loop that fsspec shares with the application.
+    """
 
     def __init__(self) -> None:
         # Avoid epoll, because a forked child would share its state and could unregister the parent's sockets on exit.

@@ -48,7 +48,7 @@ class Replay:
         return self.entries[-1].index if self.entries else self._floor
 
     def begin(self, last_index: int) -> None:
-        """Set the last index that the log had when its oldest remaining segment was started."""
+        """Set the replay's starting point, which is the log's last index when its oldest segment was created."""
         self._floor = last_index
 
     def add(self, record: Record) -> None:

@@ -40,7 +40,7 @@ class SegmentHeader(NamedTuple):
     sequence: int
     """The segment number. Segments are numbered consecutively from 1."""
     first_index: int
-    """The index of the next entry at the time the segment was started. It is part of the file name."""
+    """The index of the next log entry when the segment was created. This index is part of the file name."""
     length: int
     """The file size in bytes."""
     frame_sequence: int
@@ -171,7 +171,8 @@ class SegmentAllocator:
     def _fill(self, length: int, *, paced: bool = False) -> tuple[Path, File]:
         """Create a zero-filled temporary file.
 
-        With ``paced``, the file is synced incrementally, so that a log sync waits for at most one increment.
+        With ``paced``, the file is synced in small pieces, so that a concurrent sync of the write-ahead log waits for
+        at most one piece.
         """
         temporary = self._directory / f"segment-{next(self._numbers)}{TEMPORARY_SUFFIX}"
         file = self._filesystem.open(temporary, create=True)

@@ -38,7 +38,8 @@ _IORING_OP_FSYNC: Final = 3
 _IORING_FSYNC_DATASYNC: Final = 1
 _IOSQE_IO_LINK: Final = 1 << 2
 _IOSQE_ASYNC: Final = 1 << 4
-_IOSQE_CQE_SKIP_SUCCESS: Final = 1 << 6  # the write posts a result only on failure, and then the sync posts none
+# With this flag, the write posts a completion only if it fails, in which case the linked sync posts no completion.
+_IOSQE_CQE_SKIP_SUCCESS: Final = 1 << 6
 _IORING_FEAT_CQE_SKIP: Final = 1 << 11
 
 _busy: Final[set[IoUring]] = set()

@@ -145,7 +145,7 @@ def _recording_damage(report: Verification) -> Iterator[None]:
 
 
 def _read_log(filesystem: FileSystem, directory: Path, report: Verification, *, exists: bool) -> LogScan:
-    """Read every segment, and return the scan of the final run of consecutive, undamaged segments."""
+    """Read every log segment, and return the scan of the last unbroken sequence of undamaged segments."""
     scan = LogScan()
     names = filesystem.list_directory(directory) if exists else []
     report.unfinished += [directory / name for name in names if name.endswith(TEMPORARY_SUFFIX)]

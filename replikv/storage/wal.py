@@ -62,9 +62,10 @@ class Wal:
         self._offset = 0
         self._sequence = FIRST_SEQUENCE
         self._previous = 0
-        # The end offset of any bytes that a write to a full disk may have left after _offset, or 0 if there are none.
+        # A write that failed on a full disk may leave stray bytes after _offset. This is their end offset, or 0.
         self._leftover_end = 0
-        # The background write for finish(): the ring, the frame's length and checksum, the writes, and the last index.
+        # The background write in progress, which finish() completes: (ring, frame length, frame checksum, writes,
+        # last log index).
         self._inflight: tuple[IoUring, int, int, Sequence[Write], int] | None = None
         self._failure: BaseException | None = None
 

@@ -31,8 +31,8 @@ class Hello:
     node_id: str
     incarnation: str
     bound_index: int = 0
-    """The log index at which the membership bound this incarnation to the node id. Until the sender has seen that
-    entry, this is the index of the membership that makes it a member."""
+    """The log index at which the sender's incarnation was recorded in the cluster membership. If the sender has not
+    seen that entry yet, this is the log index of the membership in which it became a member."""
     address: str = ""
     """The address at which other peers can dial the sender."""
     protocol_min: int = PROTOCOL_MIN
@@ -93,9 +93,11 @@ class Receiver(Protocol):
         ...
 
     def unreachable(self, node_id: str) -> None:
-        """Handle a dial that found no peer listening. If that peer is the leader, an election starts immediately.
+        """Handle a connection attempt that found nothing listening at the peer's address.
 
-        Reporting this is optional. A transport that does should redial immediately when a connection closes.
+        If that peer is the leader, an election starts immediately.
+
+        Transports are not required to call this method. Those that do should redial as soon as a connection closes.
         """
         ...
 
@@ -157,7 +159,10 @@ class Transport(abc.ABC):
         """
 
     def dial_rarely(self, node_id: str, rarely: bool) -> None:  # noqa: B027  # optional: only saves work
-        """Set whether to allow a long reconnect backoff for a peer that will dial us when it comes back."""
+        """Allow or disallow a long reconnect backoff for a peer.
+
+        A long backoff suits an offline peer that will open a connection to us when it comes back.
+        """
 
     def is_connected(self, node_id: str) -> bool:
         """Return whether the outbound connection to the peer is open. The default uses :meth:`statistics`."""
@@ -198,7 +203,7 @@ class Transport(abc.ABC):
         return []
 
     def objections(self) -> Mapping[str, str]:
-        """Return the reason, by node id, for each dialed peer whose hello we rejected. The default returns none."""
+        """Return why we rejected peers that we dialed, as a mapping of node id to reason. The default is empty."""
         return {}
 
     @abc.abstractmethod

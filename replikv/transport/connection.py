@@ -52,8 +52,8 @@ _READS_DESCRIPTORS: Final = os.name == "posix"
 """Whether ``os.read`` works on sockets."""
 
 TLS_RECORDS: Final = (b"\x15\x03", b"\x16\x03")
-"""The first bytes of a TLS alert record and a TLS handshake record. Read as frame lengths, they far exceed the limit.
-"""
+"""The first bytes of a TLS alert record and of a TLS handshake record. They cannot be mistaken for the start of a
+replikv frame, because as a length prefix they would far exceed the frame size limit."""
 
 TLS_ALERT: Final = b"\x15\x03\x01\x00\x02\x02\x46"
 """The fatal protocol_version alert (RFC 8446, section 6) that a plaintext peer sends in response to a TLS peer."""
@@ -301,7 +301,8 @@ class StreamChannel(Channel):
         self._frame_bytes_max = frame_bytes_max
         self._decoder = connection.decoder(frame_bytes_max)
         self._ready: deque[bytes] = deque()
-        """The undelivered frames from the last read. Their size is bounded by one read plus the frame it completed."""
+        """Frames that were decoded from the last socket read but not returned yet. Their total size is at most one read
+        plus the earlier part of a frame that the read completed."""
         self._closed = False
 
     async def send(self, frame: bytes) -> None:

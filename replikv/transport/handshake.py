@@ -63,12 +63,12 @@ REASON_CHARACTERS_MAX: Final = 500
 """The maximum length of a refusal's reason, which is limited because it ends up in logs."""
 
 FRAMES: Final = "frames"
-"""The purpose of a one-way connection that carries frames from the dialer to the responder."""
+"""The connection type (``purpose``) for one-way traffic, which carries frames from the dialer to the responder."""
 CHANNEL: Final = "channel"
-"""The purpose of a connection that carries frames in both directions until either side closes it."""
+"""The connection type (``purpose``) that carries frames in both directions until either side closes it."""
 CALL: Final = "call"
-"""The purpose of a channel whose dialer is not necessarily a member. The handshake checks only protocol versions and
-authentication, and everything else is exchanged over the channel."""
+"""The connection type (``purpose``) for a channel whose dialer may not be a member. The handshake checks only protocol
+versions and authentication, and everything else is exchanged over the channel."""
 PURPOSES: Final = frozenset({FRAMES, CHANNEL, CALL})
 
 AUTH_NONE: Final = "none"
@@ -224,7 +224,7 @@ class Handshake(abc.ABC):
         self._secret = b""
         """The secret that both sides share. It is set once the remote peer has proved that it knows the secret."""
         self.theirs: Hello | None = None
-        """The remote peer's hello. It counts as authenticated only once ``established`` is set."""
+        """The remote peer's hello. Treat it as unauthenticated until ``established`` is set."""
         self.version = 0
         """The negotiated protocol version, which is set at the same time as ``theirs``."""
         self.purpose = ""
@@ -234,8 +234,8 @@ class Handshake(abc.ABC):
         self.declined = False
         """Whether this side sent the refusal."""
         self.unauthenticated = False
-        """Whether authentication failed or the refusal came from an unauthenticated peer. Such a refusal must not be
-        acted on."""
+        """Whether authentication failed, or the refusal came from an unauthenticated peer. If so, the refusal cannot be
+        trusted and must not be acted on."""
         self.established = False
         self.keys: tuple[bytes, bytes] | None = None
         """The MAC keys for outgoing and incoming frames, or None if there is no secret."""
@@ -331,7 +331,10 @@ class Handshake(abc.ABC):
 
 
 class Initiator(Handshake):
-    """The dialer's side of the handshake. Once the responder is authenticated, ``admit`` accepts or rejects it."""
+    """The dialer's side of the handshake.
+
+    Once the responder is authenticated, the ``admit`` callback decides whether to accept the connection.
+    """
 
     _our_refusal_label = Label.DIALER_REFUSES
     _their_refusal_label = Label.RESPONDER_REFUSES
@@ -404,7 +407,11 @@ class Initiator(Handshake):
 
 
 class Responder(Handshake):
-    """The accepting side of the handshake. Once the dialer is authenticated, ``admit`` checks it and its purpose."""
+    """The accepting side of the handshake.
+
+    Once the dialer is authenticated, the ``admit`` callback decides whether to accept the connection, based on the
+    dialer's hello and the connection's purpose.
+    """
 
     _our_refusal_label = Label.RESPONDER_REFUSES
     _their_refusal_label = Label.DIALER_REFUSES
@@ -420,7 +427,10 @@ class Responder(Handshake):
         return b""
 
     def receive(self, body: bytes) -> bytes:
-        """Reply to the hello with a challenge and to the proof with a proof, or refuse. Raises ProtocolError."""
+        """Answer the dialer's hello with a challenge, and the dialer's proof with our own proof.
+
+        Either answer may be a refusal instead. Raises ProtocolError.
+        """
         if self.theirs is None:
             return self._on_hello(body)
         fields = self._expect(body, "proof")

@@ -1,4 +1,8 @@
-"""Code shared by both transports. Each peer has one link, which keeps reconnecting while the peer has an address."""
+"""Code shared by the TCP and in-memory transports.
+
+A transport keeps one *link* (an outbound connection) per remote peer. The link keeps reconnecting for as long as that
+peer has an address.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +28,8 @@ membership changes are applied one at a time, so additional calls would only wai
 limits."""
 
 RARE_DIAL_DELAY_MAX_S: Final = 60.0
-"""The maximum reconnect delay for a rarely dialed peer. Below this cap, the delay is half the time since the peer was
-last seen."""
+"""The maximum reconnect delay for a peer that is allowed a long backoff (see :meth:`Transport.dial_rarely`). Up to this
+cap, the delay is half the time since the peer was last seen."""
 
 JITTER: Final = 0.5
 """The maximum fraction by which each delay is randomly shortened, so that peers that were disconnected together do not
@@ -67,7 +71,10 @@ def admit_expected(receiver: Receiver, node_id: str, address: str, hello: Hello)
 
 
 def admit_non_member(served: int) -> str | None:
-    """Return a reason to reject a non-member call while ``served`` calls are in progress, or None to accept it."""
+    """Return a reason to reject a call from a non-member, or None to accept it.
+
+    ``served`` is the number of such calls that are already in progress.
+    """
     if served >= NON_MEMBER_CALLS_MAX:
         return f"{served} non-members are already being served: try again later, or try another member"
     return None
@@ -317,7 +324,10 @@ class LinkedTransport(Transport):
 
     @abc.abstractmethod
     def _hang_up(self, node_id: str) -> None:
-        """Close all inbound connections from the peer, except for calls, which do not belong to a member."""
+        """Close all inbound connections from the peer, except those opened with :meth:`Transport.call`.
+
+        Those connections stay open because they do not depend on membership.
+        """
 
     @abc.abstractmethod
     def _make_link(self, node_id: str) -> Link:

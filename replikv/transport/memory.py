@@ -214,7 +214,10 @@ class MemoryNetwork:
 
 
 class _Session:
-    """A connection from a link to its peer's transport. It lasts from admission until either side closes it."""
+    """A simulated connection from a link to the remote peer's transport.
+
+    It lasts from the moment it is admitted until either side closes it.
+    """
 
     __slots__ = ("ended", "frames", "in_order_due", "open", "queued_bytes", "sender", "target")
 
@@ -224,7 +227,7 @@ class _Session:
         self.open = True
         """Whether the session is open. Frames that arrive after it is closed are dropped."""
         self.ended = trio.Event()
-        """Set when the target closes the session."""
+        """Set when the receiving side closes the session."""
         self.in_order_due = 0.0
         """The latest delivery time scheduled so far. Only reordered frames can be delivered before this time."""
         self.frames = 0
@@ -268,7 +271,7 @@ class MemoryTransport(LinkedTransport):
         self._incoming: set[_Session] = set()
         """The open inbound sessions from other peers."""
         self._non_member_calls = 0
-        """The number of non-member calls that are being served or are about to be."""
+        """The number of calls from non-members that are being served or are about to be served."""
         self.stopped = False
         """Whether ``run`` has exited."""
 
@@ -306,7 +309,7 @@ class MemoryTransport(LinkedTransport):
                     task_status.started(listen)
                     await self._deliver()
                 finally:
-                    self.network._unlisten(listen)  # while the nursery can still accept tasks from callers
+                    self.network._unlisten(listen)  # before the nursery closes, as incoming calls start tasks in it
         finally:
             self._nursery = None
             self.stopped = True
@@ -489,8 +492,8 @@ class _Pipe:
         self.node_ids = node_ids
         """The node ids of the two ends, used to apply partitions."""
         self.near = near
-        """The transport that opened the channel, or None for a call, which belongs to no transport. The channel breaks
-        when this transport stops."""
+        """The transport that opened the channel. The channel breaks when this transport stops. It is None for a channel
+        opened with :meth:`Transport.call`, which is independent of the caller's transport."""
         self.far = far
         """The transport that serves the channel. The channel breaks when this transport stops."""
         self.network = network
@@ -560,7 +563,7 @@ class _MemoryChannel(Channel):
         self.release()
 
     def release(self) -> None:
-        """Close both directions of this end."""
+        """Close this end of the channel for both sending and receiving."""
         self._outgoing.close()
         self._incoming.close()
         self._pipe.forget()

@@ -28,8 +28,8 @@ class Outbox:
         self._bytes_max = bytes_max
         self._frames: deque[bytes] = deque()
         self._sending_bytes = 0
-        """The size, including overhead, of the last batch taken. It counts as queued until the next call to ``take``.
-        """
+        """The size, including overhead, of the batch that ``take`` last returned. The batch counts as queued until the
+        next call to ``take``."""
         self.queued_bytes = 0
         """The total size, including overhead, of ``_frames``, ``_remainder`` and the last batch taken."""
         self._remainder = b""
@@ -39,7 +39,7 @@ class Outbox:
 
     @property
     def empty(self) -> bool:
-        """Whether no frame is queued or being sent by the reader."""
+        """Whether the queue is empty and the reader has finished sending its last batch."""
         return not self.queued_bytes
 
     def put(self, frame: bytes) -> bool:

@@ -27,7 +27,7 @@ __all__ = [
 
 
 class Refused(enum.StrEnum):
-    """The code at the start of a membership refusal, which determines how the refused peer reacts."""
+    """The code that prefixes a refusal sent for membership reasons. It determines how the refused peer reacts."""
 
     CLUSTER = "wrong-cluster"
     INCARNATION = "wrong-incarnation"
@@ -38,11 +38,13 @@ class Refused(enum.StrEnum):
 
 
 FOR_SILENCE: Final = "it was silent for too long"
-"""Follows ``Refused.REMOVED`` if the leader removed the member for being unreachable. The member then rejoins."""
+"""The text after the ``Refused.REMOVED`` code if the leader removed the member for being unreachable. A member that
+receives this refusal rejoins the cluster."""
 FORGOTTEN: Final = "the cause is not known"
-"""Follows ``Refused.REMOVED`` if the removal has been compacted out of the log."""
+"""The text after the ``Refused.REMOVED`` code if the entry that removed the member was compacted out of the log."""
 FORCE: Final = "force=True"
-"""Appears in the leader's refusal of a membership change that can be forced. The CLI prints ``--force`` instead."""
+"""The hint that the leader includes when it refuses a membership change that can be forced. The CLI replaces it with
+``--force``."""
 
 DIALED_AS: Final = "was dialed as"
 CERTIFICATE: Final = "certificate"

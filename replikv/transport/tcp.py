@@ -428,7 +428,10 @@ class TcpTransport(LinkedTransport):
         self._close(_Inbound(node_id, FRAMES), _Inbound(node_id, CHANNEL))
 
     def _close(self, *unwanted: _Inbound) -> None:
-        """Close the inbound connections with these peers and purposes. Their tasks raise ConnectionLostError."""
+        """Close the inbound connections that match any of the given (node id, purpose) pairs.
+
+        The tasks that serve those connections raise ConnectionLostError.
+        """
         for connection in [connection for connection, inbound in self._accepted.items() if inbound in unwanted]:
             connection.close()
 
@@ -546,7 +549,7 @@ class _TcpLink(Link):
 
 
 def _dial_failure(exc: OSError) -> str:
-    """Describe the errors for the individual resolved addresses, which the exception's own message omits."""
+    """Describe why connecting to each resolved address failed, since the exception's own message omits this."""
     attempts = exc.__cause__
     if isinstance(attempts, BaseExceptionGroup):
         return ", ".join(dict.fromkeys(str(attempt) for attempt in attempts.exceptions))

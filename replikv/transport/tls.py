@@ -29,7 +29,7 @@ BOTH: Final = ssl.PROTOCOL_TLS
 
 
 class TlsContexts:
-    """The SSL contexts for inbound and outbound connections. Both present a certificate and require one."""
+    """The SSL contexts for inbound and outbound connections. Both use mutual TLS, so each side needs a certificate."""
 
     def __init__(self, tls: ssl.SSLContext | tuple[ssl.SSLContext, ssl.SSLContext], *, names: bool) -> None:
         """Validate the contexts, or raise ConfigurationError. With ``names``, certificates must match node ids."""
@@ -68,7 +68,7 @@ class TlsContexts:
             raise UnauthenticatedError(f"no {CERTIFICATE} can match the name {host!r}: {exc}") from exc
 
     def own_validity(self, host: str) -> Validity | None:
-        """Return the validity period of our certificate. If the contexts differ, use the one that expires first.
+        """Return the validity period of our certificate or, if the contexts use two, of the one that expires first.
 
         An SSLContext does not expose its certificate, so two sessions perform an in-memory handshake and each reports
         the other's certificate. Returns None if that handshake fails, in which case handshakes with other peers also

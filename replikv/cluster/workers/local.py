@@ -34,14 +34,14 @@ FORMAT: Final = 1
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LocalCluster:
-    """What the processes of a single-host cluster have agreed on."""
+    """The configuration that the processes of a single-host cluster share through their data directory."""
 
     node_id: str
     address: str
     secret: str = dataclasses.field(repr=False)
 
     def complete(self, config: ClusterConfig) -> ClusterConfig:
-        """Fill in the arguments that the application left out. A custom transport brings its own secret."""
+        """Fill in the arguments that the application omitted. A custom transport keeps its own secret."""
         secret = self.secret if config.secret is None and config.transport is None else config.secret
         return dataclasses.replace(
             config, node_id=config.node_id or self.node_id, address=config.address or self.address, secret=secret
@@ -74,7 +74,10 @@ def acquire_local_slot(data_dir: Path, node_id: str | None, held: contextlib.Exi
 
 
 def _write(path: Path, fields: dict[str, Any]) -> None:
-    """Write a file that only this user can read. No fsync is needed, as the first process to start rewrites it."""
+    """Write a JSON file that only the current user can read.
+
+    No fsync is needed, because after a reboot the first process to start rewrites the file.
+    """
     path.unlink(missing_ok=True)
     with open(path, "x", encoding="utf-8", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
         json.dump(fields, file)

@@ -55,19 +55,20 @@ __all__ = [
 ]
 
 TAKEOVER_S: Final = 0.05
-"""How often a worker tries to take over the host's peer while it has no connection to that peer."""
+"""How often a worker that is disconnected from the host's peer tries to take over running that peer."""
 
 VACANT_S: Final = 10.0
 """How often to scan for free slots. If a slot is free in two consecutive scans, its member is removed, which happens
 before ``doctor()`` would report it as missing. A worker that takes the slot later joins like any new worker."""
 
 SPARE_PORTS: Final = 200
-"""The size of the port range for a member's workers if the ports after its own are used by another member."""
+"""The size of the fallback port range for one member's workers. Workers normally use the ports just above the member's
+own port, and use the fallback range if that would collide with another member on the same host."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HostedPeer:
-    """How a worker runs and observes the host's peer."""
+    """The callbacks that a worker uses to run and monitor the host's peer."""
 
     run: Callable[[], Awaitable[None]]
     """Run the host's peer in this process until cancelled."""
@@ -129,7 +130,10 @@ class WorkerSlots:
         return Startup(config, lease_notes=notes, host=HostPeer(self._node_id, self._address))
 
     def _shift(self, number: int) -> int:
-        """Return a slot's port offset from the host's port. This is the slot number, unless that would collide."""
+        """Return the offset of a slot's port from the port of the host's peer.
+
+        The offset is the slot number, unless the workers' ports would run into another member's port on this host.
+        """
         host, own = parse_address(self._address)
         ports = sorted(
             {own, *(port for at, port in map(parse_address, (self._config.members or {}).values()) if at == host)}
@@ -155,7 +159,7 @@ class WorkerSlots:
                 slot.close()
 
     async def _remove_vacant(self, hosted: HostedPeer) -> None:
-        """Periodically remove the members whose slots have stayed free."""
+        """Periodically remove from the cluster any workers whose slots have stayed unoccupied."""
         vacant: set[int] = set()
         while True:
             await trio.sleep(VACANT_S)

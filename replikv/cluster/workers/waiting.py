@@ -31,7 +31,10 @@ __all__ = ["start_worker"]
 
 
 class WaitingPeer:
-    """A proxy for a peer that has a copy of the state but has not joined yet. After the join it just delegates."""
+    """A proxy for a worker's peer that serves reads from a copy of the state until the peer has joined the cluster.
+
+    Once the peer has joined, all calls are delegated to it.
+    """
 
     def __init__(self, peer: Peer, nursery: trio.Nursery) -> None:
         self._peer = peer
@@ -121,7 +124,10 @@ async def start_worker(nursery: trio.Nursery, peer: Peer, socket: Path) -> Peer:
 
 
 async def _copy(peer: Peer, path: Path) -> Status | None:
-    """Copy the state of the host's peer and return its status, or None if it has a quorum or no data."""
+    """Copy the state of the host's peer into ``peer``, and return the status of the host's peer.
+
+    Returns None if the host's peer has a quorum, so that no copy is needed, or if it has no data.
+    """
     restorer, received = peer.replica.restorer(), b""
     try:
         with trio.socket.socket(trio.socket.AF_UNIX) as socket, short_path(path) as address:
