@@ -110,7 +110,7 @@ def test_a_busy_leader_does_not_keep_transferring_to_a_voter_whose_disk_hangs(wr
             assert not writing or can_write(simulation, leader, 0.3)
             simulation.advance(0.4)
 
-        assert (not writing) == simulation.counts["transfers by busy leaders"]
+        assert (not writing) == simulation.counts["leadership transfers by busy leaders"]
 
 
 async def test_leadership_moves_ever_less_often_if_the_load_follows_it(autojump_clock):

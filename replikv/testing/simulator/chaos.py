@@ -40,10 +40,17 @@ All of them are log events, except for "job begun".
 FAULTS: Final = frozenset(
     {
         *RATES,
-        *("clocks that change", "bits flipped", "disks lost", "disks reverted", "writes without room", "kills"),
+        *(
+            "clocks that change",
+            "bits flipped",
+            "disks lost",
+            "disks reverted",
+            "writes rejected for lack of space",
+            "kills",
+        ),
         *("power cuts", "power cuts in the middle of a call", "power cuts while starting", "programs upgraded"),
         *("frames cut off", "frames late", "frames lost", "frames not taken", "frames repeated"),
-        *("membership changes proposed", "operations cancelled", "starts at another address", "pods replaced"),
+        *("membership changes proposed", "operations cancelled", "starts at a new address", "pods replaced"),
         "ambushes",
     }
 )
@@ -170,7 +177,7 @@ class Chaos:
         yield from world.until(can_lose, 8.0)
         yield random.random()
         if can_lose() and not world.faults_ended:
-            world.counts["stragglers that meet an empty peer"] += 1
+            world.counts["disks wiped while an initial member was partitioned"] += 1
             victim.lose_disk()
             self._partition_links(
                 between(others, [straggler, victim]), random.choice((0.0, 8.0, 8.0, 8.0)), "all others"
@@ -339,7 +346,7 @@ class Chaos:
             options.holders or options.users or options.jobs or host.workers or options.disposable
         ):
             # Simulate a host suspend, unless the run also uses ordinary leases, whose holders cannot detect one.
-            self.world.counts["machines suspended"] += 1
+            self.world.counts["hosts suspended"] += 1
             host.offset_s -= seconds * host.rate
             host.asleep_s += seconds * host.rate
         self.world.log(f"{process.name} stands still until {process.stalled_until:.3f}")
@@ -427,7 +434,7 @@ class Chaos:
         yield from self.world.until(unneeded, 1.0)
         if host.volume is empty and unneeded() and not (host.deleted or oracle.closed):
             self.world.log(f"{host.name} gets its real disk back")
-            self.world.counts["disks that return"] += 1
+            self.world.counts["disks restored after an empty start"] += 1
             host.kill()
             oracle.lost = (oracle.lost | empty.incarnations) - away
             record = oracle.membership.members.get(host.node_id)

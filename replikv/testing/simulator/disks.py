@@ -238,7 +238,7 @@ class SimulatedPersister(Persister):
             if durable := [write for write in batch if write.must_sync]:
                 self._storage.write(durable)
         except StorageFullError as exc:
-            self._mount.process.world.counts["writes without room"] += 1
+            self._mount.process.world.counts["writes rejected for lack of space"] += 1
             self._report_full(exc)
             self._later(lambda: self._store(batch, released), FULL_RETRY_S)
         else:

@@ -201,7 +201,7 @@ class Host(BaseHost):
             return
         if not self.processes and not world.faults_ended:
             if self.starts and random.random() < options.moves:
-                world.counts["starts at another address"] += 1
+                world.counts["starts at a new address"] += 1
                 self.move()
                 self.site.publish()
             if options.cuts_in_writes and random.random() < 0.2:

@@ -103,7 +103,7 @@ class Jobs:
 
     def _called(self, job: _Job, process: Process, run: Run) -> None:
         self._world.log(f"{process.name} runs {job.name} with token {run.token}")
-        self._world.counts["runs of jobs"] += 1
+        self._world.counts["job runs"] += 1
         self.on_run(process.host)
         job.clock = process.host.time_of_day
         if run.token in job.calls:
@@ -186,7 +186,7 @@ class Jobs:
         if before.paused:
             return "ran while paused"
         if claim.due == before.due:
-            self._world.counts["runs repeated"] += 1
+            self._world.counts["job runs repeated"] += 1
             return "" if owed else "repeated a run"
         if owed and not (job.missed == "skip" and job.cut_off == "skip"):
             return "dropped a run"

@@ -112,7 +112,7 @@ class Operator:
                 known = known | {members[node_id].address for node_id in members.keys() - {host.node_id}}
             dialed = record and (record.address == host.address or not host.node)
             if self.world.faults_ended and not dialed and known.isdisjoint(reachable) and host.doctor_findings():
-                self.world.counts["peers that reach no member"] += 1
+                self.world.counts["peers that could not reach any member"] += 1
                 host.kill()
 
     def request(self, promote: list[str], remove: list[str]) -> None:

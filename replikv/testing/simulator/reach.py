@@ -11,18 +11,18 @@ __all__ = ["COUNTED_EVENTS", "RULES"]
 
 COUNTED_EVENTS: Final = {
     "joined": "peers joined",
-    "rejoining cluster": "peers that join again",
-    "disk went back in time": "old disks noticed",
-    "removing silent members": "removals of silent members",
+    "rejoining cluster": "peers that rejoined",
+    "disk went back in time": "disk rollbacks detected",
+    "removing silent members": "unresponsive members removed",
     "snapshot installed": "snapshots received",
-    "snapshot interrupted": "snapshots that broke off",
-    "founding a cluster": "clusters founded by expect",
-    "busy leader hands over": "transfers by busy leaders",
+    "snapshot interrupted": "snapshot transfers interrupted",
+    "founding a cluster": "clusters bootstrapped with expect=",
+    "busy leader hands over": "leadership transfers by busy leaders",
     "recovering the quorum": "quorum recoveries",
-    "waiting to recover the quorum": "quorum recoveries held back",
+    "waiting to recover the quorum": "quorum recoveries postponed",
     "restoring backup": "backups restored",
     "cannot restore the backup": "bootstraps delayed by the backup location",
-    "another cluster uses the backup location": "backup locations taken back",
+    "another cluster uses the backup location": "backup locations reclaimed from another cluster",
     "copy refused": "cloned directories refused",
 }
 """Maps peer log events to the counters that they increment."""
@@ -30,26 +30,36 @@ COUNTED_EVENTS: Final = {
 RULES: Final = frozenset(
     {
         *COUNTED_EVENTS.values(),
-        *("bootstraps delayed by a silent address", "bootstraps delayed by differing views"),
+        *("bootstraps delayed by an unresponsive address", "bootstraps delayed by differing peer lists"),
         *(
-            "stragglers that meet an empty peer",
+            "disks wiped while an initial member was partitioned",
             "starts with an uncommitted membership change",
-            "disks that return",
+            "disks restored after an empty start",
             "joins interrupted",
         ),
-        *("refusals: removed", "disasters: neighbour", "refusals: wrong-incarnation", "newer members admitted"),
         *(
-            "old disks healed in place",
-            "running members removed",
-            "members that return after their removal for silence",
+            "refusals: removed",
+            "disasters: neighbour",
+            "refusals: wrong-incarnation",
+            "members admitted before their addition was applied",
         ),
-        *("learners promoted", "silent voters demoted", "changes refused for the quorum", "votes given up"),
+        *(
+            "disk rollbacks repaired without rejoining",
+            "running members removed",
+            "members that returned after being removed as unresponsive",
+        ),
+        *(
+            "learners promoted",
+            "unresponsive voters demoted",
+            "membership changes refused to protect the quorum",
+            "voters that demoted themselves",
+        ),
         *("graceful shutdowns", "reloads", "pods rolled", "simultaneous scale-downs"),
         *("outages survived: crashed", "outages survived: hung", "outages survived: partitioned"),
-        *("followers that rest", "read leases extended", "machines suspended", "leases expired"),
+        *("followers quiesced", "read leases extended", "hosts suspended", "leases expired"),
         *("returns: continues", "returns: rejoins", "returns: RemovedError", "returns: WrongClusterError"),
-        "returns after a forgotten removal",
-        *("runs of jobs", "runs repeated", "runs recorded as cut off", "runs recorded as not begun"),
+        "members that returned after their removal was forgotten",
+        *("job runs", "job runs repeated", "runs recorded as cut off", "runs recorded as not begun"),
     }
 )
 """The counters that ``simulate --all-rules`` requires to be nonzero."""

@@ -194,7 +194,7 @@ class Simulation(World):
                 "graceful shutdown",
                 f"graceful shutdowns caused a loss of quorum (membership: {describe(self.oracle.membership)})",
             )
-        self.counts["majorities lost for good"] += 1
+        self.counts["majorities lost permanently"] += 1
 
     def _replace_wall_clock(self, patch: Patch) -> None:
         """Derive the wall clock, and the random names used by backups and jobs, from the seed."""

@@ -102,7 +102,7 @@ class Watcher(Actor):
     def _record_event(self, stream: WatchStream, change: Change) -> None:
         revision = change.revision
         if change.kind == "progress":
-            self.world.counts["marks of progress"] += 1
+            self.world.counts["progress notifications"] += 1
             stream.events.append(StreamEvent(event="progress", rev=revision))
             self._bookmark = revision
             return

@@ -160,7 +160,7 @@ def test_a_founding_under_faults_gives_one_cluster(seed):
         Options(seed=seed, start="expect", spares=3, in_memory=seed % 2 == 1, clients=1, holders=0, chaos_s=4, **faults)
     )
     assert report.failure is None
-    assert report.counts["clusters founded by expect"]
+    assert report.counts["clusters bootstrapped with expect="]
 
 
 @pytest.mark.parametrize("cut_off", [False, True])
@@ -172,7 +172,7 @@ def test_older_answers_of_the_name_service_cause_no_second_founding(cut_off):
     with simulation.running():
         for host in hosts:
             host.enable()
-        while not simulation.counts["clusters founded by expect"]:
+        while not simulation.counts["clusters bootstrapped with expect="]:
             simulation.advance(0.0005)
         right, old = site.network.names[site.service], [host.address for host in hosts[2:]]
         site.network.names[site.service] = lambda: old if BaseProcess.current.host in hosts[2:] else right()
@@ -180,4 +180,4 @@ def test_older_answers_of_the_name_service_cause_no_second_founding(cut_off):
         simulation.advance(14.0)
         site.network.names[site.service] = right
         assert simulation.recover()
-    assert 1 == simulation.counts["clusters founded by expect"]
+    assert 1 == simulation.counts["clusters bootstrapped with expect="]

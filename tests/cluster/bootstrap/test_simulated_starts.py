@@ -86,7 +86,7 @@ def test_a_peer_that_is_killed_before_its_first_snapshot_raises_no_alarm():
         simulation.advance(0.01)
         host.kill()
         assert simulation.recover()
-        assert not simulation.counts["old disks noticed"]
+        assert not simulation.counts["disk rollbacks detected"]
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -164,7 +164,7 @@ class AbsenceDrill:
 
         nodes = [other.processes[0].node for other in self._cluster.up(host)]
         memories = {self._change == "none" or host.node_id in node.driver.admission._removed for node in nodes}
-        self._world.counts["returns after a forgotten removal"] += False in memories
+        self._world.counts["members that returned after their removal was forgotten"] += False in memories
         outcomes = {outcome(remembered=remembered) for remembered in memories}
         if self._alive and options.remove_after_s and away_s > options.remove_after_s - 5 * self._cluster.timeout_s:
             outcomes.add("rejoins")  # the member may conclude from its own clock that it was removed as unresponsive

@@ -68,8 +68,8 @@ class AdmissionChecks(Checks):
         agreed = all(hello.attributes.get(VIEW) == own.attributes[VIEW] for hello in others)
         first = all(own.node_id < hello.node_id for hello in others)
         enough = len(others) + 1 >= self._options.peers
-        self._world.counts["bootstraps delayed by differing views"] += first and enough and not (agreed or silent)
-        self._world.counts["bootstraps delayed by a silent address"] += first and enough and bool(silent)
+        self._world.counts["bootstraps delayed by differing peer lists"] += first and enough and not (agreed or silent)
+        self._world.counts["bootstraps delayed by an unresponsive address"] += first and enough and bool(silent)
         called = self._last_replies.setdefault(bootstrap, {})
         recent = {address for address, at in called.items() if self._world.now < at + self._options.name_age_s}
         called |= {hello.address: self._round_began[bootstrap] for hello in hellos}
@@ -172,7 +172,7 @@ class AdmissionChecks(Checks):
         elif record is None and hello.bound_index <= admission.applied_index:
             violated("removed members stay out", f"{process.name} admitted {hello.node_id}, which is not a member")
         elif record is None:
-            self._world.counts["newer members admitted"] += 1
+            self._world.counts["members admitted before their addition was applied"] += 1
             if hello.node_id not in connections._runtime().address_book.dialed:
                 violated(
                     "members find each other", f"{process.name} is not dialing {hello.node_id}, which may be its leader"

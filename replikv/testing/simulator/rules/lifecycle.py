@@ -59,7 +59,7 @@ class LifecycleChecks(Checks):
     def _check_quiescence(self, process: Process, quiescence: Quiescence, **_: object) -> None:
         """Check that a quiescent follower wakes up within an election timeout of its leader's last message."""
         silent_s = process.current_time() - quiescence.last_heartbeat_at
-        self._world.counts["followers that rest"] += silent_s > 0
+        self._world.counts["followers quiesced"] += silent_s > 0
         paused = process.stalled_until > self._world.now - silent_s - 1 or self._options.clock_jumps
         if silent_s > quiescence._settings.election_timeout_s and not paused:
             violated(
@@ -84,7 +84,7 @@ class LifecycleChecks(Checks):
         lately_s = min(node.driver.settings.election_timeout_s, self._world.now - node.began_at)
         heard = oracle.leaderless_s(node) < lately_s and not self._options.clock_jumps
         if oracle.removed.get(node.node_id):
-            self._world.counts["members that return after their removal for silence"] += 1
+            self._world.counts["members that returned after being removed as unresponsive"] += 1
             if isinstance(decision, RemovedError) and FORGOTTEN not in str(decision):
                 violated(
                     "members stay",
@@ -119,7 +119,7 @@ class LifecycleChecks(Checks):
         node, sender = node_of(decisions._runtime.driver), process.oracle.nodes[message.sender]
         if node.driver.outdated:
             return
-        self._world.counts["old disks healed in place"] += 1
+        self._world.counts["disk rollbacks repaired without rejoining"] += 1
         if node.raft.term <= message.term:
             violated(
                 "old disks do not vote", f"{node.node_id} lost entries that the leader relies on, but kept its term"

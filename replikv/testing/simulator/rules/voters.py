@@ -149,7 +149,7 @@ class VoterChecks(Checks):
     def _check_demotions(self, leader: ObservedNode, after: Membership) -> None:
         before, settings = leader.raft.membership, leader.driver.settings
         for node_id in sorted(before.voters & after.ids - after.voters):
-            self._world.counts["silent voters demoted"] += 1
+            self._world.counts["unresponsive voters demoted"] += 1
             silent_s, odd = _silent_s(leader, node_id) + 1e-6, len(after.voters) % 2 == 1
             replaced = silent_s >= settings.voter_replace_after_s and len(after.voters) >= len(before.voters)
             evened = odd and silent_s >= 3 * settings.election_timeout_s and len(after.voters) >= len(before.voters) - 1
@@ -185,7 +185,9 @@ class VoterChecks(Checks):
     ) -> None:
         leader = node_of(changes._driver)
         if not isinstance(result, tuple):
-            self._world.counts["changes refused for the quorum"] += "quorum" in getattr(result, "reason", "")
+            self._world.counts["membership changes refused to protect the quorum"] += "quorum" in getattr(
+                result, "reason", ""
+            )
             return
         after, before = self._proposal(leader)[1], leader.raft.membership
         named = {change.node_id for change in request.changes}
@@ -208,7 +210,7 @@ class VoterChecks(Checks):
                     )
         if request.forced:
             self._demoted.update(process.oracle.nodes[node_id] for node_id in named)
-            self._world.counts["votes given up"] += 1
+            self._world.counts["voters that demoted themselves"] += 1
             if not all(LEARNER in after.members[node_id].attributes for node_id in named):
                 violated("graceful shutdown", f"{min(named)} gave up its vote, but any leader could promote it again")
         elif after.voters != before.voters:
