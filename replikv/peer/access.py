@@ -28,7 +28,7 @@ class Access:
 
     @property
     def forked(self) -> bool:
-        """Whether the peer belongs to the parent of this process."""
+        """Whether this process was forked from the process that runs the peer."""
         return self.thread is not None and self.thread.forked
 
     def check_open(self) -> None:

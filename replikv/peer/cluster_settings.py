@@ -77,7 +77,10 @@ class ClusterSettingsKeeper:
         self._log = get_logger("settings", node=node.raft.id)
 
     def propose_due(self, ticks: int) -> None:
-        """Propose any pending upgrade or limits. A leader calls this in each iteration, before other proposals."""
+        """Propose a version upgrade or new limits if either is due.
+
+        The leader calls this in each driver iteration, before it proposes anything else.
+        """
         term = self._node.raft.term
         this_check = (term, ticks)
         if self._last_check == this_check or not self._caught_up():

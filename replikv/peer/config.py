@@ -49,7 +49,7 @@ class PeerConfig:
     directory: Path | None = None
     """The data directory, or None for an in-memory peer."""
     host: HostPeer | None = None
-    """If this peer runs in a worker process, its view of the host's peer, which holds the host's data and vote."""
+    """In a worker process, this peer's view of the host's peer (the peer that stores the host's data and votes)."""
     empty_warning: str = ""
     """The warning to log if this peer helps bootstrap a cluster that has no data."""
 

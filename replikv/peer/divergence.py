@@ -30,8 +30,8 @@ from replikv.transport.base import Transport
 __all__ = ["DivergenceCheck"]
 
 POSITIONS_MAX: Final = 64
-"""The number of log positions for which received digests are kept, both ahead of this replica and behind it. This
-covers several seconds."""
+"""The number of log positions for which received digests are kept. The limit applies both to positions that this
+replica has not reached yet and to those that it has passed. It amounts to several seconds' worth of digests."""
 
 
 class DivergenceCheck:
@@ -42,7 +42,7 @@ class DivergenceCheck:
         self._replica = replica
         self._admission = admission
         self._transport = transport
-        # The position of the last digest sent.
+        # The log position of the last digest that this peer sent.
         self._sent = 0
         # Received digests by position and node id, split by whether this replica has reached the position yet.
         self._ahead: dict[int, dict[str, StateDigest]] = {}

@@ -181,7 +181,7 @@ class Driver:
         self.leader_changes = 0
         """The number of terms in which this peer has known a leader."""
         self.ticks = 0
-        # The last tick at which a write completed or no write was in flight.
+        # The last tick at which the disk either completed a write or was idle.
         self._written_ticks = 0
         self._storage = storage
         self._image = storage.image
@@ -272,7 +272,7 @@ class Driver:
         return self.voter_manager.last_contact.get(node_id, 0) >= self.ticks - self.settings.election_ticks
 
     def replay_ticks(self, ticks: int) -> None:
-        """Catch up on the ticks skipped since the last heartbeat, which add up to less than an election timeout."""
+        """Replay the ticks that were skipped since the last heartbeat. They total less than an election timeout."""
         self.ticks += ticks
         self._written_ticks += ticks
         for _ in range(ticks):
@@ -346,7 +346,8 @@ class Driver:
             if self._failure is not None:
                 raise self._failure
             if self.node.raft.commit_unsent and not self.proposals.waiting:
-                # Tasks that just got their results may propose more, and the commit index can piggyback on that.
+                # Tasks that just received their results may propose more commands. Let them run first, so that the
+                # commit index can be sent along with those commands.
                 await trio.lowlevel.checkpoint()
             await trio.lowlevel.checkpoint_if_cancelled()  # never iterate after the transport has been cancelled
             self._woken.clear()
@@ -363,7 +364,10 @@ class Driver:
         self.connection_lost.set()
 
     def _iterate(self, *, on_arrival: bool = False) -> None:
-        """Run one iteration. ``on_arrival`` means that it runs inline, triggered only by a frame or a write."""
+        """Run one iteration.
+
+        ``on_arrival`` is true if the iteration runs inline, only because a frame arrived or a disk write completed.
+        """
         node = self.node
         raft = node.raft
         commit_unsent = raft.commit_unsent
@@ -403,11 +407,11 @@ class Driver:
     def _handle_input(self) -> bool:
         """Handle frames and completed writes, and return whether the rest of the iteration needs to run.
 
-        Most acknowledgements need nothing further, because they arrive either before or after the one that completes
-        the quorum.
+        Most acknowledgements need no further work, because only the one that completes a quorum commits anything.
         """
         if self.settings.lease_reads and self.admission.vote_leases_match:
-            # The clock is read after all of this input arrived, so a valid read lease covers all of it.
+            # The clock is read after the queued input has arrived. If the read lease is valid now, it therefore covers
+            # every request in that input.
             self.node.set_time(self._clock.now())
         others = self._handle_frames() if self._frames else False
         if self.persister.completed:
@@ -466,7 +470,10 @@ class Driver:
             self._hooks.on_disk_rollback(message, evidence)
 
     def successor(self, among: Collection[str] | None = None) -> str:
-        """Return the best connected voter to transfer leadership to, or NO_NODE if none or if this is a follower."""
+        """Return the connected voter that is best suited to take over as the leader.
+
+        Return NO_NODE if there is no such voter, or if this peer is a follower.
+        """
         statistics = self.transport.statistics()
         voters = self.node.raft.membership.voters
         allowed = voters if among is None else among
@@ -483,7 +490,8 @@ class Driver:
         if not self.persister.outstanding:
             self._written_ticks = self.ticks
         if self.bootstrapping:
-            self.node.raft.leader_contact_elapsed += 1  # with lease_reads, no vote is granted for an election timeout
+            # With lease_reads, this peer refuses to vote until an election timeout has passed, so keep counting.
+            self.node.raft.leader_contact_elapsed += 1
         elif not self.outdated:
             self.node.tick(idle=self.quiescence.skips_sweep)
         now, election_ticks = trio.current_time(), self.settings.election_ticks
@@ -512,7 +520,7 @@ class Driver:
             self.voter_manager.tick(self.ticks)
             outpaced = self.write_pending_ticks >= election_ticks and self._disk_outpaced()
             if self.persister.full or self.persister.lost or outpaced:
-                self.node.transfer_leadership(self.successor())  # to a peer whose disk works
+                self.node.transfer_leadership(self.successor())  # hand over to a peer with a working disk
         self.divergence_check.tick()
         if self.ticks % election_ticks == 0:
             self.node.save_commit()  # otherwise an idle peer could lose its newest commit index in a crash

@@ -63,9 +63,9 @@ async def deny_copy(hello: Hello, identity: Identity, channel: Channel) -> None:
 async def check_for_original(
     transport: Transport, settings: Settings, identity: Identity, admission: Admission
 ) -> None:
-    """Check for a clone by probing this peer's address in the membership, if the peer now runs at another address.
+    """Check whether this peer is a clone, if its address differs from the one recorded in the membership.
 
-    Raise WrongClusterError if the original answers there, which means that this peer is the clone.
+    Probe the recorded address, and raise WrongClusterError if the original peer answers there.
     """
     address = recorded_address(identity, admission)
     if address in ("", identity.address):

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 __all__ = ["Decisions", "StartOptions"]
 
 LEADERLESS_TIMEOUTS: Final = 2.5
-"""The number of election timeouts after which a peer counts as leaderless. An election starts within two."""
+"""The number of election timeouts after which a peer counts as leaderless. An election starts within two timeouts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,10 +68,11 @@ class Decisions:
         self._removed_before = runtime.storage.abandoned
         # When this peer last had a leader, or started waiting for one. None before the first tick.
         self._led_at: float | None = None
-        # Start and end time of the last long gap between ticks with a leader, for example a process pause.
+        # The start and end of the last long gap between two ticks while this peer had a leader. A process pause is one
+        # cause of such a gap.
         self._gap = -math.inf, -math.inf
-        # When the applied membership first recorded this peer's incarnation, or minus infinity if it already did at
-        # startup.
+        # The time at which this peer's incarnation first appeared in the applied membership. This is minus infinity if
+        # it was already there at startup.
         self._bound_at: float | None = None
         self.decision: Decision = None
         self._decided = trio.Event()
@@ -81,7 +82,8 @@ class Decisions:
 
     async def wait(self) -> Rejoin:
         """Wait until the peer must rejoin. If it must stop instead, raise the error that stops it."""
-        self.tick()  # starts the leaderless timer: a peer with a rolled-back disk gets no other tick
+        # Start the leaderless timer here, because a peer with a rolled-back disk receives no other ticks.
+        self.tick()
         await self._decided.wait()
         if isinstance(self.decision, Rejoin):
             return self.decision
@@ -136,9 +138,10 @@ class Decisions:
         return leaderless_s if confirmed else now - began
 
     def _situation(self, *, cause_forgotten: bool = False) -> Situation:
-        """Collect the inputs to the rules.
+        """Collect the inputs to the rules in ``rejoining.py``.
 
-        With ``cause_forgotten``, only the local clock can show whether this peer was removed for being unreachable.
+        ``cause_forgotten`` means that the cluster no longer knows why it removed this peer. Only the local clock can
+        then show whether the peer was removed for being unreachable.
         """
         runtime, settings, leaderless_s = self._runtime, self._runtime.settings, self.leaderless_s
         silent_s = self._out_of_touch_s() if cause_forgotten else leaderless_s
@@ -182,7 +185,8 @@ class Decisions:
         late = self._bound_at is not None and trio.current_time() < self._bound_at + runtime.settings.connect_timeout_s
         if late and reason.startswith((Refused.INCARNATION, Refused.REMOVED)):
             return
-        hello = runtime.admission.hello_of(node_id)  # the dialer admits the remote peer before it can be refused
+        # The hello is already known, because a dialing peer admits the remote peer before that peer can refuse it.
+        hello = runtime.admission.hello_of(node_id)
         recognized = hello is not None and runtime.admission.recognizes(hello)
         message = f"{node_id} refused {self._node_id}: {reason}"
         situation = self._situation(cause_forgotten=FORGOTTEN in reason)
@@ -219,7 +223,10 @@ class Decisions:
         runtime.driver.node.raft.become_follower(message.term + 1, NO_NODE)
 
     def caught_up(self) -> None:
-        """Warn, once, about names in ``members=`` that are not members. Called when this peer has caught up."""
+        """Log a one-time warning if ``members=`` lists nodes that are not in the cluster.
+
+        Called when this peer has caught up.
+        """
         unknown, self._listed = sorted(self._listed - self._runtime.admission.membership.ids), set()
         if unknown:
             reason = (

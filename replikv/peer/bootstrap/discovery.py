@@ -20,7 +20,7 @@ __all__ = ["Discovery"]
 
 
 class Discovery:
-    """Probes addresses on demand, and passes each address and the hello received from it to ``on_hello``.
+    """Probes addresses on demand, and calls ``on_hello`` with the address and the hello of each peer that responds.
 
     ``wait_needed`` blocks until discovery is needed, and returns True if it did not have to wait.
     """

@@ -61,7 +61,8 @@ class RollbackCheck:
                 return f"it acknowledged entry {message.commit}, but its log ends at {last_index}"
             self._acknowledged = max(self._acknowledged, (message.term, message.commit))
             if last_term != message.term:
-                # A rolled-back log may end in entries that have since been replaced and must not be applied. An intact
-                # log is still missing entries from this leader, and will receive the commit index along with them.
+                # Ignore the commit index. If the log was rolled back, its last entries may have been replaced since,
+                # and must not be applied. If the log is intact, it is only missing entries from this leader, and the
+                # commit index will arrive along with them.
                 message.commit = 0
         return None

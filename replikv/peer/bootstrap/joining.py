@@ -53,8 +53,9 @@ from replikv.transport.refusals import Refused
 __all__ = ["Joiner", "serve_joiner"]
 
 ID_IN_USE_TIMEOUTS: Final = 2
-"""How many connect timeouts a joining peer keeps retrying while its node id is in use. The members may not have noticed
-yet that its previous process exited: a connection to a host that has vanished takes one connect timeout to fail."""
+"""How long a joining peer keeps retrying while its node id is in use, as a multiple of the connect timeout. The members
+may not have noticed yet that the peer's previous process exited, because a connection to a vanished host takes one
+connect timeout to fail."""
 
 REPORT_AFTER_S: Final = 3.0
 """How long a joining peer waits before it logs a warning. Processes that start together need about this long."""
@@ -162,7 +163,8 @@ class Joiner:
                 try:
                     denied = await self._request_join(address, storage, hello)
                 except StorageFullError as exc:
-                    full = full or str(exc)  # keep the first message, or each new file name would be logged
+                    # Keep the first message. Later ones name different files, so each would be logged as a new problem.
+                    full = full or str(exc)
                     denied, longest_s = Denied(Denial.LATER, full), FULL_PAUSE_MAX_S
                 if denied is None:
                     return
@@ -353,7 +355,7 @@ async def serve_joiner(
     send_snapshot: Callable[[Channel, str, int], Awaitable[None]],
     log: Logger,
 ) -> None:
-    """Have a joining peer added to the cluster, then send it a snapshot that includes it as a member.
+    """Ask the leader to add a joining peer, then send that peer a snapshot in which it is a member.
 
     The request must arrive before the deadline, because only a few callers are served concurrently.
     ``send_snapshot(channel, node_id, index)`` sends a snapshot that covers at least ``index``. May raise trio's

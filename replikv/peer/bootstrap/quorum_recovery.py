@@ -46,7 +46,8 @@ from replikv.transport.base import Hello, Transport
 __all__ = ["QuorumRecovery", "StrandedMember", "membership_at"]
 
 TIMER_FILE_NAME: Final = "leaderless"
-"""The file that persists the time spent without a leader, since workers may be replaced before the timer runs out."""
+"""The file that records how long the peer has been without a leader. The time is persisted because worker processes may
+be replaced before the wait for quorum recovery is over."""
 
 
 class StrandedMember(NamedTuple):
@@ -99,7 +100,8 @@ class QuorumRecovery:
         self._runtime = runtime
         self._hello = hello
         self._directory = directory
-        # Leaderless time inherited from earlier processes (for the first runtime only), and the value saved on disk.
+        # The time without a leader that was carried over from earlier processes, which counts only for this process's
+        # first runtime. ``_saved_s`` is the value that is saved on disk.
         self._carried: tuple[Runtime, float] | None = None
         self._saved_s = 0.0
         self.obstacle = ""
@@ -209,7 +211,10 @@ class QuorumRecovery:
 
     @trio.lowlevel.enable_ki_protection
     async def _keep_timer_saved(self) -> None:
-        """Save the timer periodically. The value is a lower bound, since it is not fsynced and excludes downtime."""
+        """Periodically save how long this peer has been without a leader.
+
+        The saved value is a lower bound, since it is not fsynced and excludes downtime.
+        """
 
         def write(files: FileSystem, directory: Path, text: str) -> None:
             path = directory / TIMER_FILE_NAME
@@ -263,7 +268,8 @@ def _quorum_obstacle(runtime: Runtime, survivors: Sequence[StrandedMember]) -> s
             present.add(survivor.node_id)
     halves = filter(None, (membership.voters, membership.outgoing))
     has_quorum = all(2 * len(half & present) > len(half) for half in halves)
-    # Initial members with a backup location cannot elect a leader without the member whose name sorts first.
+    # If a backup location is configured, the initial members cannot elect a leader unless one particular member is
+    # present: the one whose name sorts first.
     if has_quorum and not (runtime.awaits_restore and min(membership.voters) not in present):
         return "a majority of the voters is still running"
     return ""

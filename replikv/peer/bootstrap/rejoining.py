@@ -84,7 +84,8 @@ class Situation:
     """Whether the peer has seen a leader but has not yet applied the entry that records its incarnation in the
     membership. Until then, its hello does not include that entry's index."""
     leaderless: bool = False
-    """Whether the peer has had no leader for longer than an election takes. A leader without a quorum steps down."""
+    """Whether the peer has been without a leader for longer than an election takes. This can also apply to a former
+    leader, because a leader steps down when it loses its quorum."""
     silent: bool = False
     """Whether the peer was out of contact long enough for a leader to remove it."""
 
@@ -106,7 +107,7 @@ class Rejoin:
 
 
 Decision: TypeAlias = Rejoin | ReplikvError | None
-"""A Rejoin to rejoin the cluster, an error to stop with, or None to stay."""
+"""What a peer does next: rejoin the cluster (``Rejoin``), stop with the given error, or stay (None)."""
 
 
 def decide_on_removal(situation: Situation, message: str) -> Rejoin | ReplikvError:
@@ -137,18 +138,22 @@ def decide_on_refusal(situation: Situation, reason: str, message: str, *, recogn
         return None
     if situation.volatile or (situation.unused and (situation.replaces or situation.removed_before)):
         return Rejoin("the cluster still has this peer's record from before it lost its state")
-    # This applies even if the peer has followed a leader, because its replacement may have been in progress. If the
-    # newer incarnation is running, the leader refuses to hand the node id back.
+    # This applies even if the peer has followed a leader, because it may have been in the process of being replaced at
+    # the time. If the newer incarnation is running, the leader refuses to return the node id to this peer.
     if recognized and not situation.unused:
         return Rejoin("its disk was rolled back: the cluster has recorded a newer data directory for it", outdated=True)
-    # After an interrupted join, the other data directory may be this peer's own next incarnation.
+    # After an interrupted join, the data directory that the cluster has recorded may be the one that this peer itself
+    # was joining with.
     if situation.removed_before and situation.may_join and not situation.has_known_leader:
         return Rejoin("an earlier run stopped while this peer was rejoining")
     return WrongClusterError(message)
 
 
 def decide_on_rollback(evidence: str, *, one_of_two: bool) -> Rejoin | None:
-    """Decide how to react to a disk rollback. ``disk_rollback.py`` explains why one of two voters may stay."""
+    """Decide how to react to a disk rollback.
+
+    The peer may stay if the cluster has exactly two voters and it is one of them. ``disk_rollback.py`` explains why.
+    """
     return None if one_of_two else Rejoin(f"its disk was rolled back: {evidence}", outdated=True)
 
 

@@ -49,14 +49,15 @@ from replikv.storage.base import Storage
 __all__ = ["Seeder"]
 
 CHANGES_PER_STEP: Final = 256
-"""The number of keys deleted or history changes freed between two checkpoints (about a millisecond of work)."""
+"""How many keys to delete, or history records to free, before yielding to the event loop (about 1 ms of work)."""
 
 Seed = Callable[[], Awaitable[None]]
-"""A function that writes the new start of the log to the runtime's storage. The runtime must be stopped first."""
+"""A function that writes the snapshot from which the log restarts to the runtime's storage. The runtime must be stopped
+first."""
 
 
 class Seeder:
-    """Waits until this peer has to restart the log from a snapshot, to restore a backup or to recover the quorum."""
+    """Waits until this peer must restart the log from a snapshot, either to restore a backup or to recover quorum."""
 
     def __init__(
         self,
@@ -189,10 +190,12 @@ class Seeder:
         await _write(runtime, state, index, term, set(voters[: runtime.settings.voters_max]), records)
 
     async def _newest_state(self, runtime: Runtime) -> Replica:
-        """Return the state after this peer's entire log, or the backup's state if it has writes that the log lacks.
+        """Return the state that results from applying this peer's entire log.
 
-        Entries not known to be committed are included, because they may have been acknowledged. They may also have been
-        replaced by a later leader, so a log that is longer than the backup does not necessarily contain it.
+        If the backup has writes that the log lacks, return the backup's state instead.
+
+        Entries that are not known to be committed are applied too, because they may have been acknowledged. However, a
+        later leader may have replaced them, so even a log that is longer than the backup may lack some of its writes.
         """
         replica = runtime.replica
         await _apply_committed(runtime)
@@ -308,7 +311,8 @@ async def _write(
     write = Write(hard_state=HardState(term, NO_NODE, index), snapshot=metadata)
     await call_storage(storage, storage.write, [write])
     await call_storage(storage, storage.release, index)
-    storage.image.apply(write)  # done last, because the stopped runtime reads the image until it is replaced
+    # Update the image last, because the stopped runtime keeps reading it until a new runtime takes over.
+    storage.image.apply(write)
 
 
 async def _write_snapshot(storage: Storage, metadata: SnapshotMetadata, state: Replica) -> None:

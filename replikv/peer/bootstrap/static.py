@@ -45,12 +45,15 @@ class StaticBootstrap:
     """Tracks, on a peer without data, which of the listed members have reported being empty."""
 
     def __init__(self, node_id: str, membership: Membership, timeout_s: float, *, waits_for_all: bool) -> None:
-        """With ``waits_for_all``, bootstrap requires every listed member, and ``join_checked`` must be set first."""
+        """If ``waits_for_all`` is true, the cluster bootstraps only once every listed member has responded.
+
+        In that case, ``join_checked`` must also have been set.
+        """
         self._voters = membership.voters
         self._node_id = node_id
         self.waits_for_all = waits_for_all
-        # Maps each member that has data to whether it has applied the entry that records its own incarnation (and thus
-        # the incarnations of all initial members).
+        # The members that have data. Each value is whether that member has applied the entry that records its own
+        # incarnation. If so, it also knows the incarnations of all the initial members.
         self._with_data: dict[str, bool] = {}
         self._invited = False
         self.empty_members = {node_id}
@@ -82,7 +85,7 @@ class StaticBootstrap:
             self._check_complete()
 
     def accepts(self, message: Message, admitted_by: Callable[[str], bool]) -> bool:
-        """Return whether this peer may handle the message while it is still empty."""
+        """Return whether this peer, which has no data yet, may handle the message."""
         if not self.waits_for_all or not isinstance(message, RequestVote):
             return True
         self._invited |= message.pre_vote and message.term == 1 and message.sender == self.initiator

@@ -69,8 +69,8 @@ class LeaseClient:
     async def request(self, lease: int, *, renew: bool, deadline: float) -> tuple[float, int, int]:
         """Renew or query a lease on the leader. The caller must wake the driver. Cancellation is harmless.
 
-        Return the time at which the request was sent, the TTL in milliseconds granted from that time (0 if the lease
-        does not exist), and the remaining milliseconds according to the leader's clock.
+        Return three values: the time at which the request was sent; the granted TTL in milliseconds, counted from that
+        time (0 if the lease does not exist); and the milliseconds remaining according to the leader's clock.
         """
         request = QueuedRequest(lease, renew, trio.lowlevel.current_task(), deadline)
         self._waiting.append(request)

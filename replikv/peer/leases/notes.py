@@ -63,8 +63,9 @@ class NoteKeeper:
         """Call :meth:`LeaseNotes.claim` for the cluster that this peer has joined."""
         notes, admission = self._notes, self._admission()
         if notes is not None and self._host_id and self._claimed != (origin := admission.origin):
-            # Notes from an earlier release do not name their cluster. Trust them only on a durable host, which stays in
-            # the same cluster across an upgrade. Pods on earlier releases did not.
+            # Lease notes written by an earlier release do not record which cluster they belong to. Trust them only on a
+            # durable host, which stays in the same cluster across an upgrade. Pods that ran an earlier release did not
+            # stay in the same cluster.
             durable = is_durable(admission.attributes_of(self._host_id))
             await run_in_thread(partial(notes.claim, origin, trust_unnamed=durable), limiter=self._limiter)
             self._claimed = origin

@@ -53,16 +53,18 @@ from replikv.peer.network.protocol import LeaseRequests, LeaseResponses
 __all__ = ["LeaseServer"]
 
 ROUNDS_MAX: Final = 2
-"""The maximum number of concurrent rounds: one being confirmed, and one for requests that arrived since."""
+"""The maximum number of concurrent ReadIndex rounds. While one round is being confirmed, a second can serve the
+requests that arrived after the first one started."""
 REQUESTS_MAX: Final = 65_536
 """The maximum number of requests waiting for a round. Excess requests are dropped, and their senders retry them."""
 DEADLINES_PER_TICK: Final = 1024
-"""The maximum number of passed deadlines examined per tick (about a millisecond of work). Their leases may have been
-renewed since. Leases beyond this limit can still be renewed, whereas a proposed revocation cannot be withdrawn."""
+"""The maximum number of overdue deadlines to examine per tick (about a millisecond of work). A lease may have been
+renewed since its deadline was queued. Leases that are not examined yet can still be renewed, whereas a proposed
+revocation cannot be withdrawn."""
 REVOKES_PER_LEASE: Final = 16
 """The maximum number of REVOKE commands in flight for a single lease with many keys."""
 STALE_DEADLINES_MAX: Final = 64
-"""The number of leftover deadlines of deleted leases that may accumulate before a full scan removes them."""
+"""The number of stale deadlines, left behind by deleted leases, that may accumulate before a full scan removes them."""
 
 
 class Round(NamedTuple):
@@ -73,15 +75,17 @@ class Round(NamedTuple):
 
 
 class LeaseServer:
-    """The lease deadlines and pending requests for one term as the leader. Inactive on other peers.
+    """Holds the lease deadlines and pending requests for one leadership term. It is inactive unless this peer leads.
 
-    Invariant: the heap has one item for each number in ``_deadlines``, whose deadline is no later than the real one.
+    Invariant: the heap has one item for each lease number in ``_deadlines``. The deadline in that item is never later
+    than the lease's actual deadline.
     """
 
     def __init__(self, replica: Replica, stall_s: float, first_context: int) -> None:
         self._replica = replica
         self._stall_s = stall_s
-        # The context of the last round. Read barriers use a different range, and both sides ignore unknown contexts.
+        # The ReadIndex context (request id) of the last round. Read barriers take their contexts from a different
+        # range. This server and the read barriers each ignore contexts that they do not recognize.
         self._context = first_context
         self.reset()
 
@@ -94,12 +98,12 @@ class LeaseServer:
         self._last_tick_at = -math.inf
         # Maps lease numbers to deadlines, for leases whose REVOKE has been proposed but not yet applied.
         self._proposed: dict[int, float] = {}
-        # Maps each partially deleted lease's number to its key count when its REVOKE commands were proposed.
+        # For each partially deleted lease (by number), how many keys it had when its REVOKE commands were proposed.
         self._ending: dict[int, int] = {}
         self._revocations: list[int] = []
         self._waiting: list[tuple[str, LeaseRequests]] = []
         self._request_count = 0
-        # Rounds by context, in the order in which they started.
+        # Maps ReadIndex contexts to their rounds, oldest first.
         self._rounds: dict[int, Round] = {}
         # (index that must be applied, requests) pairs in ascending order.
         self._confirmed: deque[tuple[int, list[tuple[str, LeaseRequests]]]] = deque()
@@ -110,7 +114,7 @@ class LeaseServer:
     # -- requests ------------------------------------------------------------------------------------------------------
 
     def handle(self, sender: str, requests: LeaseRequests, now: float) -> None:
-        """Queue requests from ``sender`` that arrived before ``now``, and extend the leases that they renew."""
+        """Queue the sender's requests, and extend the leases that they renew. They must have arrived before ``now``."""
         if self._request_count + len(requests.items) > REQUESTS_MAX:
             return
         self._request_count += len(requests.items)
@@ -214,9 +218,9 @@ class LeaseServer:
     def _track_new_leases(self, now: float) -> None:
         leases = self._replica.map.leases
         numbers: Iterable[int] = range(self._newest + 1, leases.next_id)
-        # Look up the new numbers directly, because iterating to the end of the table is slow after many deletions.
-        # After a leader change or the first lease with a caller-chosen id, however, the range of new numbers is much
-        # larger than the table, so scan the table instead.
+        # Normally, look up each new lease by its number, because iterating to the end of the table is slow after many
+        # deletions. However, the range of new numbers can be much larger than the table. This happens after a leader
+        # change, or when a caller first chooses its own lease id. In that case, scan the table instead.
         if leases.next_id - self._newest > 2 * len(leases) + STALE_DEADLINES_MAX:
             numbers = [number for number in map(leases.number_of, leases.table) if number > self._newest]
         for number in numbers:
@@ -231,7 +235,10 @@ class LeaseServer:
     # -- revocation ----------------------------------------------------------------------------------------------------
 
     def _revoke_expired(self, now: float) -> None:
-        """Revoke leases that expired before the last confirmed round started. Later expiries need another round."""
+        """Revoke the leases that had already expired when the most recently confirmed ReadIndex round started.
+
+        Leases that expired later must wait for another round.
+        """
         leases, deadlines, heap = self._replica.map.leases, self._deadlines, self._heap
         self._due = False
         for _ in range(DEADLINES_PER_TICK):
@@ -274,10 +281,10 @@ class LeaseServer:
         self._revocations += [number] * min(max(1, commands), REVOKES_PER_LEASE)
 
     def take_revocations(self, most: int) -> list[int]:
-        """Return the numbers of the leases to revoke now, each repeated once per REVOKE command to propose.
+        """Return the numbers of the leases to revoke now. A number appears once for each REVOKE command to propose.
 
-        About ``most`` items are returned, and the rest are left for later. The commands for one lease are never split
-        up, so that either all or none of them are dropped.
+        The list is limited to roughly ``most`` items, and the rest are left for a later call. The commands for one
+        lease always stay together, so that either all or none of them are dropped.
         """
         waiting = self._revocations
         if not waiting:

@@ -31,7 +31,7 @@ from replikv.transport.base import Hello, Transport
 __all__ = ["LEADERLESS_TIMEOUTS", "AddressBook", "needs_connection"]
 
 NEWER_MAX: Final = 64
-"""The maximum number of nodes to dial that joined too recently to appear in this peer's log. The limit is higher than
+"""The maximum number of new members that this peer dials before they appear in its own log. The limit is higher than
 the number of members in a cluster."""
 
 
@@ -46,7 +46,8 @@ def needs_connection(membership: Membership, own: str, other: str, leader: str) 
         membership.is_voter(own)
         or membership.is_voter(other)
         or leader in (own, other)
-        or other not in membership.ids  # either it has a newer membership, or it must learn that it was removed
+        # A non-member either knows a newer membership than ours, or needs to be told that it was removed.
+        or other not in membership.ids
     )
 
 
@@ -69,8 +70,8 @@ class AddressBook:
         self._leaderless = False
         # Maps node ids to the hellos of nodes that became members at a log index that this peer has not applied yet.
         self._newer: dict[str, Hello] = {}
-        # Maps each removed member to the ticks left until its link is closed, which gives it time to release its
-        # leases. This is a countdown because ``_ticks`` is stale while the cluster is quiesced.
+        # Maps each removed member to the number of ticks left until its link is closed. The delay gives the member time
+        # to release its leases. This is a countdown because ``_ticks`` is stale while the cluster is quiesced.
         self._leaving: dict[str, int] = {}
         # The last known address of each node, used while this peer rejoins.
         self._last_known: dict[str, str] = {}
@@ -108,7 +109,7 @@ class AddressBook:
             self._dial(node_id, address)
 
     def _dial_newer(self, hello: Hello) -> None:
-        """Dial a node whose hello shows that it became a member after the end of our log.
+        """Dial a node if its hello shows that it was added by a log entry that this peer has not applied yet.
 
         That node may be the leader, and all the members that this peer knows about may be gone.
         """
@@ -149,7 +150,10 @@ class AddressBook:
         self._leaving.clear()
 
     def called_by(self, hello: Hello) -> None:
-        """Record the address of a peer that dials in during a rejoin, since every member may have moved by now."""
+        """Record the address of a peer that connects while this peer is rejoining.
+
+        The address is needed because every known member may have moved by now.
+        """
         has_room = (
             hello.node_id in self._last_known or len(self._last_known) < len(self._admission.membership.ids) + NEWER_MAX
         )
@@ -157,7 +161,10 @@ class AddressBook:
             self._last_known[hello.node_id] = hello.address
 
     def tick(self, ticks: int, leader: str, silent_ticks: int) -> None:
-        """Update the connections once per tick. ``silent_ticks`` is how long the last ``leader`` has been silent."""
+        """Update the connections. Called once per tick.
+
+        ``leader`` is the last known leader, and ``silent_ticks`` is the number of ticks since it was last heard from.
+        """
         self._ticks = ticks
         for node_id in list(self._leaving):
             self._leaving[node_id] -= 1
@@ -175,10 +182,11 @@ class AddressBook:
             self._update_dial_rates()
 
     def dial_senders(self, last_contact: Mapping[str, int]) -> None:
-        """Switch to the address in a member's hello if its frames arrive but the dialed address does not respond.
+        """Redial members that are sending frames to this peer but do not respond at the address being dialed.
 
-        A peer that is catching up applies outdated addresses. ``last_contact`` maps each member to the tick of its last
-        frame.
+        Each is dialed at the address in its hello instead. This is needed because a peer that is catching up applies
+        old log entries, which may contain outdated addresses. ``last_contact`` maps each member to the tick at which
+        its last frame arrived.
         """
         for hello in self._admission.moved():
             if last_contact.get(hello.node_id, -math.inf) >= self._ticks - 1 and not self.connected(hello.node_id):

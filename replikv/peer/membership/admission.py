@@ -71,7 +71,7 @@ prefix, so that the marker can be dropped when the member's next process connect
 RUN: Final = "run"
 """The attribute that distinguishes successive processes using one ephemeral directory. Not stored in the membership."""
 EPHEMERAL: Final = "ephemeral"
-"""The attribute that marks a member as gone permanently once its host is gone, whether or not it has a disk."""
+"""The attribute that marks a member as ephemeral: it is lost for good when its host goes away, even with a disk."""
 RECOVERS: Final = "recovers"
 """The attribute that holds how many seconds a member waits without a leader before taking part in quorum recovery."""
 STRANDED: Final = "stranded"
@@ -81,16 +81,17 @@ RECOVERED: Final = "recovered"
 BACKUP: Final = "backup"
 """The attribute that marks a member as having a backup location."""
 CATCHING_UP: Final = "catching-up"
-"""The attribute that marks a peer that may lack acknowledged writes. Its workers poll it. Sent in hellos only."""
+"""The attribute that indicates that a peer may still be missing acknowledged writes. The peer's workers poll this
+attribute. Sent in hellos only."""
 STORAGE: Final = "storage"
 """The attribute that holds a member's storage type: ``VOLATILE`` for memory, and absent for a disk."""
 VOLATILE: Final = "memory"
 ZONE: Final = "zone"
 """The attribute that holds a member's zone (``settings.zone``)."""
 LEASE: Final = "lease"
-"""The attribute that holds how long a member withholds its vote after responding to a leader, if
-``settings.lease_reads`` is on. The value gives both the election timeout in ticks and the tick length, because the
-actual time may be one tick shorter."""
+"""The attribute that holds a member's vote lease, which is how long it refuses to vote after responding to a leader.
+Present only if ``settings.lease_reads`` is on. The value includes both the election timeout in ticks and the tick
+length, because the actual duration may be one tick shorter than the timeout."""
 ANNOUNCEMENT_PREFIX: Final = "says:"
 """The name prefix of attributes that a member adds at run time (see ``announcements.py``)."""
 VERSION: Final = "version"
@@ -116,12 +117,12 @@ NAME: Final = "cluster"
 ORIGIN: Final = "origin"
 """The attribute that holds the cluster's origin. Empty until the peer learns it, and absent in earlier releases."""
 PARTNER: Final = "partner"
-"""The attribute in which each of exactly two voters reports the other's incarnation (see ``disk_rollback.py``). Sent in
-hellos only."""
+"""The attribute that each voter in a two-voter cluster uses to report the other voter's incarnation (see
+``disk_rollback.py``). Sent in hellos only."""
 INITIAL_MEMBERS: Final = "founders"
 """The attribute that lists the initial members for ``expect=`` (see ``initial_members.py``). Sent in hellos only."""
 SILENT: Final = "silent"
-"""The attribute that marks a removal as made by the leader because the member was unreachable."""
+"""The attribute that is set on a removal if the leader removed the member for being unreachable."""
 UNRECORDED: Final = frozenset(
     {CATCHING_UP, EMPTY, PREVIOUS_INCARNATION, INITIAL_MEMBERS, PARTNER, REJOINS, REPLACES, RUN, STRANDED}
 )
@@ -206,32 +207,34 @@ class Admission:
         self.origin = _origin_in(membership)
         """The cluster's origin, an id that is unique to this cluster. Empty until this peer learns it."""
         self.recovery = _recovery_in(membership)
-        """The last quorum recovery that a current member survived, or zeros if there was none."""
+        """The most recent quorum recovery recorded for any current member, or all zeros if there is none."""
         self.changes = 0
         """A counter that is incremented whenever the members or their attributes may have changed."""
         self.vote_leases_match = True
-        """Whether every admitted peer has the same vote lease (``LEASE``) as this peer. Every acknowledgement is
-        preceded by a hello, so this covers all peers that count toward a read lease."""
+        """Whether all admitted peers use the same vote lease duration (``LEASE``) as this peer. A peer always sends a
+        hello before it acknowledges anything, so this covers every peer that counts toward a read lease."""
         self.is_empty: Callable[[], bool] = lambda: False
         """Whether this peer has never voted and has no log."""
         self.applied_index = applied_index
         """The log index up to which the membership is known."""
-        # The applied index at startup, if this node was a member at that point. A node that was added by name is a
-        # member before its incarnation is bound.
+        # The applied index at startup, if this node was a member at that point. A node that was added by name is
+        # already a member before the membership records its incarnation.
         self._member_as_of = applied_index if identity.node_id in membership.members else 0
         # Each node's last hello. A member with a new address is dialed there immediately, and the leader records it.
         self._hellos: dict[str, Hello] = {}
-        # Maps each node id to (binding index, incarnation), as claimed in its last hello since this peer started. The
-        # index is 0 if the incarnation is not bound yet. Such a claim still counts, because a peer that loses its disk
-        # before it is bound must not come back with a different incarnation.
+        # Maps each node id to the (log index, incarnation) claimed in its latest hello since this peer started. The
+        # index is that of the entry that recorded the incarnation, or 0 if there is no such entry yet. A claim with
+        # index 0 still counts: a peer that loses its disk at that stage must not come back with another incarnation.
         self._claimed: dict[str, tuple[int, str]] = {identity.node_id: (0, identity.incarnation)}
-        # Maps each node id to the (index, incarnation) of its last binding in the log, committed or not. After a
-        # restart, elections happen before the log is applied, and a peer that lost its disk must not vote in them.
-        # Once a binding is applied, only the membership counts, because the member may have been removed since.
+        # Maps each node id to the (index, incarnation) of the last log entry that records its incarnation, committed
+        # or not. This is needed because elections after a restart happen before the log is applied, and a peer that
+        # lost its disk must not vote in them. Once the entry is applied, only the membership counts, because the member
+        # may have been removed since.
         self._logged: dict[str, tuple[int, str]] = {}
         # The index of the last entry in the log that may change the voters.
         self._voters_change_at = 0
-        # For each node whose last change in the log is a removal, whether it was removed as unreachable. Oldest first.
+        # Maps each removed node that has not been added back to whether it was removed for being unreachable. The
+        # oldest removal comes first.
         self._removed: dict[str, bool] = {}
 
     @property
@@ -274,8 +277,8 @@ class Admission:
     def accepts_data_from(self, node_id: str) -> bool:
         """Return whether a previously admitted peer would still be admitted, so that its data can be accepted.
 
-        A peer without an origin adopts the first sender's origin. It therefore never mixes data from two clusters, even
-        if both have admitted it.
+        If this peer does not know its origin (the cluster's unique id) yet, it adopts that of the first peer to send it
+        data. It therefore never mixes data from two clusters, even if both have admitted it.
         """
         hello = self._hellos.get(node_id)
         if self.is_superseded(node_id):
@@ -462,15 +465,16 @@ class Admission:
     def _has_foreign_binding(self, hello: Hello) -> bool:
         """Return whether an unrecognized peer's incarnation appears to have been recorded in another cluster's log.
 
-        Even without origins, two peers whose incarnations are recorded in different clusters never admit each other.
-        Each would need its incarnation recorded at a higher index than the other has applied, and each has applied at
-        least its own record.
+        Two peers whose incarnations are recorded in different clusters never admit each other, even if the clusters
+        have no origin (unique id). To be admitted, a peer's incarnation would have to be recorded beyond the other
+        peer's applied index. That cannot hold for both, because each has applied the entry that records its own.
         """
         bound = self._bound(hello.node_id)
         if bound is None and hello.node_id in self.membership.ids:
             return False  # a member that is connecting for the first time
         if hello.bound_index > self.applied_index:
-            return bool(self.origin)  # a later member would have received the origin with its first snapshot
+            # A member that joined this cluster later would have received the origin with its first snapshot.
+            return bool(self.origin)
         if bound is None or not hello.bound_index:
             return False
         # A peer on an earlier release would stop on any refusal other than a cluster mismatch, even if the refusal came
@@ -491,7 +495,7 @@ class Admission:
             return f"{Refused.NODE_ID}: another process runs as {node_id!r} in this cluster: give each its own node id"
         if node_id not in self.membership.ids and hello.bound_index <= self.applied_index:
             return self._non_member_reason(hello)
-        # The incarnation that is bound at the higher index is the newer one.
+        # Of two incarnations, the newer is the one that was recorded at the higher log index.
         # Before bootstrap, a member that restarts empty has lost nothing, and must not be locked out.
         claimed = None if self._waits_for_all and self.is_empty() else self._claimed.get(node_id)
         index, known = self._binding_against(node_id, hello.bound_index) or claimed or (0, hello.incarnation)
@@ -508,8 +512,8 @@ class Admission:
     def _non_member_reason(self, hello: Hello) -> str:
         fact = f"{hello.node_id!r} is not a member of this cluster as of entry {self.applied_index}"
         volatile = hello.attributes.get(STORAGE) == VOLATILE
-        # If the cause of the removal is no longer known, a new in-memory process may join, because it cannot know how
-        # long it was away. The same goes for a member that was dropped by quorum recovery.
+        # If the reason for the removal is no longer known, a newly started in-memory peer is allowed to join, because
+        # it cannot tell how long it was away. A member that was dropped by quorum recovery is allowed to join too.
         left_out = hello.bound_index < self.recovery.log_index
         silent = self._removed.get(hello.node_id, left_out or (volatile and not hello.bound_index))
         if silent and volatile and ORIGIN not in hello.attributes:
@@ -556,7 +560,8 @@ class Admission:
                 attributes[ORIGIN] = origin
             if NAME in record.attributes:
                 attributes.setdefault(NAME, record.attributes[NAME])
-            # Until a member is first recorded, each peer uses the address for it from its own configuration.
+            # Until a member's details have been recorded in the log, each peer takes that member's address from its
+            # own configuration.
             unrecorded = hello.address != record.address or bool(attributes and not record.attributes)
             change = MemberChange(
                 ChangeKind.UPDATE,
@@ -570,9 +575,10 @@ class Admission:
         return MembershipChange(tuple(changes)) if changes else None
 
     def _first_origin(self) -> str:
-        """Return the origin to assign to a cluster without one, or an empty string if a voter runs an earlier release.
+        """Return the origin (unique id) to propose for a cluster that does not have one yet.
 
-        The origin is derived from the oldest incarnation, so every leader of an existing cluster proposes the same one.
+        Return an empty string if any voter runs an earlier release. The origin is derived from the oldest incarnation
+        (the random id of a member's data directory), so every leader of an existing cluster proposes the same value.
         """
         for node_id in self.membership.voters - {self._identity.node_id}:
             attributes = self.attributes_of(node_id)
