@@ -178,7 +178,7 @@ class LeaseExistsError(ReplikvError):
 
 
 class LeaseExpiredError(ReplikvError):
-    """The lease or leadership held by a context manager was lost. In async code, the block's body was cancelled."""
+    """A context manager lost its lease or leadership. In async code, the ``async with`` block was cancelled."""
 
 
 class ClusterClosedError(ReplikvError, RuntimeError):
@@ -283,9 +283,9 @@ class AddressError(ReplikvError, OSError):
 
 
 class WrongClusterError(ReplikvError):
-    """The remote peer belongs to another cluster, or knows this node id under a different incarnation.
+    """The remote peer belongs to another cluster, or has recorded a different incarnation for this node id.
 
-    The latter happens after this peer has lost its disk.
+    An incarnation identifies a peer's data directory, so a mismatch occurs after this peer has lost its disk.
     """
 
 

@@ -53,23 +53,27 @@ Reading it with ``cluster.status()`` takes 20 µs, which is as long as building 
 """
 
 OPERATIONS_PER_SLICE: Final = 200
-"""The number of operations that one time slice, including the calls it starts, adds to the peer's count of its work.
+"""The amount added to the peer's operation counter for each time slice spent serving clients.
 
-This is a generous estimate. ``peer/placement.py`` uses the count to tell the peer's CPU time from the application's.
+This is a generous estimate that includes the calls started during the slice. ``peer/placement.py`` uses the counter to
+distinguish the CPU time used by the peer from that used by the application.
 """
 
 SLICE_KEYS: Final = 256
-"""The number of keys read per time slice, which takes less than a millisecond."""
+"""The number of keys to read before yielding to other tasks. Reading this many takes less than a millisecond."""
 
 FIRST_REVISION_KEY: Final = RESERVED_PREFIX + "first-change"
-"""A placeholder key that advances a new map to revision 1, where etcd starts.
+"""A placeholder key that is written to advance a new map to revision 1, which is etcd's initial revision.
 
-Clients treat revision 0 as "no revision". Deleting the key separately would consume another revision, so it is deleted
-together with the first put from a client.
+Clients treat revision 0 as "no revision". The key is deleted in the same transaction as the first put from a client,
+because deleting it separately would consume another revision.
 """
 
 NO_LEADER_TIMEOUT_S: Final = 3.0
-"""How long a stream that requires a leader may go without one before it fails. etcd uses three election timeouts."""
+"""How long the cluster may be leaderless before streams that require a leader fail.
+
+etcd waits for three election timeouts.
+"""
 
 COMPACTED: Final = "etcdserver: mvcc: required revision has been compacted"
 FUTURE_REVISION: Final = "etcdserver: mvcc: required revision is a future revision"
@@ -115,9 +119,10 @@ class Backend:
     ) -> None:
         self.cluster = cluster
         self.peer = cluster._open_peer()
-        """The internal peer object, for features that the public API lacks.
+        """The internal peer object, which provides features that the public API lacks.
 
-        These are announcing the gateway's URL to other members, negative lease IDs, and the oldest retained revision.
+        The gateway uses it to announce its URL to other members, to support negative lease IDs, and to look up the
+        oldest retained revision.
         """
         self.nursery = nursery
         """The nursery for tasks that are shared between calls."""
@@ -137,7 +142,7 @@ class Backend:
     def count_work(self) -> None:
         """Attribute one time slice of CPU time to the peer rather than to the application.
 
-        A leader whose application appears CPU-bound transfers leadership, and serving clients should not trigger that.
+        A leader transfers leadership if its application appears CPU-bound. Serving clients should not have that effect.
         """
         self.peer.supervisor.driver.placement.operations += OPERATIONS_PER_SLICE
 
@@ -180,10 +185,10 @@ class Backend:
 
     @property
     def compacted(self) -> int:
-        """The revision of the last compaction by etcd's definition, or 0 if there has been none.
+        """The compaction revision as etcd would report it, or 0 if the map has never been compacted.
 
-        etcd allows reads at that revision and watches that start from it. Such a watch includes the changes made at
-        that revision, so the map's history must start one revision earlier.
+        etcd allows both reads and watches at the compaction revision. A watch that starts there includes the changes
+        made in that revision, so the map's history must start one revision earlier.
         """
         floor = self.peer.replica.keyspace.floor
         return floor + 1 if floor else 0
@@ -191,9 +196,11 @@ class Backend:
     def check_retained(self, revision: int) -> None:
         """Raise GrpcError if etcd would report the revision as compacted, even though the map can still read it.
 
-        This applies to the revision just before a compaction (see :attr:`compacted`). The check is skipped while any
-        member runs an earlier release, recognized by its lack of support for announcements. Such a member's gateway
-        compacts the map to exactly the revision the client requested, and that revision must stay readable.
+        This applies to the revision just before a compaction (see :attr:`compacted`).
+
+        The check is skipped while any member runs a release too old to support announcements (see ``urls.py``).
+        Gateways of those releases compact the map to exactly the revision that the client requested, and that revision
+        must stay readable.
         """
         if 0 < revision < min(self.compacted, self.store.revision) and self.peer.announcements.supported_by_all():
             raise GrpcError(Status.OUT_OF_RANGE, COMPACTED)

@@ -162,7 +162,7 @@ class MaintenanceService:
         )
 
     async def _alarm(self, _: AlarmRequest) -> AlarmResponse:
-        """Report no alarms, because a write that would exceed one of the map's limits is simply rejected."""
+        """Return an empty alarm list. replikv rejects writes that exceed a limit without raising an alarm."""
         return AlarmResponse(header=self._backend.header())
 
     async def _defragment(self, _: DefragmentRequest) -> DefragmentResponse:

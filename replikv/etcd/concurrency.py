@@ -35,10 +35,16 @@ from replikv.etcd.rpc import (
 __all__ = ["ElectionService", "LockService"]
 
 ORPHAN_TTL_S: Final = 60.0
-"""The TTL of the lease granted to a contender that did not supply one. It is never renewed. etcd also uses 60 s."""
+"""The TTL of the lease that is granted automatically when a lock or campaign request has none.
+
+This lease is never renewed. etcd also uses 60 s.
+"""
 
 CLEANUP_TIMEOUT_S: Final = 2.0
-"""The timeout for deleting the key of a client that stopped waiting. After that, the key expires with its lease."""
+"""The timeout for deleting a client's key after the client stops waiting for a lock or election.
+
+If the deletion times out, the key remains until its lease expires.
+"""
 
 
 class LockService:
@@ -123,7 +129,7 @@ class ElectionService:
         return LeaderResponse(header=self._backend.header(), kv=self._backend.key_value(leader))
 
     async def _observe(self, request: LeaderRequest, send: Send[LeaderResponse]) -> None:
-        """Stream each new leader and the values it proclaims. A slow client receives only the latest."""
+        """Stream leader changes and proclaimed values. A slow client receives only the most recent update."""
         queue = _WaitQueue(self._backend, request.name)
         sent: Entry | None = None
         while True:
@@ -143,7 +149,7 @@ def _is_leader(leader: LeaderKey, key: str) -> Compare:
 
 
 class _WaitQueue:
-    """The contenders for one lock or election."""
+    """The queue of clients that are competing for one lock or election."""
 
     def __init__(self, backend: Backend, name: bytes) -> None:
         self._backend = backend
@@ -156,7 +162,7 @@ class _WaitQueue:
         return next(iter(self._contenders.all()), None)
 
     async def join(self, lease: int, value: bytes | None = None) -> Entry:
-        """Join the queue with this lease and wait to reach the front. The key is deleted if the wait is abandoned."""
+        """Add a key with this lease to the queue and wait until it is first. If the wait is abandoned, delete it."""
         self._backend.check_writable(self.prefix)
         if not lease:
             lease = await self._store.grant_lease(ORPHAN_TTL_S)

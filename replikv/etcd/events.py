@@ -1,4 +1,7 @@
-"""Changes to the map, encoded as etcd events. Watches on the same keys share a *feed* that encodes each event once."""
+"""Conversion of map changes to etcd events.
+
+Watches on the same keys share one reader, called a *feed*, so that each event is encoded only once.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +22,9 @@ __all__ = ["Batch", "BatchReader", "Feed", "Feeds", "WatchFilter"]
 
 BATCH_CHANGES: Final = 128
 BATCH_BYTES: Final = 128 * 1024
-"""The limits on a batch's number of changes and size, which amount to about a millisecond of work.
+"""The maximum number of changes and bytes in a batch. A full batch takes about a millisecond to process.
 
-Once either limit is reached, the batch ends as soon as the current revision is complete.
+A revision is never split, so a batch that reaches either limit still includes the rest of the current revision.
 """
 
 SUBSCRIBERS_PER_SLICE: Final = 1000
@@ -39,7 +42,7 @@ class WatchFilter(NamedTuple):
 
 @dataclasses.dataclass(slots=True)
 class Batch:
-    """The events, possibly none, between the previous batch and a given revision."""
+    """The events that occurred after the previous batch, up to and including ``revision``. A batch may be empty."""
 
     revision: int = 0
     events: EncodedChunks = dataclasses.field(default_factory=list)
@@ -77,7 +80,7 @@ class BatchReader:
                     key=key, start=start, stop=stop, since=self.revision, previous=previous
                 ) as changes:
                     self._changes = changes
-                    changes.request_progress()  # covers progress requests made while no watch was open
+                    changes.request_progress()  # in case progress was requested before this watch was opened
                     try:
                         async for change in changes:
                             async with self._backend.time_slice:
@@ -142,7 +145,10 @@ class Feed(BatchReader):
         self._subscribers: dict[Subscriber, trio.Event] = {}
 
     async def subscribe(self, subscriber: Subscriber) -> None:
-        """Deliver the batches after ``revision`` until the subscriber is full. If the feed fails, raise its error."""
+        """Deliver batches newer than ``revision`` until the subscriber has no room for more.
+
+        If the feed fails, raise its error.
+        """
         if self.error is None:
             dropped = self._subscribers[subscriber] = trio.Event()
             try:
@@ -178,11 +184,11 @@ class Feeds:
         self._backend = backend
         self._feeds: dict[WatchFilter, Feed] = {}
         self.ref_count = 0
-        """The total reference count of all feeds."""
+        """The number of watches that are using a feed, which is the sum of the feeds' reference counts."""
 
     @contextlib.contextmanager
     def using(self, watch_filter: WatchFilter) -> Iterator[Feed]:
-        """Yield the feed for this filter, starting it if necessary."""
+        """Yield the shared event reader for this filter, starting one if necessary."""
         feed = self._feeds.get(watch_filter)
         if feed is None or feed.error is not None:
             feed = self._feeds[watch_filter] = Feed(self._backend, watch_filter)

@@ -255,7 +255,10 @@ async def run_call(
 
 
 def _grpc_error(exc: Exception) -> GrpcError | None:
-    """Return the GrpcError that a handler raised, unwrapping exception groups, or None if there are other errors."""
+    """Return the GrpcError that a handler raised, unwrapping any exception groups around it.
+
+    Return None if the handler raised anything other than a single GrpcError.
+    """
     while isinstance(exc, ExceptionGroup) and len(exc.exceptions) == 1:
         exc = exc.exceptions[0]
     return exc if isinstance(exc, GrpcError) else None

@@ -1,7 +1,7 @@
 """Caches for HPACK header compression, since most calls have the same headers as the previous call.
 
-A header block with one byte per header consists solely of references to the connection's header table. Such a block
-does not modify the table, so it can be cached until some other block changes the table.
+If a header block uses only one byte per header, it consists solely of references to the connection's header table. Such
+a block does not modify the table, so it can be cached until some other block changes the table.
 """
 
 from __future__ import annotations

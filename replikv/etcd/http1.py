@@ -31,7 +31,7 @@ HEADERS_TIMEOUT_S: Final = 10.0
 """The timeout from the first byte of a request to the end of its headers."""
 
 IDLE_TIMEOUT_S: Final = 120.0
-"""The timeout between requests, and for a client that stops reading its response.
+"""How long to wait for a client to send its next request, or to resume reading a response.
 
 Go clients close idle connections after 90 s.
 """

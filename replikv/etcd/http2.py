@@ -43,7 +43,7 @@ STREAMS_MAX: Final = 1000
 """The maximum number of streams per connection. A client needs one for each lock it waits for, plus one to unlock."""
 
 STREAMS_PER_COUNT: Final = 100
-"""How many new streams may be opened before the open streams are recounted. In between, their number is estimated."""
+"""The number of new streams between exact counts of the open streams. Between counts, an estimate is used."""
 
 HEADERS_BYTES_MAX: Final = 16 * 1024
 """The size limit for a request's headers, compressed or not. gRPC libraries accept between 8 KiB and 16 KiB."""
@@ -63,18 +63,18 @@ LARGE_BYTES: Final = 256 * 1024
 RECEIVE_BYTES_MAX: Final = 64 * 1024
 
 OUTBOX_BYTES_MAX: Final = 128 * 1024
-"""The amount of unsent output on a connection at which its streams must wait before sending more data."""
+"""When a connection has this many unsent bytes, its streams must wait before sending more data."""
 
 UNREAD_BYTES_MAX: Final = 2 * OUTBOX_BYTES_MAX
-"""The amount of unsent output on a connection at which the server stops reading from the client.
+"""When a connection has this many unsent bytes, the server stops reading from the client.
 
-Streams stop sending at a lower limit, so only replies to pings and similar frames can add up to this much.
+Streams stop sending at a lower limit, so this one can only be reached through replies to pings and similar frames.
 """
 
 FRAMES_PER_SLICE: Final = 48
-"""The number of frames handled before other tasks get to run.
+"""The number of frames to handle before yielding to other tasks.
 
-A request consists of two frames and costs up to 0.1 ms. Requests in the same time slice share one consensus round.
+A request consists of two frames and takes up to 0.1 ms. Requests that are handled together share one consensus round.
 """
 
 BUDGET_FRAMES: Final = 1000
@@ -90,7 +90,7 @@ and window updates.
 BUDGET_PER_SENT: Final = 4
 
 HANDSHAKE_TIMEOUT_S: Final = 10.0
-"""The timeout for the TLS handshake. The client then has the same time again to send its first frames."""
+"""The timeout for the TLS handshake, and separately for receiving the client's first frames after it."""
 
 PING_AFTER_S: Final = 60.0
 """How long a connection may be idle before the server pings the client."""
@@ -129,7 +129,7 @@ class Http2Server:
         self.time_slice = time_slice or TimeSlice()
         """The lock held during each time slice of work."""
         self.buffered_bytes = 0
-        """Bytes received but not yet read by a handler, plus bytes sent by a handler but not yet read by a client."""
+        """The total number of request and response bytes that handlers and clients have yet to read."""
         self._tls = tls
         self._connections = 0
         self.log = get_logger("etcd")
@@ -246,7 +246,7 @@ class Http2Stream:
     async def receive_exactly(self, size: int) -> bytes:
         """Return the next ``size`` bytes, or fewer if the request body ends first."""
         while len(self._received) < size and not self._received_all:
-            self._acknowledge()  # the client may have used up its window
+            self._acknowledge()  # the client may have used up its flow-control window
             await self._arrived.park()
         data = bytes(self._received[:size])
         del self._received[:size]
@@ -351,7 +351,7 @@ class _Http2Connection:
         self.server = server
         self.peer = peer
         self.progress = trio.lowlevel.ParkingLot()
-        """Wakes tasks that are waiting to send, when the client reads data or enlarges its flow-control window."""
+        """Where senders wait until the client reads some data or enlarges its flow-control window."""
         self._stream = stream
         self._streams: dict[int, Http2Stream] = {}
         self._outbox = bytearray()
@@ -384,7 +384,7 @@ class _Http2Connection:
                 contextlib.suppress(*_DISCONNECT_ERRORS),
             ):
                 while await self._stream.receive_some(RECEIVE_BYTES_MAX):
-                    pass  # closing with unread data would discard data that we have sent
+                    pass  # closing a socket with unread input would discard our own output
 
     # -- receiving --
 
@@ -542,13 +542,13 @@ class _Http2Connection:
 
 
 class _H2State(h2.connection.H2Connection):
-    """The h2 state of one connection, with our limits in effect from the start."""
+    """An h2 connection state machine that enforces this server's limits from the first frame."""
 
     def __init__(self) -> None:
         super().__init__(
             h2.config.H2Configuration(
                 client_side=False,
-                validate_inbound_headers=False,  # validation accounts for a tenth of the cost of a call
+                validate_inbound_headers=False,  # validation would take 10% of each call's processing time
                 normalize_inbound_headers=False,
                 validate_outbound_headers=False,
                 normalize_outbound_headers=False,
@@ -579,7 +579,7 @@ class _H2State(h2.connection.H2Connection):
 
 
 class _FrameSplitter:
-    """Splits incoming data into batches of a few whole frames, one batch per time slice."""
+    """Splits incoming data into small batches of complete frames, so that other tasks can run between batches."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
@@ -605,7 +605,7 @@ class _FrameSplitter:
             end = at + FRAME_HEADER_BYTES + size
             if end > len(buffer):
                 break
-            if kind == GOAWAY_FRAME:  # drop it, or h2 would not let the client's remaining calls finish
+            if kind == GOAWAY_FRAME:  # hide GOAWAY from h2, which would not let the client's open calls finish
                 del buffer[at:end]
                 continue
             self._headers_bytes = size + (self._headers_bytes if kind == CONTINUATION_FRAME else 0)

@@ -100,7 +100,7 @@ class JsonApi:
             await _respond(exchange, 503, dump({"health": "false"}))
 
     def _rejection_reason(self, headers: Mapping[str, str]) -> str | None:
-        """Return a reason to reject the request if it may come from a web page, or None otherwise."""
+        """Return a rejection reason if the request may have come from a web page. Otherwise, return None."""
         host = headers.get(":authority", headers.get("host", "localhost")).lower()
         is_cross_origin = "origin" in headers and headers["origin"].lower() not in (f"http://{host}", f"https://{host}")
         if is_cross_origin or headers.get("sec-fetch-site") in ("cross-site", "same-site"):

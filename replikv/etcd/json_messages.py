@@ -23,14 +23,18 @@ TEXT_BYTES_MAX: Final = MESSAGE_BYTES_MAX * 3 // 2
 VALUES_MAX: Final = 5000
 """The maximum number of JSON values in a request.
 
-Each value takes a few microseconds to parse. The largest flat transaction that etcd accepts has about 2,000.
+Each value takes a few microseconds to parse. The largest non-nested transaction that etcd accepts contains about 2,000
+values.
 """
 
 READ_TIMEOUT_S: Final = 60.0
 """How long a client may stall in the middle of a request."""
 
 BYTES_PER_SLICE: Final = 2048
-"""The number of encoded bytes converted to JSON per time slice (up to 100 events). A single chunk is never split."""
+"""The number of protobuf bytes to convert to JSON before yielding to other tasks.
+
+This amounts to at most 100 events. A chunk is always converted in one piece, even if it is larger.
+"""
 
 _BASE64: Final = re.compile(r"[A-Za-z0-9+/_\r\n-]*+[=\r\n]*")
 _TOKENS: Final = re.compile(rb'\\.?|["{}\[,]', re.DOTALL)
@@ -42,7 +46,7 @@ def dump(value: object) -> str:
 
 
 async def to_text(kind: type[Message], response: Message | EncodedChunks, time_slice: TimeSlice) -> str:
-    """Convert a response to JSON. A large response is spread over many time slices."""
+    """Convert a response to JSON, yielding to other tasks periodically if the response is large."""
     chunks = response if isinstance(response, list) else [response.SerializeToString()]
     single: dict[str, str] = {}
     repeated: dict[str, list[str]] = {}
@@ -124,7 +128,7 @@ class JsonRequests:
         try:
             with trio.CancelScope() if may_pause else trio.move_on_after(READ_TIMEOUT_S):
                 data = await self._exchange.receive_some()
-                # No other task runs until the caller has scanned the new data, so the scan is in this time slice too.
+                # The caller scans the new data before any other task runs, so the scan counts as part of this slice.
                 async with limits.time_slice:
                     self._text += data
                     return bool(data)
@@ -146,9 +150,9 @@ def _parse(kind: type[Message], text: bytes) -> Message:
 def _known_fields(descriptor: Any, given: object) -> dict[str, Any]:
     """Keep only the fields that the message defines, renamed to our field names. etcd also ignores unknown fields.
 
-    protobuf has an option to ignore unknown fields, but it also turns an invalid enum name into the default value. In
-    addition, protobuf skips invalid Base64 characters, which could result in a write to a key the client did not
-    intend.
+    protobuf's own option for ignoring unknown fields is unsuitable, because it also replaces invalid enum names with
+    the default value. In addition, protobuf skips invalid Base64 characters, which could cause a write to the wrong
+    key.
     """
     if not isinstance(given, dict):
         raise TypeError(f"{descriptor.name} must be an object")

@@ -2,11 +2,15 @@
 
 A key that is valid UTF-8 is simply decoded. UTF-8 preserves code point order, so ranges are the same on both sides.
 
-Any other key is *escaped* to a str that sorts in the same position. The escaped key consists of the text before the
-first invalid byte, the greatest character that sorts below the remaining bytes, ``ESCAPE`` (which sorts after all real
-text), ``AFTER_MARKER``, and the remaining bytes decoded as Latin-1. If that greatest character would be
-``MAX_CODE_POINT``, it is omitted and the marker is ``TOP_MARKER``. A key that contains ``ESCAPE`` itself is escaped in
-the same way.
+Any other key is *escaped* to a str that sorts in the same position. The escaped key is the concatenation of:
+
+1. The text before the first invalid byte.
+2. The greatest character that sorts below the remaining bytes. This is omitted if it would be ``MAX_CODE_POINT``.
+3. ``ESCAPE``, which sorts after all real text.
+4. ``AFTER_MARKER``, or ``TOP_MARKER`` if the second part was omitted.
+5. The remaining bytes, decoded as Latin-1.
+
+A key that contains ``ESCAPE`` itself is escaped in the same way.
 """
 
 from __future__ import annotations
@@ -36,9 +40,10 @@ RESERVED_END: Final = "_replikv0"
 """The first key after the reserved range, since "0" follows "/" in ASCII."""
 
 GATEWAYS_PREFIX: Final = RESERVED_PREFIX + "gateways/"
-"""The prefix of the keys that store gateway URLs while the cluster has a member from an earlier release.
+"""The prefix of the keys that store gateway URLs for compatibility with members that run an earlier release.
 
-Such a member does not support announcements, which are the usual way to publish the URLs (see ``urls.py``).
+Members normally announce their URLs to each other without using the map, but earlier releases do not support this (see
+``urls.py``). These keys are used only while the cluster has such a member.
 """
 
 MAX_CODE_POINT: Final = "\U0010ffff"

@@ -72,7 +72,7 @@ class LeaseService:
         return LeaseGrantResponse(header=self._backend.header(), id=lease, ttl=ttl_s)
 
     async def _grant_negative(self, lease: int, ttl_s: int) -> int:
-        """Grant a lease with a negative ID. The first such lease upgrades the cluster's command format version."""
+        """Grant a lease with a negative ID, first upgrading the cluster's command format version if necessary."""
         peer = self._backend.peer
         if not peer.announcements.supported_by_all():
             raise GrpcError(

@@ -40,7 +40,10 @@ UINT32: Final = _Field.TYPE_UINT32
 """Annotation markers for integer fields that are not int64. An IntEnum class can also be used as a marker."""
 
 EMPTY: Final[Any] = None
-"""The default for a nested message field. It reads as an empty message; use ``HasField`` to check if it was sent."""
+"""The default value for a nested message field.
+
+An unset field appears as an empty message, so use ``HasField`` to check whether it was sent.
+"""
 
 _SCALARS: Final = {int: _Field.TYPE_INT64, bool: _Field.TYPE_BOOL, str: _Field.TYPE_STRING, bytes: _Field.TYPE_BYTES}
 

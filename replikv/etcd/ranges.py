@@ -20,9 +20,9 @@ _STRING_STARTS: Final = {
     for major in (2, 3)
     for info in range(28)
 }
-"""Maps the first byte of a CBOR-encoded string to the offset at which the string's content starts in a stored record.
+"""The offset of a string value's content within a stored record, keyed by the first byte of its CBOR encoding.
 
-This covers both byte strings and text strings (RFC 8949, 3.1).
+This covers both byte strings and text strings (RFC 8949, section 3.1).
 """
 
 _ORDERS: Final[dict[int, Callable[[Entry], Any]]] = {
@@ -48,10 +48,10 @@ def is_key_ordered(request: RangeRequest) -> bool:
 
 
 def read_entries(backend: Backend, keys: KeyRange, request: RangeRequest) -> Iterator[Entry]:
-    """Lazily iterate over the entries as of this call, or as of the request's revision.
+    """Return a lazy iterator over the entries at the requested revision, or at the current revision by default.
 
-    For a key-ordered request, these entries are the final result. Otherwise :func:`pick_entries` filters and sorts
-    them.
+    If the request is unfiltered and sorted by key, these entries are the final result. Otherwise, :func:`pick_entries`
+    filters and sorts them.
     """
     scope = len(backend.prefix)
     return (entry_of(key[scope:], record) for key, record in read_records(backend, keys, request))
@@ -62,7 +62,7 @@ def read_records(backend: Backend, keys: KeyRange, request: RangeRequest) -> Ite
     limit = request.limit if is_key_ordered(request) and request.limit > 0 else None
     reverse = is_key_ordered(request) and request.sort_order == SortOrder.DESCEND
     parts = backend.visible_ranges(keys)
-    entries = [  # a list, so that all scans start at the same revision
+    entries = [  # create all scans up front, so that they read the same revision
         backend.store._scan("", part.start, part.stop, reverse, None, _revision_of(request))
         for part in (reversed(parts) if reverse else parts)
     ]
@@ -92,7 +92,7 @@ def encode_records(backend: Backend, records: Iterable[tuple[str, Record]], *, k
 def pick_entries(
     backend: Backend, request: RangeRequest, entries: Iterable[Entry], count: int
 ) -> tuple[list[Entry], bool]:
-    """Filter, sort and limit the entries, in that order. Return them, and whether the limit truncated the result.
+    """Filter, sort and limit the entries, in that order. Return the result and whether it was truncated.
 
     ``count`` is the number of keys in the whole range.
     """

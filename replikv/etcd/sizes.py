@@ -17,9 +17,10 @@ A nested transaction shares the limit with the transactions that enclose it.
 """
 
 TOTAL_MAX: Final = 4096
-"""The limit on comparisons and operations across all branches.
+"""The maximum total number of comparisons and operations in a transaction, across all of its branches.
 
-Each one takes as little as two bytes to encode, and nested branches multiply their number.
+Even a small request can contain very many, because each takes as little as two bytes to encode and nesting multiplies
+the number of branches.
 """
 
 

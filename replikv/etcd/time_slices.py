@@ -10,9 +10,10 @@ __all__ = ["TimeSlice"]
 
 
 class TimeSlice:
-    """A lock to hold for about a millisecond at a time, around work that a client can request repeatedly.
+    """A lock that divides the work done for clients into time slices of about a millisecond.
 
-    ``on_acquire`` is called at the start of each time slice, for accounting.
+    Hold it during any work that a client can trigger repeatedly. ``on_acquire`` is called at the start of each time
+    slice, for accounting.
     """
 
     def __init__(self, on_acquire: Callable[[], None] = lambda: None) -> None:

@@ -47,7 +47,10 @@ BYTES_END: Final = b"\xff" * 16
 """The equivalent of ``TEXT_END`` for bytes."""
 
 LOCAL_KEYS_MAX: Final = 1024
-"""The maximum number of keys that a transaction may read from a range on the local replica. The read never yields."""
+"""The maximum number of keys in a range that a transaction reads from the local replica.
+
+The read blocks the event loop until it is complete.
+"""
 
 _OPERATORS: Final[dict[int, Operator]] = {
     rpc.CompareResult.EQUAL: "==",
@@ -112,7 +115,7 @@ class _Lowering:
         self._store = backend.store
         self.guards: list[Compare] = []
         self.required_keys: list[str] = []
-        """Keys that must already exist, because a put keeps their current value or lease."""
+        """Keys that must already exist, because the transaction puts them with ``ignore_value`` or ``ignore_lease``."""
 
     def transaction(self, request: rpc.TxnRequest) -> tuple[Txn, Callable[[TxnResult], rpc.TxnResponse]]:
         """Return the map transaction, and a function that converts its result to the etcd response."""
@@ -169,8 +172,8 @@ class _Lowering:
             return _NEVER  # as in etcd, even != is false for a missing key
         entry = self._store.entry(key)
         if not self._backend.values.is_json(key):
-            # The map orders two strs or two bytes values as etcd does. The extra comparison in ``guards`` checks that
-            # the value still has the same type when the transaction is applied.
+            # When both operands are str or both are bytes, the map compares them the same way etcd does. The extra
+            # comparison in ``guards`` checks that the value still has the same type when the transaction is applied.
             if type(entry.value) is str and entry.value < TEXT_END and (text := _text(operand)) is not None:
                 self.guards.append(Compare.value(key, "<", TEXT_END))
                 return [Compare.value(key, operator, text)]
@@ -263,7 +266,7 @@ class _Lowering:
             puts = self._backend.values.puts_keeping_value(entry, put)
         else:
             self.guards.append(Compare.version(key, "==", 0))
-            puts = [Put(key, None, KEEP)]  # fails if this branch is taken
+            puts = [Put(key, None, KEEP)]  # the key is missing, so this put fails if its branch runs
         steps: list[Operation] = [Get(key), *puts] if request.prev_kv else [*puts]
         if FIRST_REVISION_KEY in self._store:
             steps.append(Delete(FIRST_REVISION_KEY))

@@ -25,18 +25,21 @@ URL_TTL_S: Final = 30.0
 """How long a gateway's URL stays in the map after the gateway's process has died."""
 
 POLL_INTERVAL_S: Final = 1.0
-"""How often to check whether all members run a release that can publish gateway URLs without using the map."""
+"""How often to check whether any member runs an earlier release that needs gateway URLs to be stored in the map."""
 
 
 def urls_of(backend: Backend, node_id: str) -> list[str]:
-    """Return the URLs of a member's gateways that expose the same keys in the same way as this gateway."""
+    """Return the URLs of a member's gateways, including only those that clients can use in place of this gateway.
+
+    Such a gateway exposes the same keys in the same way.
+    """
     kind = _kind(backend)
     announced = {word.removeprefix(kind) for word in backend.peer.announcements.of(node_id) if word.startswith(kind)}
     return sorted(announced.union(backend.store.values(_prefix(backend, etcd_id(node_id)))))
 
 
 async def publish_url(backend: Backend, url: str, *, task_status: trio.TaskStatus[None]) -> None:
-    """Publish the URL in member lists until cancelled."""
+    """Advertise this gateway's URL in ``MemberList`` responses until cancelled."""
     announcements = backend.peer.announcements
     with announcements.announcing(_kind(backend) + url), contextlib.suppress(ClusterClosedError):
         task_status.started()

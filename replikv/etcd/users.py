@@ -40,7 +40,7 @@ _UNAUTHENTICATED_REQUESTS: Final = (
     rpc.MemberListRequest,
     rpc.StatusRequest,
 )
-"""Requests that need no authentication, as in etcd, because clients look for an endpoint before they log in."""
+"""The request types that need no authentication, as in etcd. Clients discover endpoints before they log in."""
 
 
 class Prefixes:
@@ -57,7 +57,7 @@ class Prefixes:
             return
         for prefix in self._prefixes:
             if key.startswith(prefix) and range_end != b"\0":
-                key = prefix[:-1] + bytes([prefix[-1] + 1])  # the first key past the prefix; UTF-8 never uses 255
+                key = prefix[:-1] + bytes([prefix[-1] + 1])  # the end of the prefix range (UTF-8 has no 0xFF byte)
                 if range_end <= key:
                     return
         raise _denied()
@@ -118,7 +118,7 @@ class Users:
 
     def authenticate(self, name: str, password: str) -> str:
         """Verify the password and return a new token. Raise GrpcError if authentication fails."""
-        if not self.enabled:  # on this error, clients continue without a token
+        if not self.enabled:  # clients that receive this error continue without a token
             raise GrpcError(Status.FAILED_PRECONDITION, "etcdserver: authentication is not enabled")
         name = name.encode().hex()
         user = self._users.get(name)
@@ -167,7 +167,7 @@ class Users:
             check_size(request)
         needed = user.reads if isinstance(request, rpc.LeaseTimeToLiveRequest) else user.writes
         for lease in _check_keys(user, request) - {0}:
-            with contextlib.suppress(LeaseExpiredError):  # the handler reports the missing lease
+            with contextlib.suppress(LeaseExpiredError):  # if the lease is missing, let the handler report it
                 for key in (await store.time_to_live(decode_lease(lease))).keys:
                     needed.check(encode_key(key))
 
@@ -211,7 +211,7 @@ def _check_keys(user: User, request: object) -> set[int]:
             user.reads.check(b"\0", b"\0")
         case rpc.LeaseLeasesRequest() | rpc.AlarmRequest():
             pass
-        case _:  # the request affects the whole map, such as a compaction
+        case _:  # compactions and other requests that affect the whole map
             raise _denied()
     return set()
 

@@ -36,7 +36,7 @@ The text for the key ``k`` is stored at ``JSON_TEXT_PREFIX + k``.
 """
 
 STALE_DELETE_BATCH: Final = 100
-"""The number of hidden keys deleted per transaction when cleaning up the original JSON texts of outdated values."""
+"""The number of hidden keys to delete per transaction when cleaning up JSON text that is no longer needed."""
 
 PREVIEW_BYTES: Final = 100
 """The number of bytes of a rejected value to include in the error message."""
@@ -79,27 +79,27 @@ class ValueCodec:
             return [put]
 
     def puts_keeping_value(self, entry: Entry, put: Put) -> list[Put]:
-        """Return the map puts for a client's put that keeps the key's current value."""
+        """Translate a put with ``ignore_value`` set into map puts that rewrite the key's current value."""
         text = self._text_of(entry) if self.is_json(entry.key) else None
         return _with_text(dataclasses.replace(put, value=entry.value), text)
 
     # -- original JSON texts -------------------------------------------------------------------------------------------
 
     def _text_of(self, entry: Entry) -> str | None:
-        """Return the original JSON text that a client wrote, or None if it matches the output of :func:`to_json`."""
+        """Return the JSON exactly as the client wrote it, or None if :func:`to_json` produces the same text."""
         store, name = self._store, JSON_TEXT_PREFIX + entry.key
         if name in store and (found := store.entry(name)).mod_revision == entry.mod_revision:
             return str(found.value)
         if entry.key in store and store.entry(entry.key).mod_revision == entry.mod_revision:
             return None
-        try:  # the entry is from a past revision, so its text may be in the history too
+        try:  # this is a historical entry, so look for its original JSON text in the history too
             past = list(store.entries(start=name, stop=name + "\0", revision=entry.mod_revision))
         except CompactedError:
             return None
         return str(past[0].value) if past and past[0].mod_revision == entry.mod_revision else None
 
     async def delete_stale_texts(self) -> None:
-        """Delete the stored JSON texts whose values have since been changed or deleted."""
+        """Delete the saved original JSON text of every value that has since been changed or deleted."""
         store = self._store
         stale = []
         for text in store.entries(JSON_TEXT_PREFIX):
@@ -110,7 +110,7 @@ class ValueCodec:
         for start in range(0, len(stale), STALE_DELETE_BATCH):
             batch = stale[start : start + STALE_DELETE_BATCH]
             unchanged = [Compare.mod_revision(text.key, "==", text.mod_revision) for text in batch]
-            await store.txn(unchanged, [Delete(text.key) for text in batch])  # on a conflict, a later pass retries
+            await store.txn(unchanged, [Delete(text.key) for text in batch])  # if this conflicts, a later call retries
 
 
 def _with_text(put: Put, text: str | None) -> list[Put]:

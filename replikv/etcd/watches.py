@@ -38,7 +38,7 @@ Above this limit, the client's watch stops receiving live events and later catch
 
 RESPONSES_PER_SLICE: Final = 128
 BYTES_PER_SLICE: Final = 512 * 1024
-"""The limits on how much a stream sends per time slice."""
+"""The maximum number of responses and bytes that a stream sends before it yields to other tasks."""
 
 FILTERS_MAX: Final = 16
 """The maximum number of filters read from a request. Only two filter types exist."""
@@ -88,7 +88,10 @@ class _Outbox:
         self._backend = backend
         self._waiting: deque[WatchResponse | _PendingEvents] = deque()
         self._appendable: dict[_Watch, _PendingEvents] = {}
-        """The queued responses that can still accept events, because no notice is queued after them."""
+        """Each watch's queued response to which more events can be appended.
+
+        Queuing a response without events clears this mapping, so that later events are sent after that response.
+        """
         self._added = trio.lowlevel.ParkingLot()
 
     def add_notice(self, response: WatchResponse) -> None:
@@ -154,11 +157,14 @@ class _WatchStream:
         self.feeds = feeds
         self.outbox = _Outbox(backend)
         self.progress_targets: dict[_Watch, int] = {}
-        """Maps each watch to the revision it must reach before the pending progress request is answered."""
+        """Maps each watch to a target revision. The client's progress request is answered once all are reached."""
         self._nursery = nursery
         self._context = context
         self._user: User | None = None
-        """The user, authenticated once at the first watch, because clients cannot renew an open stream's token."""
+        """The user who opened the stream.
+
+        Only the first watch request is authenticated, because a client cannot renew its token on an open stream.
+        """
         self._watches: dict[int, _Watch] = {}
         self._next_id = 0
 
@@ -235,7 +241,10 @@ class _WatchStream:
         self._answer_progress()
 
     def on_progress(self, watch: _Watch) -> None:
-        """Record that a watch advanced or was cancelled, and answer the progress request once no watch is behind."""
+        """Handle a watch advancing or being cancelled.
+
+        If the client is waiting for a progress response and no watch is still behind, queue that response.
+        """
         if watch in self.progress_targets and (watch.has_ended or watch.revision >= self.progress_targets[watch]):
             del self.progress_targets[watch]
             self._answer_progress()
@@ -268,12 +277,12 @@ class _Watch:
         self._progress_notify = request.progress_notify
         self._progress_due = False
         self._had_events = False
-        """Whether there have been any events since a progress notification was last due."""
+        """Whether this watch has had any events during the current progress notification interval."""
         self._reader: BatchReader | None = None
         self._drained = trio.lowlevel.ParkingLot()
 
     def request_progress(self) -> None:
-        """Request that ``revision`` be advanced to the latest revision."""
+        """Ask the reader for a batch, even an empty one, so that this watch advances to the latest revision."""
         if self._reader is not None:
             self._reader.request_progress()
 
@@ -294,7 +303,8 @@ class _Watch:
         async def catch_up(batch: Batch) -> bool:
             if not self.on_batch(batch):
                 await self._wait_drained()
-            # The feed's remaining revisions may have no events for this watch, so ask for a batch even if it is empty.
+            # Request a batch even if it would be empty. Otherwise this watch would never catch up with the shared feed
+            # if none of the remaining revisions affect its keys.
             self.request_progress()
             return self.revision < feed.revision
 
@@ -328,7 +338,7 @@ class _Watch:
         return self.waiting_bytes < WAITING_BYTES_MAX
 
     def on_dequeued(self, size: int) -> None:
-        """Record that ``size`` bytes of events have left the outbox."""
+        """Record that ``size`` bytes of events have been removed from the send queue."""
         self.waiting_bytes -= size
         if self._drained:
             self._drained.unpark_all()

@@ -1,7 +1,8 @@
 """An index of the keys that are currently attached to each lease.
 
 Most leases have one or two keys, but some have a very large number. A lease's keys are normally kept in a set. A large
-set is converted to a sorted structure, because sorting it would add milliseconds to every partial revoke command.
+set is converted to a sorted structure, because a large lease is revoked in several commands, and sorting the set would
+add milliseconds to each of them.
 """
 
 from __future__ import annotations

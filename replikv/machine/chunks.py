@@ -1,4 +1,4 @@
-"""Packing of items into snapshot chunks, which are limited in both size and item count.
+"""Helpers that pack items into snapshot chunks, limiting both the size and the item count of each chunk.
 
 The resulting chunks depend only on the items.
 """
@@ -11,7 +11,7 @@ from typing import Final
 __all__ = ["CHUNK_BYTES", "CHUNK_ITEMS", "pack_chunks", "split_chunks"]
 
 CHUNK_BYTES: Final = 64 * 1024
-"""The size at which a chunk is closed. Snapshots are written, sent and restored one chunk at a time."""
+"""The size at which a chunk is considered full. Snapshots are written, sent and restored one chunk at a time."""
 
 CHUNK_ITEMS: Final = 128
 """The maximum number of items per chunk. At 2 to 4 µs per item, a chunk takes well under 1 ms to build or read."""
@@ -20,7 +20,7 @@ CHUNK_ITEMS: Final = 128
 def pack_chunks(items: Iterable[bytes]) -> Iterator[bytes]:
     """Concatenate items into chunks. The same items always produce the same chunks.
 
-    For each empty item, an empty chunk is yielded. This gives the caller a chance to pause for other work.
+    An empty item produces an empty chunk, which gives the caller a chance to let other tasks run.
     """
     parts: list[bytes] = []
     size = 0

@@ -7,8 +7,8 @@ belong to a session.
 version, which the leader proposes once every member supports it. A replica that does not support the version stops at
 the UPGRADE, so all replicas that apply a command apply it identically.
 
-*Limits* are checked when a command is applied, so all replicas reject the same commands. If a new leader's settings
-differ from the current limits, it proposes them once as the new limits (``peer/cluster_settings.py``).
+*Limits* are checked when a command is applied, so all replicas reject the same commands. If a new leader is configured
+with different limits, it makes a one-time proposal to adopt them (``peer/cluster_settings.py``).
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ status for ranges with too many keys. Version 3 allows chosen ids of 2**63 and a
 negative."""
 
 DEFAULT_VERSION: Final = 2
-"""The highest command version that a cluster enables by default. Higher versions must be requested by a member.
+"""The highest command version that a cluster enables by default. A member must request any higher version.
 
 Few clusters need version 3, and while it is disabled, peers that do not support it can still join.
 """
@@ -134,7 +134,7 @@ class ReplicatedSettings:
 
 
 def encode_upgrade(versions: Versions) -> bytes:
-    """Encode an UPGRADE, which enables commands up to these versions. It never lowers a version."""
+    """Encode an UPGRADE command, which raises the active command versions to these. It never lowers a version."""
     return UPGRADE.pack(ClusterOperation.UPGRADE, *versions)
 
 
@@ -145,7 +145,7 @@ def decode_upgrade(data: bytes, offset: int) -> Versions:
 
 
 def encode_set_limits(limits: Limits) -> bytes:
-    """Encode a SET_LIMITS, which sets the limits for all later commands.
+    """Encode a SET_LIMITS command, which changes the limits for all later commands.
 
     Existing data is kept, even if it exceeds the new limits.
     """
