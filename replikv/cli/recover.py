@@ -108,7 +108,7 @@ def _format_plan(survivor: Survivor, members: Membership) -> str:
         ]
     risks += [
         "If a majority of the voters can still be started, start them instead of recovering.",
-        "If another survivor's log ends at a higher term, or in the same term at a higher index, recover that one.",
+        "If another survivor's log ends later (higher term, or same term and higher index), use that survivor instead.",
     ]
     return f"""\
 {survivor.directory} is the directory of {node_id!r}.

@@ -60,7 +60,7 @@ def add_run(commands: Commands) -> None:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--data-dir", type=Path, metavar="DIR", help="the peer's data directory (required)")
-    parser.add_argument("--config", type=Path, metavar="FILE", help="a TOML file with these arguments")
+    parser.add_argument("--config", type=Path, metavar="FILE", help="read arguments from this TOML file")
     parser.add_argument("--etcd", metavar="HOST:PORT", help="serve etcd clients at this address")
     parser.add_argument(
         "--json",

@@ -36,7 +36,7 @@ META_LOST: Final = (
 DAMAGED: Final = """\
 Data changed after it was synced to disk. Either a disk, controller or memory failed, or the files were edited.
 This was not caused by an interrupted write, which leaves a different pattern.
-The damaged entries may have been acknowledged, so nothing is removed or guessed, and the peer refuses to start.
+The damaged entries may have been acknowledged, so the peer refuses to start rather than drop or guess at them.
 """.splitlines()
 
 OLD_SNAPSHOT_DAMAGED: Final = (
@@ -101,7 +101,7 @@ def _format_report(result: Verification) -> str:
 def _summary(result: Verification) -> str:
     identity, recovered = result.identity, result.recovered
     if identity is None:
-        known = f" A peer started to join, with incarnation {result.incarnation}." if result.incarnation else ""
+        known = f" A peer began joining with incarnation {result.incarnation}." if result.incarnation else ""
         what = "has no readable meta file" if result.damage else "does not belong to a peer yet"
         return f"{result.directory} {what}.{known}"
     lines = [

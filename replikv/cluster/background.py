@@ -19,7 +19,7 @@ class BackgroundTasks:
 
     def __init__(self) -> None:
         self._functions: dict[str, Callable[[], Awaitable[object]]] = {}
-        # Notifies the running cluster of a new function. Safe to call from any thread.
+        # Tells the running cluster that a function has been added. Safe to call from any thread.
         self._wake: Callable[[], None] = lambda: None
         self._log = get_logger("cluster")
 

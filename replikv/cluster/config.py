@@ -123,7 +123,7 @@ class ClusterConfig:
 
     @property
     def may_bootstrap(self) -> bool:
-        """Whether this peer would be one of the initial members if the cluster does not exist yet."""
+        """Whether this peer is allowed to bootstrap a new cluster, as one of its initial members."""
         return self.members is not None and self.node_id in self.members if self.join else True
 
     @property

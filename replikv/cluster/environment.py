@@ -145,7 +145,7 @@ def _add_defaults(arguments: dict[str, Any]) -> None:
         if arguments["address"] is None and name not in (members or ()):
             names = f" ({', '.join(members)})" if members else ""
             raise ConfigurationError(
-                f"the node {name!r} has no address; set {PREFIX}ADDRESS to where other hosts can reach it, or"
+                f"the node {name!r} has no address; set {PREFIX}ADDRESS to one that other hosts can reach, or"
                 f" {PREFIX}NODE to one of the names in {PREFIX}MEMBERS{names}"
             )
     if arguments["data_dir"] is None:

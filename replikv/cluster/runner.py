@@ -51,7 +51,7 @@ __all__ = ["Runner", "block_error"]
 
 
 class Runner(ProcessLocal):
-    """Holds a Cluster's configuration, and its runtime state since it was last started."""
+    """Holds a Cluster's configuration and the runtime state of its most recent run."""
 
     def __init__(self, config: ClusterConfig) -> None:
         self._config = config
@@ -59,9 +59,10 @@ class Runner(ProcessLocal):
         self._startup = Startup(config, local_dir=Path(STATE_DIR, LOCAL_NODE_DIR))
         self._bindings = Bindings()
         self._background_tasks = BackgroundTasks()
-        # Whether this is a single-host cluster of workers, whose address is stored in its data directory.
+        # Whether this is a cluster of workers on a single host. Such a cluster stores its address in its data
+        # directory.
         self._is_local = False
-        # Whether this runner is for the peer that all workers on a host share, rather than for a worker's own peer.
+        # True if this runner runs the peer that a host's workers share, and False if it runs a worker's own peer.
         self._is_hosted = False
         # Each task's open ``async with`` blocks, innermost last. None marks a block that did not start the peer.
         self._blocks: dict[trio.lowlevel.Task, list[RunningBlock | None]] = {}
@@ -71,7 +72,8 @@ class Runner(ProcessLocal):
 
     def _reset(self) -> None:
         """Reset the runtime state to its initial values."""
-        # With ``workers``, the runner for the host's shared peer. This process may run it alongside its own peer.
+        # With ``workers``, the runner for the peer that the host's workers share. This process may run that peer in
+        # addition to its own.
         self._host_runner: Runner | None = None
         # Whether to stop this process's web server if the peer fails.
         self._stops_server = False
@@ -119,7 +121,7 @@ class Runner(ProcessLocal):
         if self._forked:
             raise forked_error()
         if self._thread is None or not self._thread.is_responsive(self._settings.election_timeout_s):
-            return False  # the other peers have elected a new leader by now
+            return False  # not started, or unresponsive for long enough that a new leader has been elected
         if self._host_runner is not None and self._host_runner._leads():
             return True
         return self._peer is not None and self._peer.monitor.is_leader
@@ -149,7 +151,7 @@ class Runner(ProcessLocal):
         """Discard the state of the previous run, and mark the cluster as running."""
         self._check_caller()
         if self._running:
-            raise ClusterClosedError("this cluster is already running; use it as it is, or enter it with 'async with'")
+            raise ClusterClosedError("this cluster is already running; use it directly, or enter it with 'async with'")
         if self._thread is None and self._scope.cancel_called:
             self._scope = trio.CancelScope()
             raise ClusterClosedError("this cluster was shut down before it started")
@@ -227,7 +229,10 @@ class Runner(ProcessLocal):
         return self._thread is not None and not self._ended.is_set()
 
     def _check_caller(self) -> None:
-        """Raise an error unless the caller is running under trio and, if the peer is running, in its event loop."""
+        """Raise an error unless the caller is running under trio.
+
+        While the peer is running, the caller must also be in the same event loop as the peer.
+        """
         if self._thread is not None and self._running:
             self._thread.check()
         check_trio()
@@ -263,12 +268,13 @@ class Runner(ProcessLocal):
     async def shutdown(self) -> None:
         """Shut the peer down, and wait until all acknowledged writes are on disk and its tasks have finished.
 
-        If you call this inside an ``async with`` block, the body keeps running without the cluster unless it holds a
-        lease, so exit the block yourself. Repeated calls do nothing. If the cluster has never been started, the next
-        attempt to start it raises ClusterClosedError. If this call is cancelled, the peer still shuts down.
+        If you call this inside an ``async with`` block, exit the block yourself afterwards. Unless the block holds a
+        lease, its body keeps running without the cluster. Repeated calls do nothing. If the cluster has never been
+        started, the next attempt to start it raises ClusterClosedError. If this call is cancelled, the peer still shuts
+        down.
 
-        From another thread, use ``trio.from_thread.run(cluster.shutdown)``, passing ``trio_token=`` unless trio started
-        that thread.
+        From another thread, use ``trio.from_thread.run(cluster.shutdown)``. If trio did not start that thread, also
+        pass ``trio_token=``.
         """
         self._check_caller()
         self._scope.cancel()
@@ -349,7 +355,7 @@ class RunningBlock:
         nursery = await manager.__aenter__()
         try:
             await nursery.start(self._run_for_block, nursery.cancel_scope)
-            if self._failure is None:  # otherwise the failure is what cancelled this scope, and it is raised below
+            if self._failure is None:  # a failure also cancels this scope; in that case, raise the failure below
                 await trio.lowlevel.checkpoint_if_cancelled()
         except BaseException:
             self._scope.cancel()
@@ -377,7 +383,7 @@ class RunningBlock:
 
     def _outlive_body(self) -> None:
         """Shield the peer from outside cancellation, because shielded cleanup in the body may still use the cluster."""
-        # If a cancellation is already pending, it has reached the peer's tasks and it is too late to shield.
+        # If a cancellation is already pending, the peer's tasks have received it, so shielding them would not help.
         if trio.current_effective_deadline() > -math.inf:
             self._scope.shield = True
 
@@ -405,8 +411,8 @@ class RunningBlock:
     ) -> bool:
         """Wait for the peer to stop.
 
-        If the body raised an exception, it is passed to the nursery only if it is a cancellation, because the nursery
-        would wrap any other error in an exception group.
+        If the body was cancelled, pass the cancellation on to the nursery. Other exceptions are not passed on, because
+        the nursery would wrap them in an exception group.
         """
         manager, self._nursery_manager = self._nursery_manager, None
         assert manager is not None
@@ -446,7 +452,7 @@ def own_error(error: BaseException) -> BaseException | None:
 
 
 class _Started:
-    """A trio task status that runs a callback just before the first ``started()`` call, and ignores later calls."""
+    """A trio task status that runs a callback and then forwards ``started()``. Repeated calls are ignored."""
 
     def __init__(self, task_status: trio.TaskStatus[None], before: Callable[[], None]) -> None:
         self._task_status: trio.TaskStatus[None] | None = task_status

@@ -56,8 +56,8 @@ class Startup:
         self._transport = config.transport
         # Created now, so that an invalid secret raises immediately.
         self._tcp = TcpTransport(secret=config.secret) if config.transport is None else None
-        # A snapshot of the state machine's initial state, used to reset it on a restart, or the exception raised while
-        # taking that snapshot. None until the cluster is first started.
+        # A snapshot of the state machine's initial state, used to reset the state machine on a restart. If taking the
+        # snapshot failed, this holds the exception instead. It is None until the cluster is first started.
         self._first_state: list[bytes] | Exception | None = None
         self._host_peer = host
         self._local_dir = local_dir
@@ -70,7 +70,10 @@ class Startup:
         return self._data_dir
 
     def prepare(self) -> None:
-        """Prepare for a start, resetting the state machine and transport on a restart. Raises ConfigurationError."""
+        """Prepare to start the peer. On a restart, reset the state machine and the transport.
+
+        Raises ConfigurationError.
+        """
         machine = self._config.machine
         if self._first_state is None:
             self._find_data()
@@ -109,7 +112,10 @@ class Startup:
         )
 
     async def open_storage(self) -> Storage:
-        """Open the storage, and initialize it unless this peer must join. Raises ConfigurationError or StorageError."""
+        """Open the storage. New storage is initialized, unless this peer has to join an existing cluster.
+
+        Raises ConfigurationError or StorageError.
+        """
         storage: Storage
         if self._data_dir is None:
             storage = VolatileStorage(SYSTEM.get().new_id)
@@ -148,7 +154,11 @@ class Startup:
         return disk
 
     def _initialize(self, storage: Storage) -> None:
-        """Prepare the first start by generating an incarnation and writing the identity and initial membership."""
+        """Initialize new storage with this peer's identity and the initial membership.
+
+        The identity includes a newly generated incarnation, which distinguishes this peer from earlier peers with the
+        same node id.
+        """
         node_id = self._config.node_id
         if node_id is None:
             raise ConfigurationError(f"node_id is missing: {self._data_dir} is empty, and the first start needs one")
@@ -231,7 +241,10 @@ class Startup:
         return Peer(Supervisor(storage, transport, peer_config, machine=config.machine, lease_notes=self._lease_notes))
 
     def _empty_warning(self) -> str:
-        """Return the warning to log if a multi-host cluster starts empty, or "" for a single-host cluster."""
+        """Return the warning to log when a cluster starts without any data.
+
+        Single-host clusters get no warning, so the result is an empty string for them.
+        """
         hosts = {address.rpartition(":")[0] for address in (self._config.members or {}).values()}
         if len(hosts) < 2 and not self._config.expect:
             return ""

@@ -21,7 +21,7 @@ ANSWER_TIMEOUT_S: Final = 30.0
 """The timeout for a response. A healthy peer responds within ``Settings.request_timeout_s``."""
 
 GREETING_TIMEOUT_S: Final = 10.0
-"""The timeout for the greeting, which the peer sends immediately after accepting a connection."""
+"""The timeout for the peer's first line, which it sends immediately after accepting a connection."""
 
 
 class NoPeerError(UnavailableError):

@@ -27,10 +27,10 @@ INLINE_VALUE_BYTES: Final = 1_000
 """The size of the largest encoded value that is included in a listing."""
 
 SLICE_KEYS: Final = 500
-"""The number of keys scanned before yielding to other tasks, which takes less than a millisecond."""
+"""The number of keys to scan before yielding to other tasks. Scanning this many takes less than a millisecond."""
 
 SEARCH_TIMEOUT_S: Final = 0.1
-"""The time limit for one search call, after which it returns the key to resume from."""
+"""The time limit for one search call. A call that reaches the limit returns the key at which to resume the search."""
 
 CONTENDERS_MAX: Final = 500
 """The maximum number of contenders (holders and waiters) examined for each kind of lock."""
@@ -74,7 +74,10 @@ async def search(store: Store, text: str, start: str, limit: int) -> dict[str, A
 
 
 async def holders(store: Store) -> list[dict[str, Any]]:
-    """Return every lock, leadership or similar primitive that is held, with its holders and number of waiters."""
+    """Describe each lock, election or similar primitive that is currently held.
+
+    Each description gives the holders and the number of waiters.
+    """
     found = []
     for kind, prefix in KINDS.items():
         queues: dict[str, list[tuple[int, str, Any]]] = {}
@@ -104,9 +107,9 @@ def _first(items: Iterator[T], count: int) -> Iterator[T]:
 
 
 def _count_holders(kind: str, contenders: list[str]) -> int:
-    """Return how many contenders at the front of the queue hold the lock.
+    """Return the number of clients that hold the lock. Holders are at the front of the queue, followed by waiters.
 
-    A semaphore's limit is known only to its holders, so all of its contenders are counted.
+    For a semaphore, everyone in the queue is counted, because only its holders know its limit.
     """
     if kind == "semaphore":
         return len(contenders)

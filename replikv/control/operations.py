@@ -43,7 +43,7 @@ from replikv.store.leadership import candidates
 __all__ = ["Operations", "call"]
 
 PAGE_S: Final = 0.001
-"""How long to collect keys for one page of results before yielding to other tasks."""
+"""How long to spend collecting keys for one page of results before yielding to other tasks."""
 
 PROGRESS_INTERVAL_S: Final = 0.2
 """The interval at which a backup reports its current size."""
@@ -177,9 +177,9 @@ class Operations:
         return [self._masked(describe_record(key, record)) for record in versions(self._cluster.store, key, limit)]
 
     async def holders(self) -> Sequence[dict[str, Any]]:
-        """Return the held leaderships, elections, locks and semaphores with their holders, from the local replica.
+        """List the locks, semaphores, elections and leader roles that are currently held, and who holds them.
 
-        Those created in a scoped store (``store.scoped``) are not included.
+        The result comes from the local replica. It omits anything created in a scoped store (``store.scoped``).
         """
         return await holders(self._cluster.store)
 
@@ -202,7 +202,7 @@ class Operations:
         self._cluster._bindings.check({key: store._value(key, from_json(value)) for key, value in values.items()})
 
     def _masked(self, found: dict[str, Any]) -> dict[str, Any]:
-        """Redact the values and size of an entry or change if its key holds a secret."""
+        """If a secret is stored under the key of this entry or change, redact its values and its size."""
         if not self._cluster._bindings.hides(found["key"]):
             return found
         if found.get("kind", "put") == "put":
@@ -238,7 +238,7 @@ class Operations:
         await self._hold(name, f"locks/{name}/", ttl_s, from_json(owner), wait, heartbeat_s)
 
     async def lead(self, name: str, ttl_s: float = 10.0, wait: bool = True, heartbeat_s: float | None = None) -> None:
-        """Like ``lock``, but acquire the leadership that ``cluster.leading(name)`` would acquire."""
+        """Like ``lock``, but become the leader for ``name``, as ``cluster.leading(name)`` does."""
         await self._hold(name, candidates(name), ttl_s, self._cluster.status().node_id, wait, heartbeat_s)
 
     async def _hold(
@@ -318,8 +318,8 @@ class Operations:
     async def stranded_state(self) -> dict[str, Any] | None:
         """Stream a snapshot of this replica in Base64 chunks, then return the peer's status.
 
-        This serves a worker process that cannot join the cluster because there is no quorum. Return None without
-        streaming anything if this peer has no data or can reach a quorum.
+        A worker process calls this when it cannot join the cluster because there is no quorum. If this peer has no data
+        or can reach a quorum, return None without streaming anything.
         """
         status, replica = await self.status(), self._cluster._open_peer().replica
         reached = [member["reachable"] for member in status["members"].values() if member["role"] == "voter"]
@@ -341,7 +341,7 @@ class Operations:
             nursery.start_soon(self._report_size, Path(path))
             try:
                 backup = await self._cluster.backup(path, local=local)
-            except ReplikvError as exc:  # the nursery would wrap it in an ExceptionGroup
+            except ReplikvError as exc:  # re-raised below, so that the nursery does not wrap it in an ExceptionGroup
                 failure = exc
             nursery.cancel_scope.cancel()
         if failure is not None:
@@ -358,8 +358,8 @@ class Operations:
 
         while True:
             await trio.sleep(PROGRESS_INTERVAL_S)
-            # Ignore errors: either the finished file was just renamed, or the client disconnected, in which case all of
-            # its calls are about to be cancelled.
+            # Errors are safe to ignore. Either the backup just finished and its file was renamed, or the client
+            # disconnected and all of its calls are about to be cancelled.
             with contextlib.suppress(OSError, trio.BrokenResourceError, trio.ClosedResourceError):
                 await self._send(await run_in_thread(size))
 

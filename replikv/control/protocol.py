@@ -79,7 +79,10 @@ def short_path(path: Path) -> Iterator[str]:
 
 
 def control_path(data_dir: Path | None, setting: str) -> Path | None:
-    """Resolve ``Settings.control_socket`` to a path. Return None if there is none or Unix sockets are unsupported."""
+    """Resolve ``Settings.control_socket`` to a path.
+
+    Return None if the peer has no control socket, or if the platform does not support Unix sockets.
+    """
     if not setting or not hasattr(socket, "AF_UNIX"):
         return None
     path = Path(setting) if data_dir is None else data_dir.absolute() / setting

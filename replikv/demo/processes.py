@@ -55,7 +55,7 @@ class Notifier:
         arrival.set()
 
     async def wait_until(self, condition: Callable[[], bool]) -> None:
-        """Wait until the condition is true, rechecking it after each report."""
+        """Wait until the condition is true, rechecking it whenever a child process sends a report."""
         while not condition():
             await self._arrival.wait()
 
@@ -94,7 +94,7 @@ class MemberProcess:
         self.seen = list(history)
         """The changes received by the process's watch, in order, including those received before a restart."""
         self.seen_at = 0.0
-        """When the last change was reported, according to trio's clock."""
+        """The time, on trio's clock, at which the process last reported a change from its watch."""
         self._options = {"root": str(root), "node_id": node_id, "members": members, "since": self.position}
         self._log = root / f"{node_id}.log"
         self._notifier = notifier

@@ -210,7 +210,7 @@ class Story:
         return [self._processes[node_id] for node_id in NODE_IDS if node_id in self._processes]
 
     def _follower(self, leader: str) -> MemberProcess:
-        """Return a follower. Every call returns the same follower as long as both it and the leader are running."""
+        """Return a follower. The result stays the same as long as that follower and the leader are both running."""
         return next(process for process in self._running() if process.node_id != leader)
 
     async def _wait_leader(self, above_term: int) -> tuple[str, int, float]:

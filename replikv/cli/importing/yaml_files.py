@@ -22,7 +22,7 @@ _MAP: Final = "tag:yaml.org,2002:map"
 _MERGE: Final = "tag:yaml.org,2002:merge"
 
 _KEYS_MAX: Final = 10_000
-"""The limit on the number of keys, to which one key per character of the file is added.
+"""The base limit on the number of keys. The actual limit is this number plus the file's length in characters.
 
 Without a limit, YAML aliases could expand a few lines into billions of keys.
 """

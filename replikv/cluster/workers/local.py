@@ -27,7 +27,7 @@ __all__ = ["LocalCluster", "acquire_local_slot"]
 HOST: Final = "127.0.0.1"
 
 RANGES: Final = range(10240, 19968, 128)
-"""The first port of each candidate range. They lie above common server ports and below the ephemeral port range."""
+"""The first port of each candidate range. All ranges lie above common server ports and below the ephemeral ports."""
 
 FORMAT: Final = 1
 
@@ -84,7 +84,10 @@ def _write(path: Path, fields: dict[str, Any]) -> None:
 
 
 def _reserve_range(data_dir: Path, held: contextlib.ExitStack) -> int:
-    """Find a free port range and return its first port, which stays bound so that other projects skip this range."""
+    """Find a range of free ports and return the first one.
+
+    That port stays bound, so that other clusters on this host skip the range.
+    """
     start = zlib.crc32(os.fsencode(data_dir)) % len(RANGES)  # usually the same range as last time
     firsts = list(RANGES)
     for first in firsts[start:] + firsts[:start]:

@@ -58,12 +58,18 @@ TAKEOVER_S: Final = 0.05
 """How often a worker that is disconnected from the host's peer tries to take over running that peer."""
 
 VACANT_S: Final = 10.0
-"""How often to scan for free slots. If a slot is free in two consecutive scans, its member is removed, which happens
-before ``doctor()`` would report it as missing. A worker that takes the slot later joins like any new worker."""
+"""How often to scan for worker slots that no process holds.
+
+If a slot is free in two consecutive scans, the member that used it is removed from the cluster. This happens before
+``doctor()`` would report the member as missing. A worker that takes the slot later joins like any new worker.
+"""
 
 SPARE_PORTS: Final = 200
-"""The size of the fallback port range for one member's workers. Workers normally use the ports just above the member's
-own port, and use the fallback range if that would collide with another member on the same host."""
+"""The number of fallback ports for one member's workers.
+
+Workers normally use the ports just above the member's own port. They use the fallback ports if another member on the
+same host has a port in that range.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -130,9 +136,9 @@ class WorkerSlots:
         return Startup(config, lease_notes=notes, host=HostPeer(self._node_id, self._address))
 
     def _shift(self, number: int) -> int:
-        """Return the offset of a slot's port from the port of the host's peer.
+        """Return the number to add to the port of the host's peer to get a worker slot's port.
 
-        The offset is the slot number, unless the workers' ports would run into another member's port on this host.
+        This is the slot number, unless the workers' ports would collide with another member's port on this host.
         """
         host, own = parse_address(self._address)
         ports = sorted(
@@ -237,7 +243,7 @@ def all_slots_free(data_dir: Path) -> bool:
 
 
 async def is_taken_over(data_dir: Path) -> bool:
-    """Return whether another worker took over the host's peer after this process stopped it."""
+    """Return whether another worker is now running the host's peer, which this process has stopped running."""
     await trio.sleep(4 * TAKEOVER_S)
     with (
         contextlib.suppress(OSError),

@@ -110,7 +110,10 @@ ASK_S: Final = 0.25
 
 
 async def start_worker(nursery: trio.Nursery, peer: Peer, socket: Path) -> Peer:
-    """Start the peer, and return once it has joined or has copied the state of the host's peer via ``socket``."""
+    """Start a worker's peer, and wait until it can serve reads.
+
+    It can do so once it has either joined the cluster or copied the state from the host's peer via ``socket``.
+    """
     waiting = WaitingPeer(peer, nursery)
     nursery.start_soon(waiting.run)
     with waiting.copying:
@@ -124,9 +127,9 @@ async def start_worker(nursery: trio.Nursery, peer: Peer, socket: Path) -> Peer:
 
 
 async def _copy(peer: Peer, path: Path) -> Status | None:
-    """Copy the state of the host's peer into ``peer``, and return the status of the host's peer.
+    """Copy the state from the host's peer into ``peer``, and return the status that the host's peer reported.
 
-    Returns None if the host's peer has a quorum, so that no copy is needed, or if it has no data.
+    Return None if the host's peer has no data, or if it has a quorum, in which case no copy is needed.
     """
     restorer, received = peer.replica.restorer(), b""
     try:
