@@ -39,8 +39,8 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         self._blocks: OpenBlocks[AsyncioBlock[object]] = OpenBlocks()
         # The task that runs the peer after ``start``.
         self._peer_task: asyncio.Task[None] | None = None
-        # The peer task that ``run`` most recently awaited. If it is still the current peer task, the next ``run`` calls
-        # ``start`` again.
+        # The value of ``_peer_task`` that ``run`` most recently awaited. If ``_peer_task`` has not changed since, the
+        # next call to ``run`` calls ``start`` again.
         self._awaited_task: asyncio.Task[None] | None = None
 
     @classmethod

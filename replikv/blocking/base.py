@@ -90,7 +90,10 @@ class Wrapper(BaseWrapper[Caller, WrappedT]):
         manager: Callable[[], AbstractAsyncContextManager[Any]],
         wrap: Callable[[Caller, Any, threading.Event], Any] | None = None,
     ) -> ThreadBlock[Any]:
-        """Adapt one of the trio object's context managers for threads. ``wrap`` converts the value that it yields."""
+        """Adapt one of the trio object's context managers for use in a thread.
+
+        If ``wrap`` is given, it converts the value that the context manager yields.
+        """
         return ThreadBlock(self._caller, timeout_s, manager, wrap)
 
 
@@ -139,8 +142,8 @@ class LeaseBase(HeldWrapper[replikv.Lease]):
 class RecipeWrapper(Wrapper[WrappedT]):
     """A wrapper around a recipe, such as a lock.
 
-    It lets the recipe track which thread holds it, so that a thread that acquires it twice gets an error, not a
-    deadlock.
+    The wrapper lets the recipe track which thread holds it. A thread that tries to acquire the recipe twice therefore
+    gets an error instead of deadlocking.
     """
 
     __slots__ = ()

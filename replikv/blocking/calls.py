@@ -46,11 +46,14 @@ class Caller(BaseCaller):
         super().__init__(settings)
         self._users: set[object] = set()
         self.lazy_start: Callable[..., object] | None = None
-        """For a cluster that starts on first use, the function that starts it. None once it has started here."""
+        """The function that starts the cluster on first use, if any. Reset to None once it starts in this process."""
         self.starting = threading.local()
         """Thread-local state whose ``now`` attribute is true while this thread is starting the cluster."""
         self.is_child = False
-        """Whether this process was forked while its parent was running the cluster, which starts on first use."""
+        """Whether this process was forked from a parent that was running the cluster.
+
+        This only applies to clusters that start on first use.
+        """
         # The cancel scopes of calls that run until the cluster closes.
         self._cancel_on_close: list[trio.CancelScope] = []
 
@@ -171,9 +174,9 @@ class Caller(BaseCaller):
     @overload
     def relay(self, callback: Callable[[Any], object]) -> Callable[[Any], Awaitable[None]]: ...
     def relay(self, callback: Callable[[Any], object] | None) -> Callable[[Any], Awaitable[None]] | None:
-        """Return a function for the peer loop that runs the callback in a worker thread and waits for it to finish.
+        """Wrap a callback so that the peer loop can await it while it runs in a worker thread.
 
-        The function stops waiting when the cluster closes, because the callback itself may be closing the cluster.
+        The wrapper stops waiting when the cluster closes, because the callback itself may be closing the cluster.
         """
         if callback is None:
             return None
@@ -185,7 +188,7 @@ class Caller(BaseCaller):
             try:
                 for argument in arguments:
                     callback(argument)
-            except BaseException as exc:  # returned to keep the worker thread's frames out of the traceback
+            except BaseException as exc:  # return it, to keep the worker thread's frames out of the traceback
                 return as_failure(exc)
             return None
 
@@ -270,7 +273,7 @@ class ThreadBlock(AbstractContextManager[T], Generic[T]):
         self._block = block
         try:
             value = caller.call(self._timeout_s, block.enter, (self._entry,))
-            if (expiry := block.expiry()) is not None:  # this thread did not run until after the lease expired
+            if (expiry := block.expiry()) is not None:  # the lease expired before this thread resumed
                 raise expiry
             self._entry.begin()
             return cast("T", value) if self._wrap is None else self._wrap(caller, value, lost)

@@ -115,7 +115,8 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         self._caller.forget_parent()
         ClusterBase.__init__(self, self._wrapped, self._caller)
         self._caller.lazy_start = self.start
-        # Reading a settings object passed to ``Cluster.bind`` cannot start the cluster, so start it in the background.
+        # Settings objects bound with ``Cluster.bind`` need a running cluster, but reading them does not start it.
+        # Start it in the background instead.
         if self._wrapped._bindings:
             timer = threading.Timer(AFTER_FORK_S, self._start_in_background)
             timer.daemon = True
@@ -267,7 +268,8 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
             WrongThreadError: an event loop is running in the calling thread.
         """
         if self in _lazy_clusters and asyncio._get_running_loop() is not None:
-            with ThreadPoolExecutor(1) as pool:  # ASGI servers import the application inside their loop, before serving
+            # An ASGI server imports the application from inside its event loop, before it starts serving requests.
+            with ThreadPoolExecutor(1) as pool:
                 pool.submit(self.start, timeout_s=timeout_s).result()
             return
         if self._run.has_ended:

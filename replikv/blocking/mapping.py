@@ -46,8 +46,8 @@ class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]
 
         Args:
             mapping: a mapping, or an iterable of key-value pairs.
-            lease: the lease to attach all the keys to, as in ``put``. With ``KEEP``, the limit on the number of keys is
-                a third of the usual one.
+            lease: the lease to attach all the keys to, as in ``put``. With ``KEEP``, an update can contain only a third
+                as many keys as usual.
             timeout_s: how long to wait before raising TimeoutError, in which case the update may still take effect.
             values: additional keys and values.
 
@@ -100,7 +100,10 @@ class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]
 
 
 class _View(Generic[T]):
-    """A view of a range's keys, values or items, in key order. Each use of the view reads a single revision."""
+    """A view of the keys, values or items in a range, in key order.
+
+    Each operation on the view reads the map at a single revision.
+    """
 
     __slots__ = ()
     _scan: Callable[[], Iterator[T]]

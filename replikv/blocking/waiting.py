@@ -17,7 +17,10 @@ _listeners: Final[set[threading.Thread]] = set()
 """The threads that are waiting for changes or for a ``lost`` event without a timeout."""
 
 _alone_since: Final[dict[threading.Thread, float]] = {}
-"""Maps each thread in ``_listeners`` to the time when it first found that only such threads keep the program alive."""
+"""Maps each thread in ``_listeners`` to the time when its grace period began.
+
+The grace period begins when the thread notices that only threads in ``_listeners`` are keeping the program alive.
+"""
 
 
 @contextlib.contextmanager
@@ -38,7 +41,7 @@ def listening() -> Iterator[None]:
 def exit_if_only_listeners_remain() -> None:
     """Raise SystemExit in this thread if the program is exiting and only threads marked by :func:`listening` remain.
 
-    The thread first gets a grace period of ``STEP_S`` to receive the program's final changes.
+    The thread first gets a grace period of ``STEP_S``, so that it can receive the last changes that the program made.
     """
     main, thread = threading.main_thread(), threading.current_thread()
     # Some Python versions join executor threads before they mark the main thread as stopped.
@@ -82,7 +85,10 @@ class ClusterLostEvent(LostEvent):
         self._has_ended = has_ended
 
     def is_set(self) -> bool:
-        """Return whether the peer has failed. In a non-daemon background thread, a clean shutdown also counts."""
+        """Return whether the peer has failed.
+
+        In a background thread that is not a daemon thread, also return True after a clean shutdown.
+        """
         return super().is_set() or (
             self._should_stop_waiting() and threading.current_thread() is not threading.main_thread()
         )

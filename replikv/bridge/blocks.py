@@ -116,7 +116,7 @@ class Block:
 
         The result is infinity if the context manager holds no lease.
         """
-        # A forked child's leases belong to its parent process, and an exiting process is revoking its leases.
+        # In a forked child, the leases belong to the parent. In an exiting process, they are being revoked.
         if self.peer_loop.forked or self.peer_loop.exiting:
             return 0.0 if self._leases else math.inf
         self.peer_loop.yield_gil()
@@ -147,8 +147,9 @@ class Block:
         The caller waits for :meth:`wait_ended` inside this context manager. ``lost`` is true if ``error`` is the
         cancellation that this block requested.
 
-        Yields whether the outcome depends on the peer loop. If it does not, the caller should not wait for a stalled
-        loop, and the stall error is suppressed or replaced by the lease's expiry error.
+        Yields whether the caller needs a result from the peer loop. If not, the caller should give up waiting when the
+        loop is stalled. The resulting error is then suppressed or, if a lease has expired, replaced by that lease's
+        error.
         """
         expiry = self.expiry() if error is None or lost else None
         if lost or expiry is not None:
@@ -163,7 +164,7 @@ class Block:
         except (UnavailableError, OutcomeUnknownError, ClusterClosedError) as exc:
             if exc is self._error or (needs_result and not isinstance(exc, UnavailableError)):
                 raise
-            if needs_result:  # the stalled loop never started the wait, but the body's exit was already reported
+            if needs_result:  # the loop stalled before it ran ``wait_ended``, but ``leave`` has already been called
                 stall = self.peer_loop.stall_detector.stall(math.inf)
                 raise OutcomeUnknownError(
                     f"the with block has exited, but its cleanup has not finished: {stall}", (0, 0)

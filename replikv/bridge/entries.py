@@ -48,7 +48,7 @@ class BlockEntry:
         jobs = (frame for frame in stack if frame.f_globals.get("__name__") == "concurrent.futures.thread")
         self._runner: object = asyncio_task() or next(jobs, threading.current_thread())
         self.enclosing = tuple(entry for entry in _entries.get() if entry._encloses(self, stack))
-        """The records of the ``with`` blocks and calls that enclose this one, and therefore cannot exit before it."""
+        """The records of the enclosing ``with`` blocks and calls, which cannot exit before this block or call does."""
 
     def _encloses(self, other: BlockEntry, stack: list[FrameType]) -> bool:
         frame = self._frame
@@ -78,7 +78,7 @@ class OpenBlocks(Generic[T]):
 
     def __init__(self, guessed: Callable[[T], None] = lambda _: None) -> None:
         self._guessed = guessed
-        # Maps each block to the statement and the thread or task that entered it, oldest first.
+        # Maps each block to a pair: its ``with`` statement, and the thread or task that entered it. Oldest block first.
         self._blocks: dict[T, tuple[object, object]] = {}
         # Maps each exiting block to the frame of the ``__exit__`` call that claimed it.
         self._leaving: dict[T, FrameType] = {}
@@ -129,7 +129,10 @@ def _is_manager(frame: FrameType) -> bool:
 
 
 def _enters_for_caller(frame: FrameType) -> bool:
-    """Return whether the frame belongs to a wrapping context manager, so that the ``with`` body is in a caller."""
+    """Return whether the frame belongs to a context manager that wraps another one.
+
+    If so, the body of the ``with`` statement is further up the call stack.
+    """
     return _is_manager(frame) or (_is_generator(frame) and frame.f_back is not None and _is_manager(frame.f_back))
 
 
@@ -138,6 +141,9 @@ def _is_generator(frame: FrameType) -> bool:
 
 
 def _statement(method: FrameType) -> object:
-    """Return the frame or the wrapping context manager that called ``__enter__`` or ``__exit__``."""
+    """Return an object that identifies the ``with`` statement behind an ``__enter__`` or ``__exit__`` call.
+
+    This is the calling frame or, if the call came from another context manager, that context manager.
+    """
     caller = method.f_back
     return caller.f_locals.get("self", caller) if caller is not None and _is_manager(caller) else caller

@@ -42,19 +42,22 @@ __all__ = ["NO_ARGUMENTS", "POLL_INTERVAL_S", "Call", "CallCancelledError", "Pee
 T = TypeVar("T")
 
 NO_ARGUMENTS: Final[Mapping[str, Any]] = {}
-"""The shared empty mapping for calls without keyword arguments, which most calls are."""
+"""An empty mapping shared by all calls that have no keyword arguments, which is the common case."""
 
 IDLE_TASKS_MAX: Final = 1024
 """The maximum number of idle tasks kept for reuse by later calls."""
 
 EXIT_TIMEOUT_S: Final = 30.0
-"""How long process exit waits for clusters that were not closed."""
+"""How long an exiting process waits for clusters that were not closed to shut down."""
 
 POLL_INTERVAL_S: Final = 0.1
 """How often a caller whose deadline has passed checks whether the loop is stalled."""
 
 GIL_YIELD_S: Final = 0.002
-"""How long an application thread sleeps to let a late peer loop run. This happens at most once per ``LATE_S``."""
+"""How long an application thread sleeps so that the peer loop can run when it has fallen behind.
+
+Such a sleep happens at most once every ``LATE_S`` seconds.
+"""
 
 
 class CallCancelledError(Exception):
@@ -134,7 +137,10 @@ class PeerLoop:
         self.exiting = False
         """Whether the process is exiting, in which case context managers exit without waiting for their bodies."""
         self.awaited_bodies: set[trio.Event] = set()
-        """One event for each ``with`` body that a cancelled context manager is waiting for. Set when the body exits."""
+        """An event for each ``with`` body that is still running after its context manager was cancelled.
+
+        The context manager waits for the event, which is set when the body exits.
+        """
         self._started = threading.Event()
         # The exception that prevented the loop from starting.
         self._failure: Exception | None = None
@@ -243,10 +249,10 @@ class PeerLoop:
         self.call_soon(cancel)
 
     def abandon_if_stalled(self, call: Call) -> ReplikvError | None:
-        """Abandon the call and return its error if its deadline has passed and the loop is stalled.
+        """If the call's deadline has passed and the loop is stalled, abandon the call and return the error to raise.
 
-        Call this every ``POLL_INTERVAL_S``. Two consecutive checks must see the stall, because if the whole process was
-        suspended, the loop is about to resume and will report a more precise result.
+        Call this every ``POLL_INTERVAL_S``. The stall must be detected twice in a row, because it may only mean that
+        the whole process was suspended. In that case the loop is about to resume and will report a more precise result.
         """
         stalled = time.monotonic() >= call.deadline and self.stall_detector.late_s > STALL_S
         call._stalls = call._stalls + 1 if stalled else 0
@@ -295,8 +301,9 @@ class PeerLoop:
     def check_running(self) -> None:
         """Raise ClusterClosedError if the loop has stopped.
 
-        If it stopped because the process is exiting, only daemon threads remain, and Python terminates those silently.
-        They block here until that happens, because an exception would print a traceback that nobody could handle.
+        If the loop stopped because the process is exiting, any remaining background threads are daemon threads. They
+        block here until Python silently terminates them, because an exception that nobody can handle would only print
+        a traceback.
         """
         if self._ended:
             if self.exiting and threading.current_thread() is not threading.main_thread():
@@ -349,7 +356,7 @@ class PeerLoop:
             self.switch_tuner.restore()
 
     async def _sleep(self) -> None:
-        """Sleep until there are callers to wake."""
+        """Sleep until a caller needs to be woken up."""
         self._sleeper = trio.lowlevel.current_task()
 
         def abort(_: object) -> trio.lowlevel.Abort:
@@ -359,7 +366,7 @@ class PeerLoop:
         await trio.lowlevel.wait_task_rescheduled(abort)
 
     def wake_later(self, wake: Callable[[], object]) -> None:
-        """Schedule a wakeup callback to run after this loop iteration, in which more calls may finish.
+        """Schedule a wakeup callback to run after this loop iteration, so that more calls can finish first.
 
         The callback must not raise.
         """

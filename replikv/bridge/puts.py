@@ -1,4 +1,7 @@
-"""A fast path for plain puts from asyncio or threads that avoids a trio task, which would cost as much as the put."""
+"""A fast path for simple ``put`` calls made from asyncio or from threads.
+
+It avoids running the call in a trio task, which would cost as much as the put itself.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +23,8 @@ __all__ = ["begin_put"]
 class _Put(Proposal):
     """A put that is proposed directly, without a trio task.
 
-    The ``task`` attribute holds the application's :class:`Call` instead, and this object acts as that call's cancel
-    scope.
+    The ``task`` attribute holds the application's :class:`Call` in place of a task. This object acts as the cancel
+    scope for that call.
     """
 
     __slots__ = ("end",)

@@ -61,7 +61,7 @@ class SharedRun:
         await trio.lowlevel.checkpoint_if_cancelled()
         while (run := self._current_run(peer_loop)) is not None and run.scope.cancel_called:
             await run.ended.wait()
-        if run is None and self._run is None and self._cluster._running:  # replikv.testing is already running it
+        if run is None and self._run is None and self._cluster._running:  # already started by replikv.testing
             yield self._cluster._ended
             return
         if run is None:

@@ -6,9 +6,9 @@ wakes up. This restarts the interval each time, so the peer thread can starve fo
 
 The interval is process-wide. It is shortened in two steps, each only for as long as it is needed:
 
-1. The first step applies while the process holds a lease or has a settings object passed to ``Cluster.bind``, which the
-   application reads without calling into replikv. This step is taken in advance, because a starved thread cannot change
-   the interval.
+1. The first step applies while the process holds a lease or has bound a settings object with ``Cluster.bind``. (The
+   application reads such an object without calling into replikv.) This step is taken in advance, because a starved
+   thread cannot change the interval.
 2. The interval is shortened by one more step whenever the loop runs late while other threads are CPU-bound. This is
    undone when those threads go idle.
 """
@@ -30,10 +30,10 @@ from replikv.store.leases import held_leases
 __all__ = ["LATE_S", "SwitchIntervalTuner"]
 
 INTERVALS_S: Final = (math.inf, 0.0002, 0.00002)
-"""The maximum GIL switch interval at each step of shortening. See docs/busy.md for the overhead."""
+"""The upper limit on the GIL switch interval at each step, longest first. See docs/busy.md for the overhead."""
 
 LATE_S: Final = 0.03
-"""The delay after which the peer loop counts as running late.
+"""How far behind schedule the peer loop must be before it is considered late.
 
 For comparison, a single purely CPU-bound thread delays the loop by 5 ms at a time.
 """
@@ -42,7 +42,7 @@ CHECK_INTERVAL_S: Final = 1.0
 """How often to check whether the application is still CPU-bound."""
 
 LAST_STEP_S: Final = 5.0
-"""How long to keep the shortest GIL switch interval before trying the next longer one again.
+"""How long to keep the shortest GIL switch interval before trying to go back to the previous, longer interval.
 
 The shortest interval is expensive when several threads are CPU-bound.
 """
@@ -71,7 +71,8 @@ class SwitchIntervalTuner(trio.abc.Instrument):
         self._vetoes = 0
         self.calls = 0
         """The number of calls so far, incremented by the peer loop."""
-        # The index into INTERVALS_S that the loop's lateness calls for, and the time when that index last increased.
+        # The index into INTERVALS_S that is needed because the loop has been running late, and the time when that index
+        # last increased.
         self._needed = 0
         self._needed_at = 0.0
         self._step = 0
@@ -84,7 +85,10 @@ class SwitchIntervalTuner(trio.abc.Instrument):
 
     @contextlib.contextmanager
     def for_cluster(self, allowed: bool, bindings: Sized) -> Iterator[None]:
-        """Register a running cluster while the context is active. Any cluster can veto changing the interval."""
+        """Register a running cluster for the duration of the ``with`` block.
+
+        The switch interval is left unchanged while any cluster is registered with ``allowed`` set to false.
+        """
         self._vetoes += not allowed
         self._bindings.append(bindings)
         try:
@@ -122,7 +126,8 @@ class SwitchIntervalTuner(trio.abc.Instrument):
 
     def _apply_step(self, step: int) -> None:
         original = current = sys.getswitchinterval()
-        if self._replaced is not None and self._replaced[1] == current:  # otherwise the application has changed it
+        # If the current interval is not the one that we set, the application has changed it.
+        if self._replaced is not None and self._replaced[1] == current:
             original = self._replaced[0]
         wanted = min(original, INTERVALS_S[step])
         if wanted != current:

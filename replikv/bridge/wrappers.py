@@ -27,7 +27,7 @@ class BaseCaller:
         self.settings = settings or Settings()
         self.peer_loop: PeerLoop
         self.stall_detector = StallDetector()
-        """The stall detector of ``peer_loop``, or a placeholder that never reports a stall until the cluster opens."""
+        """The stall detector of ``peer_loop``. Until the cluster opens, a placeholder that never reports a stall."""
         self.has_opened = False
         """Whether ``peer_loop`` has been set."""
 

@@ -47,10 +47,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _reexec_in_utf8_mode() -> None:
-    """Re-execute Python in UTF-8 mode if the locale is ASCII, which matches Python's default for the C locale.
+    """Re-execute Python in UTF-8 mode if the locale's encoding is ASCII.
 
-    Otherwise an argument such as "Zoë" is either a valid key or a valid file name, but never both. UTF-8 mode can only
-    be enabled at interpreter startup. The environment is left unchanged so that child processes are not affected.
+    Python uses UTF-8 mode by default in the C locale too. Without it, an argument such as "Zoë" can be a valid key or a
+    valid file name, but not both. UTF-8 mode can only be enabled at interpreter startup. The environment is left
+    unchanged so that child processes are not affected.
     """
     if sys.getfilesystemencoding() == "ascii" and sys.executable and sys.orig_argv[1:2] != ["-Xutf8"]:
         os.execv(sys.executable, [sys.executable, "-Xutf8", *sys.orig_argv[1:]])  # noqa: S606 - the same command line

@@ -135,7 +135,7 @@ def run(commands: dict[str, click.Command], args: Sequence[str]) -> int:
     except BrokenPipeError:  # the reader closed the pipe, as ``head`` does
         discard_output()
         return Exit.CLOSED_PIPE
-    except SchemaError as exc:  # the message starts with the key and is worded by the application
+    except SchemaError as exc:  # the message is the key followed by the application's own error text
         print(printable(str(exc)), file=sys.stderr)
         return Exit.FAILED
     except ReplikvError as exc:

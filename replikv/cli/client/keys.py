@@ -117,8 +117,8 @@ def put(
 ) -> Exit:
     """Store a value. If VALUE is -, read it from standard input.
 
-    Valid JSON, such as true, 12, "12" or [1, 2], is parsed. Anything else is stored as text, as is a number that JSON
-    would format differently, such as 1.10.
+    Valid JSON, such as true, 12, "12" or [1, 2], is parsed. Anything else is stored as text. Numbers that would be
+    printed differently after parsing, such as 1.10, are also stored as text.
     """
     parsed, raw = read_value(value, text=text, binary=binary)
     send = partial(peer.call, "put", key=key, ttl_s=ttl, lease=lease, if_revision=if_revision)

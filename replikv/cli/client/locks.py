@@ -24,7 +24,7 @@ from replikv.errors import ReplikvError
 __all__ = ["lead", "lock"]
 
 HEARTBEATS_PER_TTL: Final = 5
-"""The number of times per TTL that the peer confirms that the lock is still held."""
+"""The number of heartbeats that the peer sends per TTL period to confirm that the lock is still held."""
 
 NOTICE_S: Final = 1.0
 """How long to wait for the lock before printing a "waiting for" notice to the terminal."""
@@ -42,7 +42,10 @@ for second in 1 2 3 4 5; do
 done
 kill -s KILL -- "$whom"
 """
-"""An ``sh`` script that reads a process or process group ID from standard input and kills it when the input closes."""
+"""An ``sh`` script that reads the ID of a process or process group from standard input.
+
+When standard input is closed, the script kills that process or group.
+"""
 
 FORWARDED_SIGNALS: Final = [
     getattr(signal, name)
@@ -92,9 +95,9 @@ def lock(peer: ControlClient, name: str, words: tuple[str, ...], no_wait: bool, 
 @_no_wait
 @_ttl
 def lead(peer: ControlClient, name: str, words: tuple[str, ...], no_wait: bool, ttl: float, as_json: bool) -> int:
-    """Run a command while this peer holds a leadership. Start it on every host: one runs, and the others wait.
+    """Run a command while this peer holds the named leadership. Run this on every host: one leads, and the rest wait.
 
-    Signals, the exit code, losing the leadership and REPLIKV_TOKEN work as in 'replikv lock'.
+    Signals, the exit code and REPLIKV_TOKEN work as in 'replikv lock'. Losing the leadership is like losing the lock.
 
     This is the same leadership as cluster.leading() with the same name.
     """
@@ -146,8 +149,8 @@ class _HeldLock:
         self.connection = peer.fileno()
         """The connection's file descriptor. The peer holds the lock until every duplicate of it is closed."""
         self._remaining_s = ttl_s
-        # For each heartbeat from the peer, this queue receives the time for which the lock is still guaranteed. The
-        # last item is the reason the lock was lost, or None if it was released.
+        # On each heartbeat from the peer, this queue receives the number of seconds for which the lock is guaranteed to
+        # remain held. The last item is the reason the lock was lost, or None if it was released.
         self._updates: queue.SimpleQueue[float | str | None] = queue.SimpleQueue()
         self._listener = threading.Thread(target=self._listen, args=(items,), daemon=True)
         self._listener.start()

@@ -132,7 +132,7 @@ for _each in (_add, _remove, _promote):
 @command("transfer-leader", "transfer-leader", "transfer-leader b", json=False)
 @click.argument("node_id", metavar="[ID]", required=False)
 def transfer_leader(peer: ControlClient, node_id: str | None) -> None:
-    """Transfer leadership to the voter ID, or by default to the voter with the longest log."""
+    """Transfer leadership to the voter with the given ID, or by default to the voter with the longest log."""
     peer.call("transfer_leadership", to=node_id)
     print_if_tty(f"{peer.call('status')['leader']} is the leader")
 

@@ -1,8 +1,8 @@
 """Parsing of values given on the command line.
 
-An argument that is valid JSON is parsed, and any other argument is stored as text. A number that an export would format
-differently, such as 1.10, 1e3 or an integer wider than 64 bits, is also stored as text, so that ``get`` prints exactly
-what was put.
+An argument that is valid JSON is parsed, and any other argument is stored as text. Some numbers, such as 1.10, 1e3 or
+an integer wider than 64 bits, would look different in an export if they were parsed. These are also stored as text, so
+that ``get`` prints exactly what was passed to ``put``.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ STDIN: Final = "-"
 
 
 def read_value(raw: str, *, text: bool, binary: bool) -> tuple[Any, str]:
-    """Return the value in the control socket's format, and the original text. Raise click.UsageError if invalid."""
+    """Return a pair: the value encoded for the control socket, and the original text.
+
+    Raise click.UsageError if the value is invalid.
+    """
     if text and binary:
         raise click.UsageError("--text and --bytes cannot be used together")
     if raw == STDIN:

@@ -36,7 +36,7 @@ class Document:
 
     entries: Iterable[DocumentEntry]
     line_of: Callable[[Any], int | None]
-    """Returns the line number of an entry's location, for error messages. This may scan the file."""
+    """A function that converts an entry's location to a line number, for error messages. It may scan the file."""
     revision: int = 0
     leased: int = 0
     """The number of leased keys, which are omitted from ``entries``."""
@@ -79,22 +79,22 @@ _HINTS: Final = (
     (re.compile(r".*[\u00a0\u2007\u202f]"), "replace the no-break space with a regular space"),
     (re.compile(r".*[\u201c-\u201f]"), 'replace the typographic quotes with "'),
 )
-"""Hints for mistakes that are hard to spot in a line and that parser errors do not explain."""
+"""Hints for common mistakes that are hard to see and that the parser's error message does not explain."""
 
 
 def unparsable(language: str, text: str, line: int | None, reason: object) -> EncodingError:
-    """Build the error for a file that its parser rejected."""
-    # The YAML parser often reports an error at the start of the line after the mistake.
+    """Build the error to raise for a file that could not be parsed."""
+    # The YAML parser often reports an error one line late, at the start of the next line.
     near = text.split("\n", line)[max(line - 2, 0) : line] if line else []
     hint = next((f"; {hint}" for pattern, hint in _HINTS if any(map(pattern.match, near))), "")
     return EncodingError(at_line(line, f"invalid {language}: {reason}{hint}"))
 
 
 def flattened(tree: dict[str, Any], *, flatten: bool) -> Iterator[DocumentEntry]:
-    """Yield the entries of nested dicts. An entry's location is the tuple of names on the path to it.
+    """Yield the entries of nested dicts. Each entry's location is the tuple of dict keys that leads to it.
 
-    With ``flatten``, nested names are joined into keys, and only empty dicts are kept as values. Otherwise the keys are
-    those of the top-level dict.
+    With ``flatten``, those dict keys are joined to form the entry's key, so a dict is only kept as a value if it is
+    empty. Otherwise there is one entry for each key of the top-level dict.
     """
     # A stack that holds each dict's path and its remaining items.
     pending: list[tuple[tuple[str, ...], Iterator[tuple[str, Any]]]] = [((), iter(tree.items()))]

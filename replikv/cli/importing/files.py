@@ -42,7 +42,10 @@ _SUFFIXES: Final = {
 _BYTES_MAX: Final = {"yaml": 4 * MIB, "toml": 16 * MIB, "env": 16 * MIB}
 """Size limits for hand-written formats. PyYAML parses only about 0.25 MiB per second."""
 _JSON_BYTES_MAX: Final = 256 * MIB
-"""The size limit for JSON, which takes ten times the file size in memory. Exports are streamed and may be larger."""
+"""The size limit for JSON files. Parsing one takes ten times its size in memory.
+
+Files written by ``replikv export`` are streamed, so they may be larger.
+"""
 
 _HEAD_BYTES: Final = 4096
 """The number of leading bytes used to detect a file's format."""
@@ -130,7 +133,7 @@ def _detect_format(head: bytes, name: str, encoding: str | None) -> str:
     if not head:
         raise EncodingError("the file is empty")
     if head.startswith(b"replikvB"):
-        return NATIVE  # a backup file, which the export reader rejects with an explanation
+        return NATIVE  # a backup file: the reader for exports will reject it with a helpful message
     try:
         text = head.decode(encoding or json.detect_encoding(head), "ignore").lstrip("\ufeff \t\r\n")
     except LookupError:
@@ -152,7 +155,7 @@ def _detect_format(head: bytes, name: str, encoding: str | None) -> str:
 
 
 def _is_export_line(line: str) -> bool:
-    """Return whether the line is the header or an entry of an export."""
+    """Return whether the line looks like a header or an entry written by ``replikv export``."""
     try:
         found = json.loads(line)
     except (ValueError, RecursionError):
