@@ -45,7 +45,7 @@ class Peer:
         self.announcements = supervisor.announcements
         self.needs_check: Callable[[bytes], bool] = lambda _: False
         """Whether the store has to validate a command before it is proposed."""
-        # Bound methods instead of wrappers: every local read calls check_open, and would pay for the extra call.
+        # Expose bound methods directly. A wrapper would add a function call to every local read, which uses check_open.
         self.check_open = access.check_open
         self.check_thread = access.check_thread
         self.call_soon = access.call_soon
@@ -93,7 +93,7 @@ class Peer:
         return proposal
 
     async def _propose_removed(self, kind: int, payload: bytes) -> bytes:
-        """Propose a command from a peer that was removed. The result may never arrive, so it waits only briefly."""
+        """Propose a command after this peer has been removed. Wait only briefly, as the result may never arrive."""
         deadline = trio.current_time() + 2 * self.settings.heartbeat_interval_s
         removed = f"{self.node_id} was removed from the cluster"
         try:
@@ -110,7 +110,8 @@ class Peer:
     async def wait_machine(self) -> None:
         """Wait until every member has the application's StateMachine. Cancelling has no side effects.
 
-        A command proposed earlier would stop any member that lacks the state machine. Raises UnavailableError.
+        Proposing a custom command before then would stop any member that lacks the state machine. Raises
+        UnavailableError.
         """
         await self._wait_versions(
             Versions(0, 1), "custom commands take effect only once every member has the StateMachine"
@@ -165,7 +166,10 @@ class Peer:
         return self.supervisor.notes.orphaned
 
     async def confirm_orphaned_leases(self) -> tuple[int, ...]:
-        """Return :attr:`orphaned_leases`, minus any from a previous cluster. The peer must have caught up first."""
+        """Return :attr:`orphaned_leases`, excluding leases that belong to a previous cluster.
+
+        Call this only after the peer has caught up.
+        """
         await self.supervisor.notes.claim()
         return self.orphaned_leases
 

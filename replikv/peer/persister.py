@@ -50,9 +50,9 @@ class Persister:
         self.stop_timeout_s = shutdown_timeout_s
         """How long to wait for the disk during shutdown."""
         self._wake = wake
-        # Work items are writes and log indexes to release. Each is in flight in the ring, has been passed to the
-        # thread, or is waiting for either to finish. Invariant: the ring and the thread are never both in use, and
-        # without a ring every item goes straight to the thread.
+        # A work item is either a write or a log index passed to ``release``. Each item is in one of three places: in
+        # flight in io_uring, with the writer thread, or waiting for one of those two to finish. Invariant: io_uring and
+        # the thread are never in use at the same time. Without io_uring, every item goes straight to the thread.
         self._in_ring: list[Write] = []
         self._in_thread = 0
         self._waiting: collections.deque[Write | int] = collections.deque()
@@ -63,18 +63,19 @@ class Persister:
         self.full = False
         """Whether the disk is full. This peer acknowledges nothing until there is space again."""
         self.no_descriptor = ""
-        """The error message while writes are failing for lack of file descriptors, and otherwise empty."""
+        """The error message if writes are failing because no file descriptor is available. Otherwise empty."""
         self.lost = ""
-        """The error message if the files have disappeared, after which the peer acknowledges nothing and stops."""
+        """The error message if the storage files have disappeared. The peer then acknowledges nothing and stops."""
         self.outstanding = 0
-        """The number of queued and in-flight writes. While there are any, even writes without data have to queue."""
+        """The number of queued and in-flight writes. While this is nonzero, even writes that need no fsync must
+        wait their turn."""
         self.syncs = Distribution()
         """The latency of each write, including its fsync."""
         self._stopping = False
         self._thread_ended = threading.Event()
         self._thread_scope = trio.CancelScope(shield=True)
         self.abandoned = False
-        """Whether the disk hung during shutdown, leaving the writer thread still using the storage."""
+        """Whether the disk hung during shutdown, in which case the writer thread is still using the storage."""
         self._log = get_logger("persister")
 
     def submit(self, write: Write) -> None:
@@ -99,7 +100,7 @@ class Persister:
         self._proceed()
 
     def _proceed(self) -> None:
-        """Start the waiting items, unless a write is already in flight."""
+        """Start processing the waiting work items, unless a write is already in flight."""
         if self._in_ring or self.lost:
             return
         by_thread = self._storage.ring is None or self._stopping
@@ -228,7 +229,7 @@ class Persister:
             self._thread_ended.set()
 
     def _next_batch(self) -> tuple[list[Write], list[int], bool]:
-        """Wait for queued items, and return the writes, the indexes to release, and whether to keep running.
+        """Wait for queued items, and return a tuple of (writes, log indexes to release, whether to keep running).
 
         Returns an empty batch if nothing arrives within ``CHECK_S``.
         """
@@ -295,7 +296,7 @@ class Persister:
 
     def _complete(self, writes: list[Write]) -> None:
         if not self._in_thread:
-            # Writes without data were only waiting for the writes ahead of them.
+            # Also complete the writes that need no fsync. They were only waiting for the writes ahead of them.
             while self._waiting and isinstance(write := self._waiting[0], Write) and not write.must_sync:
                 writes.append(write)
                 self._waiting.popleft()

@@ -25,11 +25,11 @@ BACKUP_FAILED: Final = "backup-failed "
 """The announcement prefix for a member whose continuous backup is failing. The reason follows the prefix."""
 
 FIRST_COMMANDS: Final = 3
-"""The lowest command version whose members read announcements."""
+"""Members that support at least this command version can read announcements."""
 
 
 def backup_failures(runtime: Runtime) -> dict[str, str]:
-    """Map node ids to the reason their backups are failing, for this peer and the members it is in contact with."""
+    """Return the reason for each backup failure, by node id. Covers this peer and the members it is in contact with."""
     admission, address_book, prefix = runtime.admission, runtime.address_book, ANNOUNCEMENT_PREFIX + BACKUP_FAILED
     attributes = {
         node_id: record.attributes

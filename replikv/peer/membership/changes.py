@@ -196,7 +196,7 @@ class MembershipChanges:
     # -- making changes on the leader ----------------------------------------------------------------------------------
 
     async def serve(self, node_id: str, channel: Channel, frame: bytes) -> None:
-        """Serve a request from another member. May raise trio's resource errors."""
+        """Serve a request from another member. May raise trio's BrokenResourceError or ClosedResourceError."""
         try:
             request = decode_request(frame)
         except MalformedFrameError as exc:
@@ -266,7 +266,10 @@ class MembershipChanges:
         return await self._make_change(ChangeRequest((change,)), deadline, request)
 
     def _check_node_id(self, request: JoinRequest) -> Denied | None:
-        """Return a denial if the node id is unavailable. Its owner may come back while the request is waiting."""
+        """Return a denial if the joining peer may not use the node id that it requested.
+
+        The member that currently has this id may come back while the request is waiting.
+        """
         if (reason := self._node_id_conflict(request)) is not None:
             return Denied(Denial.IDENTITY, reason)
         voters = self._driver.node.raft.tracker.membership.voters
@@ -284,7 +287,9 @@ class MembershipChanges:
             return None
         record = admission.membership.members.get(request.node_id)
         if not names and record is not None and record.address == request.address:
-            return None  # a listed member; after a recovery, the survivor may be running without a cluster name
+            # The peer is already listed as a member. After a quorum recovery, the surviving member may be running
+            # without a cluster name.
+            return None
         reason = name_mismatch_reason(request.node_id, name, min(names, default=""))
         self._log.warning("peer refused", peer=request.node_id, reason=reason)
         return Denied(Denial.IDENTITY, reason)
@@ -315,7 +320,7 @@ class MembershipChanges:
         )
 
     def _is_known(self, record: MemberRecord, request: JoinRequest) -> bool:
-        """Return whether the joining peer already is this member, because it is retrying or was added by name."""
+        """Return whether ``record`` describes the joining peer, which may be retrying or have been added by name."""
         if record.incarnation:
             return record.incarnation == request.incarnation
         return self._driver.admission.known_incarnation(request.node_id) in ("", request.incarnation)
@@ -345,7 +350,7 @@ class MembershipChanges:
         return Denied(Denial.ELSEWHERE, f"{self._identity.node_id} is not the leader; {why_unavailable(self._driver)}")
 
     def _accepted(self) -> Accepted:
-        # The initial members have no log entry, and no snapshot can be taken before entry 1.
+        # Return at least index 1: no log entry adds the initial members, and no snapshot can be taken before entry 1.
         return Accepted(max(1, self._driver.node.raft.membership_index), self._identity.cluster_id)
 
     async def _make_change(self, request: ChangeRequest, deadline: float, join: JoinRequest | None = None) -> Answer:
@@ -373,7 +378,7 @@ class MembershipChanges:
         driver = self._driver
         grace_until = min(
             trio.current_time() + GRACE_TIMEOUTS * self._settings.election_timeout_s,
-            deadline - 2 * self._settings.heartbeat_interval_s,  # early enough for the reason to be sent
+            deadline - 2 * self._settings.heartbeat_interval_s,  # leave time to send the reason for a rejection
         )
         probe = 0
         while (denied := self._not_leading() or (self._check_node_id(join) if join else None)) is None:
@@ -418,7 +423,7 @@ class MembershipChanges:
                 if rejection is not None and not in_grace and probed:
                     return Denied(Denial.LATER, rejection)
             except InvalidChangeError as exc:
-                # The only voter can be removed as soon as a new member has been promoted.
+                # Removing the only voter is invalid now, but becomes valid once a new member has been promoted.
                 if not membership.joint and not (in_grace and driver.voter_manager.newcomers()):
                     return Denied(Denial.INVALID, str(exc))
             except ProposalDroppedError:
@@ -462,9 +467,10 @@ class MembershipChanges:
         return None
 
     def _transfer_before_removal(self, membership: Membership, after: Membership) -> bool:
-        """If the change removes this leader, transfer leadership to a remaining voter. Return whether that started.
+        """If the change removes this leader, start transferring leadership to a remaining voter.
 
-        The new leader then performs the removal, so this peer still knows a leader and can revoke its leases.
+        Return whether a transfer was started. The new leader then performs the removal, so this peer still has a leader
+        through which to revoke its leases.
         """
         if self._identity.node_id in after.voters | after.learners | after.learners_next:
             return False

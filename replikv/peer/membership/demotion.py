@@ -45,9 +45,10 @@ VOTERS_ENOUGH: Final = 3
 
 @trio.lowlevel.enable_ki_protection
 async def demote_self(runtime: Runtime, grace_until: float, deadline: float) -> None:
-    """Give up this peer's vote. Return once it is no longer needed, no quorum is reachable, or the deadline passes.
+    """Demote this peer to a learner.
 
-    If there are few voters, wait until ``grace_until`` for a learner to be promoted.
+    Return once the cluster no longer needs this peer, no quorum is reachable, or the deadline passes. If there are at
+    most ``VOTERS_ENOUGH`` voters, first wait until ``grace_until`` for a learner to be promoted.
     """
     node_id, raft, admission = runtime.identity.node_id, runtime.driver.node.raft, runtime.admission
     pause_s = runtime.settings.heartbeat_interval_s / 2
@@ -105,7 +106,7 @@ def _reaches_quorum(runtime: Runtime) -> bool:
 
 
 def _needed(runtime: Runtime) -> bool:
-    """Return whether this peer is or may become a voter, and can reach a quorum that could change that."""
+    """Return whether this peer is or may become a voter, and can reach the quorum that is needed to demote it."""
     node_id, membership = runtime.identity.node_id, runtime.admission.membership
     if runtime.driver.bootstrapping or node_id not in membership.members or not _reaches_quorum(runtime):
         return False
@@ -115,7 +116,7 @@ def _needed(runtime: Runtime) -> bool:
 
 
 def _about_to_vote(runtime: Runtime) -> bool:
-    """Return whether there are few voters and a connected learner could be promoted."""
+    """Return whether there are at most ``VOTERS_ENOUGH`` voters and a connected learner could be promoted."""
     admission = runtime.admission
     return len(admission.membership.voters) <= VOTERS_ENOUGH and any(
         admission.is_promotable(node_id) and runtime.address_book.connected(node_id)
@@ -124,7 +125,10 @@ def _about_to_vote(runtime: Runtime) -> bool:
 
 
 def is_last_copy(runtime: Runtime) -> bool:
-    """Return whether, after :func:`demote_self`, no remaining member is known to have the data."""
+    """Return whether this peer may hold the last copy of the data. Call this after :func:`demote_self`.
+
+    The result is True if none of the remaining members is known to have the data.
+    """
     node_id, admission = runtime.identity.node_id, runtime.admission
     if not admission.membership.is_voter(node_id) and _others(runtime):
         return False
@@ -134,7 +138,7 @@ def is_last_copy(runtime: Runtime) -> bool:
 
 @trio.lowlevel.enable_ki_protection
 async def reclaim_vote(runtime: Runtime) -> None:
-    """Request promotion for as long as the membership still marks this peer as leaving after a restart.
+    """After a restart, keep requesting promotion until the membership no longer marks this peer as leaving.
 
     This is necessary because leaders that run earlier releases never clear the marker.
     """

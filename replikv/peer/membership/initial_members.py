@@ -27,7 +27,10 @@ def initial_cluster_id(first: Membership) -> str:
 
 
 def encode_initial_members(membership: Membership) -> str:
-    """Encode the initial members, or return an empty string once all of their hellos have been recorded."""
+    """Encode the initial members as a string.
+
+    The string is empty once the membership has recorded the attributes from every initial member's hello.
+    """
     initial_members = {name: one for name, one in membership.members.items() if one.incarnation and not one.bound_index}
     if all(record.attributes for record in initial_members.values()):
         return ""

@@ -57,7 +57,7 @@ class ChangeRequest:
     forced: bool = False
     """Whether to make the change even if it would lose the quorum."""
     repeated: bool = False
-    """Whether an earlier attempt went unanswered. If so, it is not an error if the change has already been made."""
+    """Whether this is a retry of an unanswered request. A retry succeeds even if the change has already been made."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -101,7 +101,7 @@ class Denial(enum.StrEnum):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Accepted:
-    """A successful response. The requested configuration is final as of log index ``index``."""
+    """A successful response. The requested configuration is fully in effect as of log index ``index``."""
 
     index: int
     cluster_id: str
@@ -203,7 +203,7 @@ def _decode(kind: int, frame: bytes) -> tuple[str, dict[str, Any]]:
 
 
 def _check_sizes(request: JoinRequest) -> JoinRequest:
-    """Return the request, or raise ValueError if its fields are missing or too large for the membership."""
+    """Return the request, or raise ValueError if its fields are missing or too large to store in the membership."""
     if not request.node_id or not request.incarnation or not request.address:
         raise ValueError("the joining peer has no node id, incarnation or address")
     texts = (request.incarnation, request.address, *request.attributes, *request.attributes.values())

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 __all__ = ["HostPeer", "unready_reason"]
 
 RECHECK_TIMEOUTS: Final = 5
-"""How often a worker rechecks its host's peer after that peer has caught up, in election timeouts. A lost connection
-triggers an earlier check."""
+"""The interval, in election timeouts, at which a worker process rechecks the host's peer once that peer has caught up.
+A lost connection triggers an earlier check."""
 
 
 def unready_reason(node_id: str, membership: Membership, missing: Sequence[str], settings: Settings) -> str:
@@ -61,7 +61,8 @@ class HostPeer:
     def unready_reason(self, membership: Membership, settings: Settings) -> str:
         """Return :func:`unready_reason` for the host's peer. This is safe to call from any thread.
 
-        After a disk replacement, the membership still lists the old incarnation as a voter, which does not count.
+        After a disk replacement, the membership still lists the old incarnation as a voter. That stale record does not
+        make the new incarnation ready.
         """
         if not self._is_confirmed(membership):
             return f"{self.node_id}, this host's peer, has not joined and caught up yet"

@@ -48,8 +48,8 @@ from replikv.transport.refusals import FORCE
 __all__ = ["MemberState", "VoterManager", "plan_removals", "plan_role_changes", "quorum_risk", "removal_after_s"]
 
 SILENT_TIMEOUTS: Final = 3
-"""The number of election timeouts after which a silent voter is demoted if the number of voters is even. This is longer
-than a busy process is likely to pause."""
+"""How long a voter must be silent before it is demoted, in election timeouts. This applies only when the number of
+voters is even. A busy process is unlikely to pause for this long."""
 
 REMOVAL_TIMEOUTS: Final = 5
 """The minimum silence before a member is removed, in election timeouts, regardless of the settings."""
@@ -140,7 +140,8 @@ def plan_role_changes(
     }
     vacancies = len(gone) + max(0, voters_max - len(voters))
 
-    # The remaining voters by zone. A silent voter that is not lost counts, because it will probably return.
+    # Count the remaining voters in each zone. Include silent voters that are not yet considered lost, because they will
+    # probably return.
     taken = collections.Counter(_zone(voter) for voter in voters if voter.node_id not in gone)
     promoted: list[str] = []
     while candidates and len(promoted) < vacancies:
@@ -249,7 +250,7 @@ class VoterManager:
         self._seen: dict[str, tuple[str, int]] = {}
         # The tick of the next check for dead members.
         self._removals_at = 0
-        # The value of ``Admission.changes`` at the last check that found every hello already recorded.
+        # The value that ``Admission.changes`` had when every member's hello was last found to be in the membership.
         self._recorded_as_of = -1
         self._admission = admission
         self._settings = settings
@@ -292,7 +293,10 @@ class VoterManager:
 
     @property
     def settled(self) -> bool:
-        """Whether this leader knows who is alive: it has heard from every member or led for an election timeout."""
+        """Whether this leader can tell which members are alive.
+
+        It can once it has heard from every member, or has been the leader for one election timeout.
+        """
         raft = self._node.raft
         if raft.term != self._term:
             return False
@@ -302,15 +306,17 @@ class VoterManager:
         )
 
     def member_states(self, *, silent_learners: bool = True, stored: int = 0) -> list[MemberState]:
-        """Return the state of each member. Silent learners can be omitted, as they may be many and cannot be promoted.
+        """Return the state of each member.
+
+        Pass ``silent_learners=False`` to omit silent learners, which can be numerous and cannot be promoted.
 
         If ``stored`` is given, a member counts as caught up once it has persisted the entry at that index.
         """
         raft = self._node.raft
         membership = raft.tracker.membership
         settings = self._settings
-        # A member that is keeping up has reached the index at which the log ended one election timeout ago (or at the
-        # election). Thesis 4.2.1 requires the last catch-up round to be shorter than an election timeout.
+        # A member counts as caught up if it has every entry that the leader had one election timeout ago (or when it
+        # was elected). Thesis 4.2.1 requires the last catch-up round to be shorter than an election timeout.
         enough = stored or (self._last_indexes[0] if self._last_indexes else raft.log.last_index())
         # Two kinds of members do not report being ephemeral even if they are: pods on earlier releases, which keep
         # their data in memory, and initial members that were deleted before they first connected.
@@ -345,8 +351,8 @@ class VoterManager:
     def replacements(self, after: Membership) -> tuple[MemberChange, ...]:
         """Return the changes that promote learners to replace the voters missing from ``after``.
 
-        The promotions are part of the same membership change, so the number of voters never dips. A remaining voter
-        that is down does not prevent them, since that is when they are needed most.
+        The promotions are part of the same membership change, so the number of voters never dips. Learners are promoted
+        even if one of the remaining voters is down, since that is when new voters are needed most.
         """
         before = self._node.raft.tracker.membership
         states = [
@@ -367,7 +373,7 @@ class VoterManager:
         )
 
     def silent_voter_demotions(self, after: Membership) -> tuple[MemberChange, ...]:
-        """Return the demotions of silent ephemeral voters that are needed to keep a live majority in ``after``.
+        """Return changes that demote silent ephemeral voters, if ``after`` would otherwise lack a live majority.
 
         This preserves the quorum when one pod shuts down gracefully soon after another was killed.
         """

@@ -1,8 +1,8 @@
-"""Diagnoses a peer with a pure function that turns its observations into findings for the operator.
+"""Diagnoses a peer's problems. A pure function turns observations of the peer into findings for the operator.
 
 Each finding states what happened, to which member, for how long, and what to do. Findings are ordered by severity:
 first problems that stop the cluster (no leader, no quorum) or may cause incorrect results, then problems that stop a
-member, then those that are about to.
+member, and finally problems that will soon stop one.
 """
 
 from __future__ import annotations
@@ -33,20 +33,20 @@ ANSWER_TIMEOUTS: Final = 1
 follower as inactive after one election timeout without a response (thesis 6.2)."""
 
 CAMPAIGN_TIMEOUTS: Final = 2
-"""The number of election timeouts within which every running voter campaigns when there is no leader, so that all other
-voters hear from it. The randomized timeout is between one and two election timeouts (paper, section 5.2)."""
+"""When there is no leader, every running voter campaigns within this many election timeouts, so all other voters hear
+from it. The randomized timeout is between one and two election timeouts (paper, section 5.2)."""
 
 START_TIMEOUTS: Final = 3
-"""The number of election timeouts before missing voters are reported when there is no leader. Processes that start
-together need about this long."""
+"""When there is no leader, missing voters are reported only after this many election timeouts. Processes that are
+started at the same time need about this long to come up."""
 
 ELECTION_TIMEOUTS: Final = 5
 """The number of election timeouts within which connected voters should have elected a leader. Split votes are rare, so
 two or three rounds are enough (paper, section 9.3)."""
 
 PROGRESS_TIMEOUTS: Final = 5
-"""The number of election timeouts without progress after which a lagging follower, a membership change or the applier
-counts as stuck. This is much longer than the slowest fsync on a busy disk."""
+"""A lagging follower, a membership change or the applier counts as stuck after this many election timeouts without
+progress. This is much longer than the slowest fsync on a busy disk."""
 
 BEHIND_ENTRIES: Final = 5_000
 """The lag, in entries, above which a follower is reported even if it is catching up. This matches the default of
@@ -59,20 +59,22 @@ STALL_TIMEOUTS: Final = 0.5
 """The shortest stall that is reported, in election timeouts. A stall twice this long costs a leader its leadership."""
 
 CLOCK_JUMP_S: Final = 1.0
-"""The smallest wall clock jump that is reported without lease reads. NTP steps the clock for offsets above 0.128 s."""
+"""The smallest wall clock jump to report when lease reads are disabled. NTP steps the clock when it is off by more than
+0.128 s."""
 
 LEASE_JUMP_TIMEOUTS: Final = CLOCK_DRIFT_MAX
-"""The smallest clock jump that is reported with lease reads, as a fraction of the election timeout. It equals the clock
-drift that lease reads tolerate."""
+"""The smallest clock jump to report when lease reads are enabled, as a fraction of the election timeout. It equals the
+clock drift that lease reads tolerate."""
 
 BREAKS_MIN: Final = 2
-"""The number of disconnects without replication progress at which a follower is reported. Fewer could be a restart."""
+"""A follower is reported once it has disconnected this many times without making replication progress. A single
+disconnect could just be a restart."""
 
 NAMED_MAX: Final = 5
-"""The number of unreachable learners above which they are summarized in a single finding."""
+"""If more than this many learners are unreachable, they are summarized in a single finding."""
 
 QUOTA_SHARE: Final = 0.9
-"""The fraction of its size or key limit at which the map is reported as nearly full."""
+"""The map is reported as nearly full once it reaches this fraction of its size limit or key limit."""
 
 RECENT_S: Final = 600.0
 """How long a past stall or clock jump is reported, so that an operator responding to an alert can find the cause."""
@@ -89,7 +91,8 @@ class Contact:
 
     node_id: str
     silent_s: float = 0.0
-    """The time since the member last sent a frame or connected. Infinite if it has not since this peer started."""
+    """The time since the member last connected or sent a frame. Infinite if it has done neither since this peer
+    started."""
     connected: bool = True
     """Whether the outgoing connection to the member is up."""
     away_s: float = math.inf
@@ -135,7 +138,7 @@ class Divergence:
     position: int
     own: str
     other: str
-    """The digests at that position."""
+    """The digests of this peer's replica (``own``) and of the member's replica (``other``) at ``position``."""
     outvoted: bool
     """Whether a majority of the voters agrees with this peer's digest."""
 
@@ -156,7 +159,8 @@ class Observations:
     has_directory: bool = True
 
     bootstrap_diagnosis: str | None = None
-    """Before bootstrap, a message about the members that this peer is waiting for. The message may be empty."""
+    """A message that describes which members this peer is waiting for. It is only set until the cluster has been
+    bootstrapped, and may be empty."""
 
     # -- the membership ------------------------------------------------------------------------------------------------
     voters: Collection[str]
@@ -186,10 +190,10 @@ class Observations:
 
     divergences: Collection[Divergence] = ()
     blocked_by: Mapping[str, str] = field(default_factory=dict)
-    """Maps each member that blocks an upgrade to a newer command version to the reason. Only versions that this peer
+    """The members that block an upgrade to a newer command version, each with the reason. Only versions that this peer
     supports are considered."""
     smaller_limits: Mapping[str, str] = field(default_factory=dict)
-    """Maps each member with lower size limits than the others to a description of what it refuses."""
+    """The members whose size limits are lower than those of the others, each with a description of what it refuses."""
 
     # -- the map -------------------------------------------------------------------------------------------------------
     state_bytes: int = 0
@@ -202,7 +206,7 @@ class Observations:
     unapplied_entries: int = 0
     """The number of committed entries that this peer has not applied yet."""
     unapplied_s: float = 0.0
-    """How long there has continuously been a backlog of unapplied entries."""
+    """How long this peer has had a backlog of unapplied entries without ever clearing it."""
     stall_s: float = 0.0
     """The duration of the longest recent event loop stall."""
     stall_ago_s: float = math.inf
@@ -218,7 +222,7 @@ class Observations:
     disk_full: bool = False
     """Whether a write is blocked waiting for disk space."""
     no_descriptor: str = ""
-    """The error message if the write is blocked waiting for a file descriptor instead, or an empty string."""
+    """The error message if a write is blocked because no file descriptor is available. Otherwise empty."""
     disk_waits_s: float = 0.0
     """How long writes have been pending without any of them completing."""
     disk_free_bytes: int | None = None
@@ -373,7 +377,8 @@ def _unreachable_members(seen: Observations) -> Iterator[str]:
         for contact in map(contacts.__getitem__, sorted(unreachable.difference(seen.voters, seen.outgoing)))
         if not contact.connected and contact.silent_s >= ANSWER_TIMEOUTS * seen.election_timeout_s
     ]
-    unreachable -= {contact.node_id for contact in learners if contact.volatile}  # the leader removes them
+    # Do not report learners without durable data, because the leader removes them automatically.
+    unreachable -= {contact.node_id for contact in learners if contact.volatile}
     gone = [contact.node_id for contact in learners if not contact.volatile and contact.away_s >= seen.restart_s]
     if len(gone) > NAMED_MAX:
         unreachable.difference_update(gone)
@@ -682,7 +687,10 @@ def _needs_quorum(seen: Observations) -> bool:
 
 
 def _silence(seen: Observations, node_ids: Iterable[str]) -> str:
-    """Format how long all of these members have been silent, counting from the last leader change at the earliest."""
+    """Return a string that says how long all of these members have been silent.
+
+    Silence from before the last leader change is not counted.
+    """
     contacts = _contacts(seen)
     return f"{min(seen.leader_since_s, *(contacts[node_id].silent_s for node_id in node_ids)):.1f} s"
 

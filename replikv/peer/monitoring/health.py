@@ -33,7 +33,7 @@ AWAY_S = 10.0
 """Members disconnected for longer than this are checked only once per election timeout, as there may be hundreds."""
 
 FORGET_S = 600.0
-"""The age at which a recorded stall or clock jump may be replaced by a smaller one."""
+"""Once a recorded stall or clock jump is this old, a smaller one may replace it."""
 
 
 @dataclass(slots=True)
@@ -62,14 +62,15 @@ class HealthTracker:
         self._leader_since = now
         self._settled_at = now
         self._applied_at = now
-        # Maps each follower to its match index and the last time that it advanced, was caught up or was disconnected.
+        # Maps each follower to its match index and a timestamp. The timestamp is refreshed whenever the index advances,
+        # and while the follower is caught up or disconnected.
         self._matches: dict[str, tuple[int, float]] = {}
         # Maps each member to whether its link is up (or not needed), and the time at which that last changed.
         self._links: dict[str, tuple[bool, float]] = {}
         self._stall = Peak()
         self._jump = Peak()
         self._offset_s = wall_offset_s()
-        # When the leader was lost. None until the missing leader has been logged.
+        # The time at which the leader was lost. None until a warning about the loss has been logged.
         self._leaderless_since: float | None = None
         self._log = get_logger("peer", node=runtime.identity.node_id)
 
@@ -91,7 +92,8 @@ class HealthTracker:
         self._offset_s = offset_s
         if raft.leader != self._leader:
             self._leader, self._leader_since = raft.leader, now
-            if not raft.leader and raft.id in raft.membership.learners:  # learners notice late, so backdate the loss
+            # Learners are slow to notice that the leader is gone, so backdate the loss to the last contact.
+            if not raft.leader and raft.id in raft.membership.learners:
                 self._leader_since -= raft.leader_contact_elapsed * runtime.settings.heartbeat_interval_s
         self._log_leader(now)
         self._record_recovery(now)
@@ -170,7 +172,8 @@ class HealthTracker:
         own = runtime.identity.node_id
         # The disk needs room for two log segments and the next snapshot.
         free, needed = runtime.storage.free_bytes(), 2 * settings.wal_segment_bytes + driver.snapshots.taker.last_bytes
-        self._stall.record(max(0.0, now - runtime.tick_due), now)  # the first tick after a stall may not have run yet
+        # A stall may have just ended, in which case no tick has recorded it yet.
+        self._stall.record(max(0.0, now - runtime.tick_due), now)
         self._record_recovery(now)
         return Observations(
             node_id=own,
@@ -238,7 +241,8 @@ class HealthTracker:
         return Contact(
             node_id=node_id,
             address="" if record is None else record.address,
-            silent_s=min(silent_s, link_s) if connected else silent_s,  # without a connection, no frame could arrive
+            # Do not count the time before the member connected, because no frame could have arrived then.
+            silent_s=min(silent_s, link_s) if connected else silent_s,
             connected=connected,
             away_s=0.0 if connected else link_s,
             volatile=not is_durable(attributes),

@@ -29,8 +29,8 @@ class Metrics:
     term: int
     """The current Raft term."""
     commit_latency_s: Histogram
-    """The latency of calls on this peer, such as a put, from the call to its result. One batch is sampled at a time,
-    using its oldest command."""
+    """The time that calls on this peer, such as a put, take to return a result. This is sampled: only one batch of
+    commands is timed at once, and the sample is the latency of its oldest command."""
     sync_s: Histogram
     """The latency of log writes, including fsync. Empty for an in-memory peer."""
     proposals: int
@@ -38,7 +38,8 @@ class Metrics:
     failed_proposals: int
     """The number of commands that failed with UnavailableError or OutcomeUnknownError, whether submitted or not."""
     applied_commands: int
-    """The number of commands from all peers that this replica has applied, excluding those covered by a snapshot."""
+    """The number of commands that this replica has applied, regardless of which peer proposed them. Commands whose
+    effects were loaded from a snapshot are not counted."""
     leader_changes: int
     """The number of terms in which this peer has seen a leader."""
     commit_index: int

@@ -45,8 +45,9 @@ def _obstacle(driver: Driver) -> str:
 def unreachable_voters(driver: Driver) -> list[str]:
     """Return the voters that are disconnected from this peer, or are silent when they should be sending messages.
 
-    While there is no leader, every voter answers a vote request at least every two election timeouts, and a leader gets
-    responses to its heartbeats. A follower only hears from its leader, so it checks only the connection state.
+    A leader expects responses to its heartbeats. While there is no leader, every voter should answer a vote request at
+    least once every two election timeouts. A follower only hears from its leader, so it checks only whether the voters
+    are connected.
     """
     statistics = driver.transport.statistics()
     following = driver.node.raft.leader not in (NO_NODE, driver.node_id)

@@ -36,7 +36,11 @@ class Connections:
         runtime: Callable[[], Runtime],
         progress: Callable[[], Mapping[str, str]],
     ) -> None:
-        """``runtime`` returns the current runtime. ``progress`` returns hello attributes that report its progress."""
+        """Initialize the receiver.
+
+        ``runtime`` is a callable that returns the peer's current runtime. ``progress`` is a callable that returns the
+        hello attributes in which the peer reports its progress.
+        """
         self._progress = progress
         self._node_id = node_id
         self._transport = transport
@@ -79,8 +83,8 @@ class Connections:
                     f" replace the other one, bring the disk back, or remove {hello.node_id!r} and let this process"
                     " join again"
                 )
-            # An empty peer whose node id belongs to another data directory will rejoin or stop, and logs the reason
-            # itself.
+            # If a peer has no data and its node id belongs to another data directory, it will either rejoin or stop.
+            # That peer logs the reason itself, so no warning is needed here.
             settles = reason.startswith(Refused.INCARNATION) and not hello.attributes.keys().isdisjoint(
                 (EMPTY, REJOINS)
             )

@@ -91,6 +91,9 @@ class FragmentReceiver:
         return bytes(message.data)
 
     def expire(self, before_ticks: int) -> None:
-        """Drop messages with no new fragment since ``before_ticks``, because their senders gave up or stopped."""
+        """Drop incomplete messages whose last fragment arrived before ``before_ticks``.
+
+        Their senders have given up or stopped.
+        """
         for sender in [sender for sender, one in self._partial.items() if one.since_ticks < before_ticks]:
             del self._partial[sender]

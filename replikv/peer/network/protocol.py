@@ -95,7 +95,10 @@ class Forwarded(NamedTuple):
 
 
 class Refusal(NamedTuple):
-    """Notice that a forwarded batch will not be proposed. ``leader`` is the sender's current leader, or empty."""
+    """A reply saying that a forwarded batch will not be proposed.
+
+    ``leader`` is the current leader as far as the sender knows, or empty if there is none.
+    """
 
     batch: int
     leader: str
@@ -110,7 +113,10 @@ class Moved(NamedTuple):
 
 
 class LoadReport(NamedTuple):
-    """A message about leader placement in the given term (see placement.py). Unknown kinds are ignored."""
+    """A message used to decide which member should be the leader, based on CPU load (see placement.py).
+
+    It applies only to ``term``. A message with an unknown ``kind`` is ignored.
+    """
 
     kind: int
     term: int
@@ -149,7 +155,11 @@ class LeaseRequests(NamedTuple):
 
 
 class LeaseResponses(NamedTuple):
-    """The leader's responses, valid as of some time after the requests arrived. Omitted leases are still unanswered."""
+    """The leader's responses to a batch of lease requests.
+
+    Each response was accurate at some point after the requests arrived. If a lease is omitted, its request has not been
+    answered yet.
+    """
 
     number: int
     items: tuple[tuple[int, int, int], ...]
@@ -187,7 +197,7 @@ that the next value always fits in eight bytes."""
 _APPEND: Final = struct.Struct(">BQQQQI")  # kind, term, previous index, previous term, commit, entries
 _LOAD: Final = struct.Struct(">BBQB")  # kind, report kind, term, percent
 _ENTRY_KINDS: Final = frozenset(map(int, EntryKind))
-_ENTRY: Final = struct.Struct(">QBI")  # term, kind, bytes of data; the index follows from the position
+_ENTRY: Final = struct.Struct(">QBI")  # term, kind, data length; the index is implied by the order of the entries
 _APPEND_RESPONSE: Final = struct.Struct(">BQQ?QQ")  # kind, term, index, reject, hint index, hint term
 _VOTE: Final = struct.Struct(">BQQQ??QQ")  # kind, term, last index, last term, pre-vote, transfer, commit and its term
 _VOTE_RESPONSE: Final = struct.Struct(">BQ??QQ")  # kind, term, reject, pre-vote, commit and its term
@@ -197,13 +207,14 @@ _READ_INDEX: Final = struct.Struct(">BQB")  # kind, context, hops; then the requ
 _READ_INDEX_RESPONSE: Final = struct.Struct(">BQQ")  # kind, context, index
 _TERM: Final = struct.Struct(">BQ")  # kind, term
 _BATCH: Final = struct.Struct(">BQ")  # kind, batch
-_DIGEST: Final = struct.Struct(f">BBQ{DIGEST_BYTES}s{DIGEST_BYTES}s")  # kind, format, position; state, machine
-_FRAGMENT: Final = struct.Struct(">BQQQ")  # kind, number and size of the message, offset; then the bytes
+# kind, digest format, position, digest of the state, digest of the state machine
+_DIGEST: Final = struct.Struct(f">BBQ{DIGEST_BYTES}s{DIGEST_BYTES}s")
+_FRAGMENT: Final = struct.Struct(">BQQQ")  # kind, message number, message size, offset; followed by the data
 FRAGMENT_HEADER_BYTES: Final = _FRAGMENT.size
 """The size of a fragment header."""
-_LEASE_REQUEST: Final = struct.Struct(">QB")  # lease, 1 to keep it alive
+_LEASE_REQUEST: Final = struct.Struct(">QB")  # lease id, renew flag (1 to renew)
 _LEASE_RESPONSE: Final = struct.Struct(">QII")  # lease, time to live, time left
-_SNAPSHOT: Final = struct.Struct(">BQQQ")  # kind, term, index, term of the index; then the membership
+_SNAPSHOT: Final = struct.Struct(">BQQQ")  # kind, term, snapshot index, snapshot term; followed by the membership
 
 
 def encode_message(message: Message) -> bytes:
@@ -488,7 +499,7 @@ def _decode_load(frame: bytes, _sender: str, _to: str) -> LoadReport:
 
 
 def _decode_digest(frame: bytes, _sender: str, _to: str) -> Digest:
-    _, made, position, state, machine = _DIGEST.unpack_from(frame)  # other formats may have more bytes
+    _, made, position, state, machine = _DIGEST.unpack_from(frame)  # frames in other digest formats may be longer
     return Digest(made, position, StateDigest(state, machine))
 
 

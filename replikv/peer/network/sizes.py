@@ -35,7 +35,8 @@ __all__ = [
 ]
 
 VALUE: Final = "value"
-"""The attribute that holds the size of the largest value a member can put. All size attributes are decimal bytes."""
+"""The attribute that holds the size of the largest value that a member can put. All size attributes are byte counts,
+written in decimal."""
 ENTRY: Final = "entry"
 """The attribute that holds the size of the largest entry that a member can send as the leader."""
 FRAME: Final = "frame"
@@ -52,7 +53,8 @@ MESSAGE_BYTES_MAX: Final = 1 << 30
 SMALLEST_FRAME_BYTES: Final = 64 << 10
 """The smallest ``frame_bytes_max`` that Settings allows. Lower announced limits are raised to this value."""
 SMALLEST_ENTRY_BYTES: Final = SMALLEST_FRAME_BYTES // 2
-"""The lowest possible entry size limit: half the smallest outbox, which Settings requires to hold at least a frame."""
+"""The lowest possible entry size limit. This is half the size of the smallest outbox (send queue), since Settings
+requires an outbox to hold at least one frame."""
 ALWAYS_ACCEPTED_BYTES: Final = SMALLEST_ENTRY_BYTES // 2
 """The command size that every member accepts, regardless of its settings."""
 
@@ -72,7 +74,7 @@ def announced(settings: Settings) -> dict[str, str]:
 
 
 def _number_in(attributes: Mapping[str, str], name: str, minimum: int = 0) -> int | None:
-    """Parse a numeric attribute, raising it to at least ``minimum``. Return None if it is missing or invalid."""
+    """Parse a numeric attribute and clamp it to at least ``minimum``. Return None if it is missing or invalid."""
     text = attributes.get(name, "")
     return max(int(text), minimum) if text.isascii() and text.isdigit() and len(text) < 20 else None
 
@@ -149,11 +151,17 @@ class SizeLimits:
         return _number_in(self._admission.attributes_of(node_id), FRAME, SMALLEST_FRAME_BYTES)
 
     def message_bytes_of(self, node_id: str) -> int:
-        """Return the largest fragmented message that fits in a member's outbox, or 0 if it does not send fragments."""
+        """Return the size of the largest message that a member can send in fragments, as limited by its outbox.
+
+        Return 0 if the member does not send fragments.
+        """
         return min(2 * (_number_in(self._admission.attributes_of(node_id), ENTRY) or 0), MESSAGE_BYTES_MAX)
 
     def differing(self) -> dict[str, str]:
-        """Map each member with lower limits than the others to a description of the effect, for ``doctor()``."""
+        """Return the members whose limits are lower than those of the others, for ``doctor()``.
+
+        The result maps each node id to a description of the consequences.
+        """
         self.find_smallest()
         reasons = {}
         members = self._admission.membership.members
