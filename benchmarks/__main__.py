@@ -191,7 +191,8 @@ def _sections(given: argparse.Namespace, directory: Path) -> Iterator[Section]:
 
 def main() -> None:
     given = _parse()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # unwind, to stop child processes and delete their files
+    # Raise SystemExit on SIGTERM, so that the cleanup code stops the child processes and deletes their files.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     version = replikv.__version__ + (" (compiled)" if COMPILED else "")
     began = time.monotonic()
     out = sys.stderr if given.json == "-" else sys.stdout

@@ -34,7 +34,7 @@ class Application:
         self._putter: threading.Thread | None = None
 
     def put(self) -> None:
-        """Write the current time to the store, using a clock that all processes share."""
+        """Write the current time to the store. The time is read from a clock that all processes share."""
         raise NotImplementedError
 
     def begin_puts(self, pause_s: float = 0.0) -> None:

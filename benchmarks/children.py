@@ -111,7 +111,7 @@ def kill_children() -> None:
 def _kill(process: BaseProcess) -> None:
     """Kill a child process and any servers it started."""
     if process.pid is not None:
-        with contextlib.suppress(ProcessLookupError):  # the child has no process group yet, and hence no servers
+        with contextlib.suppress(ProcessLookupError):  # no process group yet, so the child has not started any servers
             os.killpg(process.pid, signal.SIGKILL)
     process.kill()
     process.join()
@@ -122,7 +122,7 @@ def _main(pipe: Pipe, target: Callable[..., None], arguments: tuple[object, ...]
     # Create a process group for this child and its servers. Ctrl-C then reaches only the parent, which closes the pipe.
     os.setpgid(0, 0)
     threading.Thread(target=_end_with_parent, daemon=True).start()
-    logging.disable()  # the other systems also raise exceptions when they fail, so their logs are not needed
+    logging.disable()  # the other systems report failures as exceptions too, so their logs are not needed
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
     try:
         target(pipe, *arguments)

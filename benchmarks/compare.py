@@ -101,7 +101,7 @@ class Comparison:
                 "Relative to the bare pipeline", "Throughput ratio, where 1 is the upper bound.", self.to_pipeline
             ),
             self._section(
-                f"{first}, relative to each other system",
+                f"{first} relative to each of the other systems",
                 f"A value of 2 means that {first} is twice as fast.",
                 relative,
             ),
@@ -191,7 +191,8 @@ def compare(
             for operation, count in itertools.product(operations, in_flight):
                 if operation == "read" and count != in_flight[0]:
                     continue  # local reads never block, so concurrency makes no difference
-                # Reverse the order every other round, so leftover disk writes do not always slow the same system.
+                # Reverse the order in alternate rounds. Otherwise, the disk writes left over from one measurement would
+                # always slow down the same system.
                 for system in tuple(running)[:: -1 if number % 2 else 1]:
                     if operation in system.system.operations:
                         attempt(system, _measure, comparison, operation, count)

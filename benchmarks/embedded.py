@@ -74,8 +74,8 @@ def measure_failover(directory: Path, *, kills: int = 50, stops: int = 20) -> Se
                 rows.append(_row(system, "replaced", _replacements(processes, stops)))
     return Section(
         "Failover",
-        "The slowest put seen by a follower while a three-member cluster loses its leader. In a replacement, a new"
-        " member joins before the leader is removed.",
+        "The latency of the slowest put on a follower when a three-member cluster loses its leader. When the leader is"
+        " replaced, the new member joins before the leader is removed.",
         ("system", "scenario", "runs", "p50 ms", "p95 ms", "max ms"),
         rows,
     )
@@ -150,7 +150,7 @@ def measure_embedded(directory: Path, *, seconds: float = 5.0, learners: int = 2
 
 
 def _idle(processes: Processes, seconds: float) -> float:
-    time.sleep(2 * seconds)  # let new processes settle: at first they collect garbage and stop threads
+    time.sleep(2 * seconds)  # wait for the new processes to finish collecting garbage and stopping threads
     before_s = sum(child.call("cpu") for child in processes.children.values())
     time.sleep(2 * seconds)
     return float(100 * (sum(child.call("cpu") for child in processes.children.values()) - before_s) / (2 * seconds))

@@ -35,7 +35,8 @@ __all__ = ["Cost", "measure_features"]
 IN_FLIGHT: Final = 64
 """The number of concurrent puts.
 
-The leader packs this many puts into each entry, because all callers get their results in the same driver iteration.
+This is also the number of puts in each log entry. All callers receive their results at the same time, so the leader
+batches their next puts together.
 """
 
 CLUSTER_WINDOW_S: Final = 0.05
@@ -44,7 +45,7 @@ PUTS: Final = 20 * IN_FLIGHT
 """The number of puts in one measurement of a replica or a pair of transports. This many puts take about 10 ms."""
 
 WARM_UP: Final = 4 * IN_FLIGHT
-"""The number of warm-up puts before each replica measurement, needed because the process has been idle."""
+"""The number of warm-up puts to run before measuring a replica, whose process is idle between measurements."""
 
 ACKNOWLEDGEMENT_BYTES: Final = 32
 """The size of the frame that a follower sends to acknowledge an entry."""
@@ -73,7 +74,7 @@ class Cost(NamedTuple):
     def of(cls, with_feature: Sequence[float], without: Sequence[float]) -> Cost:
         """Compute a feature's cost from paired samples. Values at the same index were measured back to back."""
         differences = sorted(one - other for one, other in zip(with_feature, without, strict=True))
-        # The rank of the median is binomial, with a standard deviation of sqrt(n) / 2.
+        # The rank of the true median among n samples is binomially distributed, with standard deviation sqrt(n) / 2.
         middle, margin = (len(differences) - 1) / 2, math.sqrt(len(differences))
         low = differences[max(0, math.floor(middle - margin))]
         high = differences[min(len(differences) - 1, math.ceil(middle + margin))]
@@ -84,7 +85,7 @@ class Cost(NamedTuple):
         return Cost(*(value * factor for value in self))
 
     def cell(self) -> Cell:
-        """Return the median, or an upper bound if the median is within the noise or below 0.1."""
+        """Return the median cost. If it is below 0.1 or indistinguishable from noise, return an upper bound instead."""
         if self.low > 0 and self.median >= 0.1:
             return self.median
         return f"under {max(1, math.ceil(self.high * 10)) / 10}"
@@ -127,8 +128,8 @@ def _cells(with_feature: float, without: float, cost: Cost) -> list[Cell]:
 def _measure(directory: Path, left_out: Sequence[str], secured: Sequence[str], rounds: int) -> dict[str, list[float]]:
     """Return samples of the CPU time per put, in µs.
 
-    There is one list of samples for the leader, one for a follower, and one for each replica variant and pair of
-    transports being compared.
+    The leader and one follower each have a list of samples. So does each replica variant and each pair of transports
+    in the comparison.
     """
     taken = collections.defaultdict[str, list[float]](list)
     with contextlib.ExitStack() as stack:
@@ -155,7 +156,7 @@ def _measure(directory: Path, left_out: Sequence[str], secured: Sequence[str], r
 
 
 def _rotated(names: Sequence[str], number: int) -> Sequence[str]:
-    """Rotate the names so that a different one goes first each round, since the first runs with cold CPU caches."""
+    """Rotate the names so that a different one is measured first in each round, when the CPU caches are still cold."""
     first = number % len(names)
     return [*names[first:], *names[:first]]
 
@@ -169,7 +170,7 @@ class Edit(NamedTuple):
     owner: type
     method: str
     lines: Mapping[str, str]
-    """Maps the prefix of each source line that implements the feature to the line that replaces it."""
+    """The lines to replace. Each key is the start of a source line, and its value is the replacement line."""
 
 
 PARTS: Final[Mapping[str, Sequence[Edit]]] = {
@@ -206,7 +207,7 @@ PARTS: Final[Mapping[str, Sequence[Edit]]] = {
         Edit(Keyspace, "put", {"self.state_bytes += ": ""}),
     ],
 }
-"""Maps each feature to the source patches that remove it from the code that applies a put."""
+"""For each feature, the source patches that remove that feature from the put code path."""
 
 
 def _apply(edit: Edit) -> None:

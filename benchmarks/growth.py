@@ -56,10 +56,9 @@ def constant(measured: Sequence[tuple[float, float]], known: int) -> list[Point]
 def linear(measured: Sequence[tuple[float, float]], known: int) -> list[Point]:
     """Return curve points for a measurement that should grow linearly.
 
-    The expected values of later points are extrapolated from the first ``known`` measurements.
-
-    The line passes through the first and last known points. A negative slope is attributed to background load on the
-    host and clamped to zero.
+    The expected values of later points are extrapolated along a straight line, which passes through the first and last
+    of the initial ``known`` measurements. If the slope is negative, it is assumed to be caused by background load on
+    the host and is clamped to zero.
     """
     (x, value), (last_x, last) = measured[0], measured[known - 1]
     slope = max(0.0, last - value) / (last_x - x)

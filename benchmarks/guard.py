@@ -19,12 +19,12 @@ __all__ = ["ATTEMPTS", "RATIO_MIN", "best_ratio", "guard"]
 RATIO_MIN: Final = 0.2
 """The lowest acceptable put throughput, as a fraction of the throughput of the baseline in ``pipeline.py``.
 
-The pure Python build reaches 0.35 to 0.5 on two busy cores. Below this threshold, a put costs about twice as much as
-usual, which background load cannot explain.
+On two busy cores, the pure Python build achieves a ratio of 0.35 to 0.5. A ratio below the threshold means that a put
+costs about twice as much as usual, which is too much to blame on background load.
 """
 
 ATTEMPTS: Final = 3
-"""The number of attempts, of 5 seconds each. The check fails only if all of them fall below the threshold."""
+"""The number of 5-second attempts. The check fails only if throughput is below the threshold in every attempt."""
 
 _PUT: Final = Workload("put", 64, "replikv", "leader")
 

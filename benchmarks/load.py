@@ -34,7 +34,7 @@ They are written round-robin so that the state stays the same size, as it does f
 VALUE: Final = bytes(range(256))
 
 UPDATES: Final = tuple(dict.fromkeys(KEYS[start : start + 1024], VALUE) for start in range(0, len(KEYS), 1024))
-"""All keys, split into the largest batches that a single replikv update allows by default."""
+"""All keys, split into batches. Each batch is as large as replikv's default limit for a single update allows."""
 
 READS_PER_CHECKPOINT: Final = 1000
 """The number of local reads between yields to the event loop.

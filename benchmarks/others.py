@@ -136,7 +136,7 @@ async def _call_redis(pipe: Pipe, host: str, port: int, pid: int, is_primary: bo
 
     async def put_one(key: str) -> None:
         stream = idle.pop() if idle else await trio.open_tcp_stream(host, port)
-        # WAIT returns once one replica has received the write, at which point two of the three servers have it.
+        # WAIT returns once a replica has received the write. Counting the primary, two of three servers then have it.
         await stream.send_all(
             b"*3\r\n$3\r\nSET\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n" % (len(key), key.encode(), len(VALUE), VALUE)
             + b"*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$1\r\n0\r\n"

@@ -119,7 +119,7 @@ class Proposal(NamedTuple):
     key: str
     value: bytes
     caller: trio.lowlevel.Task | int
-    """The waiting task in this process, or the index of the follower that forwarded the put."""
+    """Who issued the put: either a waiting task in this process, or the index of the follower that forwarded it."""
 
 
 class Leader:
@@ -133,10 +133,10 @@ class Leader:
         self._outboxes = [Mailbox[bytes]() for _ in followers]
         # The number of the latest batch that each member has synced: the followers first, then the leader.
         self._synced = [0] * (len(followers) + 1)
-        # The latest batch number synced by a majority, and the proposals in all later batches.
+        # The number of the latest batch that a majority has synced, and the proposals from all batches after that one.
         self._committed = 0
         self._uncommitted: deque[list[Proposal]] = deque()
-        # The number of committed commands forwarded by each follower.
+        # For each follower, how many of the commands that it forwarded have been committed.
         self._answered = [0] * len(followers)
 
     async def put(self, key: str) -> None:
@@ -184,7 +184,7 @@ class Leader:
             self._on_synced(follower, number)
 
     def _on_synced(self, disk: int, number: int) -> None:
-        """Record that a disk has synced all batches up to this number."""
+        """Record that all batches up to and including batch ``number`` have been synced to the given disk."""
         self._synced[disk] = number
         replica = self._replica
         majority = sorted(self._synced)[len(self._synced) // 2]

@@ -24,7 +24,7 @@ class Point(NamedTuple):
     x: float
     value: float
     expected: float | None = None
-    """The value extrapolated from the curve's first points, or None if this is one of those points."""
+    """The expected value, extrapolated from the curve's first few points. None for those points themselves."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -115,7 +115,7 @@ def _heading(curve: Curve, width: float) -> list[tuple[str, str]]:
 
 
 def _draw_curve(curve: Curve, x: float, top: float, width: float) -> Iterator[str]:
-    """Draw a curve with evenly spaced points, because x values often start at 0 and then grow geometrically."""
+    """Draw a curve. The points are spaced evenly, because x values often start at 0 and then grow geometrically."""
     values = [point.value for point in curve.points]
     expected = [point.value if point.expected is None else point.expected for point in curve.points]
     height = _scale([*values, *expected])

@@ -62,7 +62,7 @@ class RunningSystem:
     members: Sequence[Child]
 
     def roles(self) -> Mapping[str, Child]:
-        """Wait for a leader and return it, along with a follower if followers accept operations.
+        """Wait until a leader is elected and return it. If followers accept operations, also return one follower.
 
         Raise ChildFailedError if no leader is elected in time or a child process fails.
         """

@@ -36,7 +36,7 @@ _SYNC_EVERY_S: Final = 0.1
 _TIMER_S: Final = 0.002
 """The tolerance for trio's timers, which fire up to 1 ms late.
 
-A delay in starting a put counts toward the put's latency only if it exceeds this tolerance.
+If a put starts late, the delay is included in its latency only if the delay exceeds this tolerance.
 """
 
 
@@ -61,7 +61,7 @@ def measure_tails(directory: Path, *, seconds: float = 60.0, rate: int = 500, ke
     members = free_addresses(_NODE_IDS)
     puts = seconds * rate
     settings = Settings(
-        snapshot_log_entries=max(1, int(puts / 4)),  # puts in the same driver iteration share one entry
+        snapshot_log_entries=max(1, int(puts / 4)),  # puts that are issued together share one log entry
         wal_segment_bytes=int(puts * _PUT_BYTES / 4),
     )
     with contextlib.ExitStack() as stack:
@@ -80,7 +80,8 @@ def measure_tails(directory: Path, *, seconds: float = 60.0, rate: int = 500, ke
     return Section(
         "Tail latency",
         f"{len(found.puts_s):,} durable puts of {len(VALUE)} bytes in {seconds:g} s, issued at a fixed rate on the"
-        f" leader of three processes with {keys:,} keys. The event loop polls no sockets or timers during an iteration."
+        f" leader. The cluster has three processes and {keys:,} keys. During an event loop iteration, no sockets or"
+        " timers are polled."
         " The last row shows a separate process that writes and syncs 4 KiB on the same disk ten times per second.",
         ("", "p50 ms", "p99 ms", "p99.9 ms", "max ms"),
         [

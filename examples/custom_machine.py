@@ -1,7 +1,8 @@
 """A custom replicated state machine, and a rolling upgrade to its next version.
 
-A state machine's state is a pure function of its commands. The commands that a new version adds become available once
-every member runs that version, and all replicas switch at the same log position. Here, all peers run in one process.
+The state depends only on the commands that have been applied. If a new version adds commands, they become available
+once every member runs that version. All replicas switch to the new version at the same log position. In this example,
+all peers run in one process.
 """
 
 import logging
@@ -43,7 +44,7 @@ class Bank(StateMachine):
 
     def snapshot(self) -> Iterator[bytes]:
         lines = [f"{name} {balance}\n".encode() for name, balance in sorted(self.accounts.items())]
-        return iter(lines)  # a copy, because commands are still applied while the snapshot is written
+        return iter(lines)  # return a copy, because the state keeps changing while the snapshot is being written
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         lines = b"".join(chunks).decode().splitlines()  # chunk boundaries may differ from those in snapshot()
@@ -73,7 +74,7 @@ class NewBank(Bank):
 
 
 class TestNewBank(MachineSuite):
-    """Put this class in a test module to have pytest find bugs that would make replicas diverge."""
+    """Tests for bugs that would make replicas diverge. To run them with pytest, put this class in a test module."""
 
     def make_machine(self) -> StateMachine:
         return NewBank()

@@ -1,4 +1,7 @@
-"""Recover from a flipped bit on disk: the peer refuses to start, the others continue, and it rejoins with no data."""
+"""Recover from a flipped bit on disk.
+
+The damaged peer refuses to start, while the other peers keep running. It then rejoins the cluster with no data.
+"""
 
 import logging
 import sys

@@ -22,7 +22,7 @@ async def serve(store: Store, name: str, elected: dict[str, Elected]) -> None:
 
 
 async def use(store: Store, elected: dict[str, Elected]) -> None:
-    """Act as a client that sends its requests to the leader. For this example, also make each leader resign."""
+    """Run a client that sends its requests to the current leader. As a demonstration, make each leader resign."""
     async for leader in Election(store, "server").observe():
         if leader is None:
             print("there is no server")

@@ -46,7 +46,7 @@ async def run_process(name: str, directory: str) -> None:
 
 
 async def shrink(picture: str, count: int) -> int:
-    """Process one job. One picture always fails, and another kills the first process that handles it."""
+    """Process one picture. To simulate failures, broken.png always raises, and bear.png kills the process once."""
     await trio.sleep(0.2)
     if picture == "broken.png":
         raise ValueError(f"{picture} is not a picture")

@@ -21,7 +21,7 @@ class Ledger:
         self.token = 0
 
     def write(self, name: str, token: int) -> bool:
-        """Reject a token lower than the highest one seen so far, because another worker has since become the leader."""
+        """Accept a write unless a higher token has been seen, which means that another worker has become the leader."""
         if token < self.token:
             return False
         self.writer, self.token = name, token

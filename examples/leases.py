@@ -1,5 +1,6 @@
-"""Track live processes: each puts a key with a lease, and the key is deleted when the process exits or is partitioned.
+"""Use leases to track which processes are alive.
 
+Each process writes a key that is attached to a lease. The key is deleted when the process exits or is partitioned.
 Three peers run in this process on a MemoryNetwork, which can simulate a partition.
 """
 

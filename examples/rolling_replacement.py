@@ -31,7 +31,7 @@ async def run_process(name: str, directory: str, replaces: str) -> None:
             async with cluster, trio.open_nursery() as nursery:
                 nursery.start_soon(count, cluster)
                 await cluster.wait_ready()
-                if replaces in cluster.status().members:  # false if this process is restarted later
+                if replaces in cluster.status().members:  # after a restart, the old member has already been removed
                     await cluster.remove_member(replaces)
                 roles = {node_id: member.role for node_id, member in cluster.status().members.items()}
                 print(f"{name} is ready: {roles}", flush=True)
@@ -42,7 +42,7 @@ async def run_process(name: str, directory: str, replaces: str) -> None:
 
 
 async def count(cluster: Cluster) -> None:
-    """Run the application's workload, in both old and new processes. Any error would crash the process."""
+    """Run the application's workload. Old and new processes both run this, and any error would crash them."""
     while True:
         await cluster.store.increment("work")
         await trio.sleep(0.02)
@@ -74,7 +74,7 @@ async def replace_three(directory: str) -> None:
 
 
 async def wait_for(process: trio.Process, text: str) -> None:
-    """Print a process's output up to the line that contains this text."""
+    """Print a process's output until a line that contains ``text`` appears."""
     assert process.stdout is not None
     printed = ""
     while text not in printed or not printed.endswith("\n"):

@@ -1,4 +1,4 @@
-"""Three peers keep outsiders out, using a shared secret and TLS with a certificate for each peer.
+"""Secure a three-peer cluster against outsiders with a shared secret and TLS. Each peer has its own certificate.
 
 In this example, all peers run in one process, and the openssl command generates the certificates. If openssl is not
 installed, only the secret is used. In a real application, your own certificate authority issues the certificates.
@@ -24,7 +24,7 @@ def openssl(directory: Path, command: str) -> None:
 
 
 def make_certificates(directory: Path) -> None:
-    """Create a certificate authority for this cluster, and a certificate for each peer with its node id and host."""
+    """Create a certificate authority, and issue each peer a certificate that lists the peer's node id and host."""
     new_key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
     openssl(directory, f"req -x509 {new_key} -keyout ca.key -out ca.pem -subj /CN=authority -days 30")
     for node_id, address in MEMBERS.items():

@@ -62,7 +62,7 @@ async def serve(node: str, members: dict[str, str], directory: str) -> None:
         async with register, trio.open_nursery() as nursery:
             nursery.start_soon(trio.sleep_forever)  # your server runs here
             print(f"{node} is serving and says {greeting}", flush=True)
-            await cluster.wait_ready()  # the server is already running; this blocks while another member is down
+            await cluster.wait_ready()  # blocks while another member is down, but the server is already running
             notify_ready()
             print(f"{node} is ready: the next one may be restarted", flush=True)
 

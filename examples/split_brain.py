@@ -1,7 +1,7 @@
 """A network partition splits five peers into groups of three and two, with the leader in the minority.
 
-All peers run in this process on a MemoryNetwork, which can drop messages, and which you can use to test your own
-application. Assertions check each line that is printed.
+All peers run in this process on a MemoryNetwork, which can drop messages. You can also use a MemoryNetwork to test your
+own application. Every printed line is checked by an assertion.
 """
 
 import contextlib
@@ -84,7 +84,7 @@ async def refuses(cluster: Cluster) -> None:
     try:
         await store.put("city", "Paris")
     except OutcomeUnknownError as error:
-        # The old leader has the put in its log. The majority decides whether it is committed.
+        # The put is in the old leader's log. Whether it is ever committed depends on the peers in the majority.
         assert led
         print(f"put on {name}: OutcomeUnknownError: {error}")
     except UnavailableError as error:

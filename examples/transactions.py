@@ -11,12 +11,16 @@ MEMBERS = {"a": "memory-a", "b": "memory-b", "c": "memory-c"}
 
 
 def order(tx: Transaction, customer: str, item: str, price: int) -> str:
-    """Place an order against one revision of the map. This may run several times, so it must have no side effects."""
+    """Place an order. All reads see the same revision of the map.
+
+    The transaction may be retried, so this function must have no side effects.
+    """
     if tx.get(f"stock/{item}", 0) == 0:
         return f"{item} is sold out"
     if tx[f"balance/{customer}"] < price:
         raise ValueError(f"{customer} has only {tx[f'balance/{customer}']}")  # raising discards all writes
-    number = len(list(tx.keys("order/"))) + 1  # unique, because a change to this range causes a retry
+    # The number is unique, because the transaction is retried if another order is added concurrently.
+    number = len(list(tx.keys("order/"))) + 1
     tx.put(f"stock/{item}", tx[f"stock/{item}"] - 1)
     tx.put(f"balance/{customer}", tx[f"balance/{customer}"] - price)
     tx.put(f"order/{number:03}", {"customer": customer, "item": item})
@@ -46,7 +50,7 @@ async def rush(stores: list[Store]) -> None:
 
 
 async def take_name(store: Store, name: str, owner: str) -> str:
-    """Give the name to the first customer who asks, and tell later customers who owns it."""
+    """Claim a name for a customer. If the name is already taken, report who owns it."""
     result = await store.txn(
         [Compare.version(f"name/{name}", "==", 0)],
         then=[Put(f"name/{name}", owner)],
@@ -56,7 +60,7 @@ async def take_name(store: Store, name: str, owner: str) -> str:
 
 
 async def close_shop(store: Store) -> str:
-    """Close the shop if the stock is empty. A nested transaction ships the orders, if there are any."""
+    """Close the shop if everything is sold out. A nested transaction ships the orders, if there are any."""
     result = await store.txn(
         [Compare.value(None, "==", 0, prefix="stock/")],  # all keys with this prefix
         then=[

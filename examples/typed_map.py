@@ -18,7 +18,7 @@ class Role(enum.StrEnum):
 
 @dataclasses.dataclass
 class Account:
-    """The class in the previous release."""
+    """A user record, as defined by the previous release of the application."""
 
     name: str
     role: Role = Role.READER
@@ -26,7 +26,7 @@ class Account:
 
 @dataclasses.dataclass
 class User:
-    """The class in the current release, with first and last names and an email address."""
+    """A user record, as defined by the current release. It has first and last names and an email address."""
 
     first: str
     last: str

@@ -1,6 +1,7 @@
-"""When the response to a payment is lost, a token reveals whether it was applied, even after the process restarts.
+"""Find out whether a payment was applied when its response was lost.
 
-All peers run in this process on a MemoryNetwork, which can drop messages.
+A token identifies the request, and can be used to look up the outcome even after the process restarts. All peers run in
+this process on a MemoryNetwork, which can drop messages.
 """
 
 import contextlib
@@ -37,7 +38,7 @@ async def main() -> None:
 
 
 async def lose_request(network: MemoryNetwork, clusters: dict[str, Cluster]) -> None:
-    """Partition the leader with the payment in its log, so that the others continue without it."""
+    """Isolate the leader so that the payment reaches only its own log, and the other peers continue without it."""
     leader = await clusters["a"].wait_leader()
     await clusters[leader].store.put("paid", 0)
     network.isolate(leader)
@@ -55,14 +56,15 @@ async def lose_request(network: MemoryNetwork, clusters: dict[str, Cluster]) -> 
 
 
 async def lose_answer(network: MemoryNetwork, clusters: dict[str, Cluster]) -> None:
-    """Let a follower's payment reach the leader and be applied, but drop the response."""
+    """Send a payment from a follower and let the leader apply it, but drop the response."""
     leader = await clusters["a"].wait_leader()
     follower = next(name for name in NAMES if name != leader)
     await clusters[follower].store.barrier()  # now the follower knows the leader
     for name in NAMES:
         if name != follower:
             network.cut(name, follower)  # in one direction only
-    stored = json.dumps(await pay(clusters[follower], 50))  # two integers; store them durably to survive a crash
+    # The token is a pair of integers. Store it durably if you need to look up the outcome after a crash.
+    stored = json.dumps(await pay(clusters[follower], 50))
 
     network.heal()
 

@@ -1,4 +1,4 @@
-"""Use a watch to keep an index of orders, grouped by state, up to date without missing a change.
+"""Use a watch to maintain an index of orders by state, without missing any changes.
 
 The watch starts with the current values (snapshot=True), reports the value before and after each change, and can resume
 after an interruption (progress=True, since=). For a slow reader, it can skip all but the latest change to each key
@@ -13,7 +13,7 @@ from replikv import Change, Cluster, Store
 
 
 class OrdersByState:
-    """The index, and the revision up to which it is complete."""
+    """An index of orders by state. It also records the revision up to which all changes have been applied."""
 
     def __init__(self) -> None:
         self.orders: defaultdict[str, set[str]] = defaultdict(set)
@@ -38,7 +38,10 @@ class OrdersByState:
 
 
 async def follow(store: Store, index: OrdersByState, until: int) -> None:
-    """Start from the current values, or resume after the last change. For this example, stop at revision ``until``."""
+    """Keep the index up to date. For this example, stop at revision ``until``.
+
+    The first call starts from the current values. Later calls resume after the last change that was applied.
+    """
     first = index.bookmark is None
     async with store.watch("", since=index.bookmark, snapshot=first, progress=True) as changes:
         async for change in changes:

@@ -3,8 +3,8 @@
 kubectl exec service-0 -- python remove.py service-4 service-3
 docker compose exec a python remove.py c
 
-Run this script alongside a member that will stay in the cluster. It reads the same environment variables as service.py,
-and joins the cluster as a temporary in-memory learner that listens on that member's port plus one.
+Run this script alongside a member that will stay in the cluster. The script reads the same environment variables as
+service.py, and joins the cluster as a temporary in-memory learner. It listens on the port after that member's port.
 """
 
 import os

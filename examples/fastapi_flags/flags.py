@@ -53,7 +53,7 @@ async def changes() -> StreamingResponse:
 
 @app.get("/ready")
 async def ready() -> JSONResponse:
-    """Report readiness to a load balancer: status 503, with any known problems, while this process cannot serve."""
+    """Report readiness and any known problems to a load balancer. Respond with 503 if this process is not ready."""
     answer = {"leader": cluster.status().leader, "problems": cluster.doctor()}
     return JSONResponse(answer, 200 if cluster.ready() else 503)
 

@@ -30,7 +30,7 @@ def read(name: str) -> flask.Response:
 
 @application.put("/flags/<name>")
 def write(name: str) -> flask.Response:
-    cluster.store[f"flags/{name}"] = flask.request.get_json()  # on disk on two hosts when this returns
+    cluster.store[f"flags/{name}"] = flask.request.get_json()  # returns once two hosts have written it to disk
     return flask.jsonify("stored")
 
 

@@ -87,9 +87,10 @@ def unwrap(obj: Any, kind: type[WrappedT]) -> WrappedT:
 
 
 class RecipeWrapper(Wrapper[WrappedT]):
-    """A wrapper around a recipe, such as a lock.
+    """A wrapper around a recipe (a coordination primitive, such as a lock).
 
-    It lets the recipe track which task holds it, so that a task that acquires it twice gets an error, not a deadlock.
+    The wrapper lets the recipe track which task is its holder. A task that acquires the same recipe twice then gets an
+    error instead of deadlocking.
     """
 
     __slots__ = ()
@@ -101,7 +102,7 @@ class RecipeWrapper(Wrapper[WrappedT]):
 
 
 class ContextManagerRecipe(RecipeWrapper[WrappedT], Generic[WrappedT, T]):
-    """A recipe that is itself an async context manager, and can be used by many tasks concurrently."""
+    """A wrapper for a primitive, such as a lock, that many tasks can use concurrently as an async context manager."""
 
     __slots__ = ("_blocks",)
 

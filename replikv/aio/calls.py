@@ -72,7 +72,7 @@ class Mailbox:
     ) -> Any:
         """Call an async function in the peer loop. If the caller is cancelled, wait for the function to finish.
 
-        After a cancellation, or once ``stall_timeout_s`` has elapsed, stop waiting if the peer loop is stalled.
+        If the peer loop is stalled, give up waiting once the caller is cancelled or ``stall_timeout_s`` has elapsed.
         """
         loop = self.loop
         call = _AsyncioCall(function, args, kwargs, stall_timeout_s)
@@ -134,7 +134,7 @@ class Mailbox:
 
     def _wake(self) -> None:
         try:
-            with without_sigpipe():  # a closing loop closes the read end of its wakeup socket first
+            with without_sigpipe():  # if the loop is closing, the read end of its wakeup socket may already be closed
                 self.loop.call_soon_threadsafe(self._run_deliveries)
         except RuntimeError:  # the loop is closed, so no task is waiting
             self._deliveries.clear()
@@ -151,16 +151,16 @@ class Caller(BaseCaller):
 
     def __init__(self, settings: Settings | None = None) -> None:
         super().__init__(settings)
-        # After the cluster closes in a loop, that loop's mailbox is kept until the next ``open``. Late calls then still
-        # reach the peer and raise its errors.
+        # When an asyncio loop closes the cluster, its mailbox is kept until the next ``open``. That way, any later call
+        # still reaches the peer, which raises the appropriate error.
         self._mailboxes: dict[asyncio.AbstractEventLoop | None, Mailbox] = {}
         self._opening = threading.Lock()
 
     def open(self) -> Mailbox:
         """Register the running asyncio loop as a user of the peer loop, and return its mailbox.
 
-        Raises WrongThreadError if no asyncio loop is running, and ClusterClosedError in a child that was forked while
-        the cluster was open.
+        Raises WrongThreadError if no asyncio loop is running. Raises ClusterClosedError if this process was forked
+        while the cluster was open.
         """
         if self.forked and self.callback_mailbox().users:
             raise forked_error()
@@ -183,7 +183,7 @@ class Caller(BaseCaller):
     def callback_mailbox(self, loop: asyncio.AbstractEventLoop | None = None) -> Mailbox:
         """Return the mailbox of the asyncio loop in which callbacks should run.
 
-        This is ``loop`` if the cluster is open there, and otherwise the first loop in which the cluster is open.
+        Use ``loop`` if the cluster is open in that loop. Otherwise, use the first loop that has the cluster open.
         """
         return max(self._mailboxes.values(), key=lambda mailbox: (mailbox.users > 0, mailbox.loop is loop))
 
@@ -217,7 +217,7 @@ class Caller(BaseCaller):
         return self.check().call(function, args, kwargs, stall_timeout_s)
 
     async def next(self, inbox: Inbox, next_items: Callable[[Any], Awaitable[list[Any]]], source: Any) -> Any:
-        """Return the next item from the inbox, refilling it from ``source`` if it is empty."""
+        """Return the next item from the inbox. If the inbox is empty, refill it from ``source`` first."""
         while not inbox.items:
             await self.call(inbox.fill, (next_items, source))
         return inbox.items.popleft()
@@ -242,7 +242,7 @@ class Caller(BaseCaller):
 
 
 class _AsyncioCall(Call):
-    """A call whose caller awaits a future."""
+    """A call from an asyncio task, which waits for the result on a future."""
 
     __slots__ = ("ended", "error", "mailbox", "value", "waiter")
 
@@ -261,7 +261,7 @@ class _AsyncioCall(Call):
     def end(self, value: Any, error: BaseException | None) -> None:
         """Wake the caller with the result. Runs in the asyncio loop."""
         self.ended = True
-        if self.waiter.done():  # the caller was cancelled, and checks ``ended`` instead
+        if self.waiter.done():  # the caller was cancelled, so it checks ``ended`` instead of the future
             return
         if error is None:
             self.waiter.set_result(value)
@@ -327,7 +327,7 @@ class _Callback:
                 returned = self._function(argument)
                 if inspect.isawaitable(returned):
                     await returned
-                if task.cancelling():  # stop here; the remaining callback calls run in a new task
+                if task.cancelling():  # stop here; a new task will run the rest of the batch
                     return
                 if time.monotonic() >= pause_at:
                     await asyncio.sleep(0)
@@ -362,7 +362,7 @@ class Cancellation:
         if not self._ended and not self._requested:
             self._requested = True
             if not self._task.cancel():
-                reason = "the task that entered the block has finished: enter it under asyncio.timeout, not wait_for"
+                reason = "the task that entered the block has finished; use asyncio.timeout instead of wait_for"
                 get_logger("cluster").error("a lost block cannot be cancelled", reason=reason)
 
     def __enter__(self) -> Self:
@@ -380,10 +380,10 @@ class Cancellation:
 class AsyncioBlock(AbstractAsyncContextManager[T], Generic[T]):
     """An async context manager that runs in the peer loop while its body runs in an asyncio task.
 
-    At the point where trio would cancel the body, the asyncio task is cancelled in the same way as by
-    ``asyncio.timeout``. On exit, the context manager's own error replaces the CancelledError, unless something else
-    also cancelled the task. A timer in the asyncio loop cancels the task in the same way when a lease expires. The
-    block may be exited from any task and any loop.
+    Whenever trio would cancel the body, the asyncio task is cancelled instead, just as ``asyncio.timeout`` would do
+    it. When a lease expires, a timer in the asyncio loop cancels the task in the same way. On exit, the CancelledError
+    is replaced with the context manager's own error, unless something else also cancelled the task. The block may be
+    exited from any task and any loop.
     """
 
     def __init__(
@@ -409,7 +409,7 @@ class AsyncioBlock(AbstractAsyncContextManager[T], Generic[T]):
         self._entry, self._cancellation, self._lost = BlockEntry("task"), None, False
         try:
             value = await mailbox.call(block.enter, (self._entry,))
-            if (expiry := block.expiry()) is not None:  # this loop was blocked until after the lease expired
+            if (expiry := block.expiry()) is not None:  # the lease expired while this asyncio loop was blocked
                 raise expiry
         except BaseException as exc:
             block.leave(BodyEnd.CANCELLED)
@@ -424,9 +424,9 @@ class AsyncioBlock(AbstractAsyncContextManager[T], Generic[T]):
         return cast("T", value) if self._wrap is None else self._wrap(self._caller, value)
 
     def drop_if_entered_by(self, task: object) -> None:
-        """Abandon this block if it was entered by ``task``, which is now exiting the cluster.
+        """Abandon this block if ``task`` entered it. Called when that task exits the cluster's ``async with`` block.
 
-        Such a block can only be inside a generator that the task did not run to completion.
+        This block can still be open at that point only if it is inside a generator that the task did not finish.
         """
         if self._cancellation is not None and self._cancellation._task is task:
             self._cancellation._ended = True
