@@ -99,9 +99,12 @@ NUMBER_RESULT: Final = struct.Struct(">Q")
 """The layout of a result that is a single number: the revision for PUT and UPDATE, the oldest retained revision for
 COMPACT, or the lease id for GRANT."""
 OUTCOME_RESULT: Final = struct.Struct(">QB")
-"""A result with a number and a flag. DELETE, COMPARE_AND_SET, REPLACE and ATTACH return the revision, and 1 on success.
-POP and SETDEFAULT return the revision, and 1 if the key had a value, followed by that value. GRANT_CHOSEN returns the
-lease id, and 1 if it was granted or 0 if the id is already in use."""
+"""The layout of a result that consists of a number and a flag.
+
+- DELETE, COMPARE_AND_SET, REPLACE and ATTACH: the revision, and a flag that is 1 on success.
+- POP and SETDEFAULT: the revision, and a flag that is 1 if the key had a value. In that case, the value follows.
+- GRANT_CHOSEN: the lease id, and a flag that is 1 if the lease was granted, or 0 if the id is already in use.
+"""
 PREFIX_RESULT: Final = struct.Struct(">QIB")
 """The result layout for DELETE_PREFIX and REVOKE: revision, number of deleted keys, and 1 if more keys remain."""
 
@@ -184,7 +187,10 @@ def encode_compare_and_set(key: bytes, expected: bytes | None, value: bytes | No
 
 
 def encode_replace(key: bytes, value: bytes, revision: int, lease: int = 0) -> bytes:
-    """Encode a REPLACE, which sets a key if its mod_revision equals ``revision``. Use 0 to require a missing key."""
+    """Encode a REPLACE, which sets a key if its mod_revision equals ``revision``.
+
+    If ``revision`` is 0, the key is set only if it does not exist.
+    """
     return REPLACE.pack(Operation.REPLACE, len(key), lease, revision) + key + value
 
 

@@ -31,7 +31,7 @@ They cover 65,536 commands, or one second at full load. That is enough because p
 
 DIGEST_BYTES: Final = 16
 NO_DIGEST: Final = bytes(DIGEST_BYTES)
-"""The placeholder for a StateMachine that does not provide a digest."""
+"""The placeholder digest that is used when the StateMachine does not provide one."""
 
 
 class StateDigest(NamedTuple):

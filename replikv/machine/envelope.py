@@ -39,7 +39,8 @@ class CommandKind(enum.IntEnum):
     """The kind of a command, which determines how its payload is interpreted."""
 
     REGISTER = 0
-    """Opens a session. The payload is the node id. ``sequence`` is a random nonce that identifies the result."""
+    """Opens a session. The payload is the node id. The ``sequence`` field holds a random nonce, which the node uses to
+    identify the result of its own registration."""
     MAP = 1
     """A map operation (see machine/commands.py)."""
     CUSTOM = 2
@@ -69,11 +70,11 @@ class ResultStatus(enum.IntEnum):
     UNKNOWN_COMMAND = 6
     """The command was not applied, because the cluster has no StateMachine for this kind of command."""
     NO_LEASE = 7
-    """The command had no effect, because the lease was never granted, was revoked or has expired. A UTF-8 message that
-    names the lease follows."""
+    """The command had no effect, because the lease was never granted, was revoked or has expired. The status is
+    followed by a UTF-8 message that identifies the lease."""
     OVER_LIMIT = 8
-    """The command had no effect, because the state would exceed a cluster limit. A UTF-8 message that names the limit
-    follows."""
+    """The command had no effect, because the state would exceed a cluster limit. The status is followed by a UTF-8
+    message that identifies the limit."""
     RANGE_TOO_LARGE = 9
     """The command had no effect, because the transaction's ranges contain more keys than the per-command operation
     limit. A UTF-8 message follows. Before command version 2, this is reported as OVER_LIMIT."""

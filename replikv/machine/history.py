@@ -33,9 +33,10 @@ It is also set on every record in the snapshot's first part, which holds the map
 
 
 def keyspace_chunks(keyspace: Keyspace) -> Iterator[bytes]:
-    """Serialize the keyspace as of this call into chunks, interspersed with empty chunks (see ``pack_chunks``).
+    """Serialize the current keyspace into chunks. Some of the chunks may be empty (see ``pack_chunks``).
 
-    The iterator keeps the revisions it needs in memory (see ``Pin``) until it is exhausted or discarded.
+    The iterator holds a ``Pin``, which keeps the required revisions in memory until the iterator is exhausted or
+    discarded.
     """
     floor, revision = keyspace.floor, keyspace.revision
     return _chunks(keyspace, keyspace.pin(floor), revision)
@@ -77,7 +78,7 @@ class KeyspaceRestorer:
         self._revision = 0
         """The revision that the finished keyspace will have."""
         self._writes: list[KeyWrite] = []
-        """The changes in a revision that has only been partially read."""
+        """The changes read so far for the revision that is currently being restored."""
 
     def feed(self, chunk: bytes) -> None:
         """Read one chunk. Raises InternalError if it is malformed or in an unsupported format."""

@@ -34,7 +34,8 @@ def count_leased(keyspace: Keyspace) -> int:
 def export_lines(keyspace: Keyspace, about: dict[str, str]) -> Iterator[str]:
     """Yield the header, and then one line for each key without a lease, in key order. Each line ends with a newline.
 
-    Leased keys are omitted because they signal that a process is alive. In another cluster they would never be deleted.
+    Keys with a lease are omitted, because their purpose is to signal that a process is alive. If they were imported
+    into another cluster, they would never be deleted.
 
     ``about`` is merged into the header. Each key's revisions and version are informational only.
     """
@@ -124,7 +125,8 @@ class ExportReader:
                     yield line.decode()
                 return
             text = ""
-            for part in codecs.iterdecode(lines, encoding):  # the input was split in the middle of multibyte newlines
+            # The input was split at newline bytes, which cuts multibyte newlines in two, so split it again as text.
+            for part in codecs.iterdecode(lines, encoding):
                 *whole, text = (text + part).split("\n")
                 yield from whole
             yield text

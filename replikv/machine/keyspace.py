@@ -57,8 +57,11 @@ When the pin is garbage collected, the weak reference's callback removes the ent
 """
 
 CHANGE_BYTES: Final = 350
-"""The memory overhead of a retained change, excluding its key and the replaced value: a record header, a tuple, a
-bytearray, two dict slots and some integers. tracemalloc measures 325 on CPython 3.11; the rest is allocator waste."""
+"""The memory overhead of a change in the history, excluding its key and the value it replaced.
+
+This covers a record header, a tuple, a bytearray, two dict slots and some integers. tracemalloc measures 325 bytes on
+CPython 3.11, and the rest allows for allocator overhead.
+"""
 
 KEY_BYTES: Final = 200
 """The memory overhead of a key, excluding its characters and its value.
@@ -75,16 +78,20 @@ A command that makes n changes frees up to 2n plus this number, so that freeing 
 """
 
 _TRIM_REVISIONS: Final = 32
-"""The number of compacted revisions that must accumulate before a single-key put frees any from memory.
+"""The batch size, in revisions, in which single-key puts free compacted history from memory.
 
-The put then frees up to twice this number. Such a batch takes 20 µs, half the cost of freeing a few on every put.
+A put frees nothing until this many compacted revisions have accumulated, and then frees up to twice as many. A batch
+takes 20 µs, which is half the total cost of freeing a few revisions on every put.
 """
 
 _SHARDS: Final = 256
 """The number of dicts that records are distributed over. With a million keys, each has 4,000 entries."""
 _SHARD_SHIFT: Final = sys.hash_info.width - 8
-"""``hash(key) >> _SHARD_SHIFT`` is the shard index, which may be negative. The upper bits of the hash are used because
-dicts use the lower bits, so keys with equal lower bits would collide. Results never depend on a key's shard."""
+"""The shift that turns a key's hash into its shard index, ``hash(key) >> _SHARD_SHIFT``, which may be negative.
+
+Dicts use the lower bits of the hash, so sharding by those bits would make the keys within a shard collide. The upper
+bits are used instead. Results never depend on which shard a key is in.
+"""
 
 SCAN_KEYS_MIN: Final = 16
 SCAN_KEYS_MAX: Final = 256
@@ -119,7 +126,7 @@ def _skip_at(skips: bytearray, number: int) -> int:
 
 
 def _pinned(pins: _Pins) -> list[tuple[int, int]]:
-    """Return the number and revision of each pin. Other threads may add or remove pins concurrently."""
+    """Return (pin id, pinned revision) for each pin. Other threads may add or remove pins concurrently."""
     return [(number, entry[0]) for number in list(pins) if (entry := pins.get(number)) is not None]
 
 
@@ -162,15 +169,19 @@ class Keyspace:
         """
         self.pinned_bytes_max = pinned_bytes_max
         self._records: list[dict[str, Record]] = [{} for _ in range(_SHARDS)]
-        """The latest record for each key. A deleted key keeps its tombstone until ``physical_floor`` reaches it."""
+        """The latest record for each key. For a deleted key this is a tombstone, which is kept until the revision of
+        the deletion is freed from memory (see ``physical_floor``)."""
         self.value_cache: dict[str, Cell] = {}
         """Decoded values for readers (see ``value_cache.py``). Changing a key removes its cell. When the keyspace is
         replaced, the new one takes over this dict."""
         self._skip_index: dict[str, bytearray] = {}
-        """For each key, a sample of the revisions above the physical floor at which it changed, ascending, eight bytes
-        each. A key's history is a linked list, in which each change refers to the record it replaced. Reading an old
-        revision starts from a sampled revision, so it walks about 16 changes instead of thousands. Indexing every
-        change would slow puts by 10%. A bytearray is not tracked by the GC, and drops leading bytes in O(1)."""
+        """An index that speeds up reads of old revisions. It maps each key to a sample of the revisions at which the
+        key changed. These are all above ``physical_floor``, and are packed in ascending order, eight bytes each.
+
+        A key's history is a linked list, in which each change refers to the record it replaced. By starting from a
+        sampled revision, a read walks about 16 changes instead of thousands. Indexing every change would slow puts by
+        10%. Bytearrays are used because the GC does not track them, and their leading bytes can be removed in O(1).
+        """
         self.key_count = 0
         """The number of keys, equal to ``len(self)``.
 
@@ -187,10 +198,13 @@ class Keyspace:
         self.attachments = Attachments()
         """The keys attached to each lease, according to their latest records."""
         self._log: dict[int, tuple[Any, ...] | list[Any]] = {}
-        """Maps each revision in (physical_floor, revision] to a tuple: the cumulative size of all changes up to that
-        revision, followed by the key, record and replaced record of each change. The replaced record may be a
-        tombstone, or None if there was no record. The tuples are flat because the garbage collector would traverse
-        nested ones. While :meth:`commit` is running, its revision maps to a list of the changes made so far."""
+        """The change log, which maps each revision in (physical_floor, revision] to a tuple.
+
+        The tuple starts with the cumulative size of all changes up to that revision. Three items follow for each
+        change: the key, the new record and the old record. The old record may be a tombstone, or None if there was
+        none. The tuples are flat because the garbage collector would traverse nested ones. While :meth:`commit` is
+        running, the revision being written maps instead to a list of the changes made so far.
+        """
         self.changed_bytes = 0
         """The approximate cumulative size of all changes ever made. It never decreases, so the difference between two
         readings is the memory used by the changes in between."""
@@ -394,8 +408,8 @@ class Keyspace:
         more = len(live) == block
         if revision == self.revision or not self._dead:
             return live, more
-        # Keys that existed at the revision may have been deleted since, so merge the deleted keys with the current
-        # ones. Each list may be incomplete, so stop at the point where the first incomplete list ends.
+        # Keys that existed at the revision may have been deleted since then, so merge the deleted keys with the current
+        # ones. Either list may have been cut off at `block` keys, so the batch must end at the earliest such cutoff.
         dead = keys.select(self._dead, block, after=after, reverse=reverse)
         names = sorted(live + dead, reverse=reverse)
         ends = [run[-1] for run in (live, dead) if len(run) == block]
@@ -449,8 +463,8 @@ class Keyspace:
                     return False
         else:
             return True
-        # There are more changes than keys in the range, so check the keys instead. Tombstones above the physical floor
-        # are retained, so every key that was deleted since the revision has one.
+        # It is cheaper to check the keys in the range, because there are fewer of them than there are changes. Any key
+        # deleted after the revision still has a tombstone, since tombstones above `physical_floor` are retained.
         records = self._records
         return not any(
             mod_revision_of(records[hash(key) >> _SHARD_SHIFT][key]) > revision
@@ -482,7 +496,7 @@ class Keyspace:
         self.state_bytes += len(record) - before
         seed = _crc32(name or key.encode())
         new, old = _crc32(record, seed), _crc32(previous, seed)
-        self._digest += (new + old) * (new - old)  # digest_of the new record minus digest_of the old one
+        self._digest += (new + old) * (new - old)  # equals digest_of(key, record) - digest_of(key, previous)
         if attached != lease:
             self.attachments.move(key, attached, lease)
         if not new & _SKIP_MASK:
@@ -617,7 +631,7 @@ class Keyspace:
         return self.floor
 
     def advance(self, revisions: int) -> int:
-        """Skip ahead by this many revisions, which count as compacted, and return the new current revision.
+        """Advance the current revision by ``revisions``, and return it. The skipped revisions count as compacted.
 
         Use this when the map's latest revisions have been lost, so that new changes do not reuse their numbers. Records
         keep their revisions. The history is dropped, so a watch from an older revision fails with CompactedError. This
@@ -646,13 +660,13 @@ class Keyspace:
         return Pin(self, revision, self._breakable_pins if breakable else self._firm_pins)
 
     def trim(self, changes_max: int) -> bool:
-        """Free about ``changes_max`` changes that can no longer be read. Return whether more remain.
+        """Free about ``changes_max`` changes that can no longer be read, and return whether there are more to free.
 
         Every command frees some changes, but this should also be called when the peer is idle.
         """
         log, skips, revision = self._log, self._skip_index, self.physical_floor
         if self._trim_target < self.floor and self._trim_target <= revision + changes_max:
-            self._update_target()  # the pin that held back the target may have been released since
+            self._update_target()  # a pin that was limiting `_trim_target` may have been released
         if revision >= self._trim_target:
             return False
         self.sequence += 1
@@ -732,7 +746,7 @@ class Keyspace:
 
 
 class _PinOwner(Protocol):
-    """The part of the keyspace that a pin uses."""
+    """The subset of the Keyspace interface that a Pin needs."""
 
     physical_floor: int
 
@@ -754,7 +768,7 @@ class Pin:
         self._pins = pins
         self._number = number = next(_pin_numbers)
         self.revision = revision
-        # Pin does not support weak references when compiled, so refer weakly to an object with the same lifetime.
+        # A compiled Pin does not support weak references, so use a weak reference to a sentinel with the same lifetime.
         self._sentinel: set[None] = set()
         pins[number] = (revision, weakref.ref(self._sentinel, partial(pins.pop, number)))
 

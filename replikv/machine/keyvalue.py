@@ -54,7 +54,7 @@ _unpack_keyed: Final = KEYED.unpack_from
 _pack_number: Final = struct.Struct(">BQ").pack
 _pack_outcome: Final = struct.Struct(">BQB").pack
 _pack_prefix: Final = struct.Struct(">BQIB").pack
-_INTEGER_BYTES_MAX: Final = 1 << 30  # for INCREMENT, whose two operands have already passed size checks
+_INTEGER_BYTES_MAX: Final = 1 << 30  # effectively no limit, since INCREMENT's operands have already been size-checked
 
 
 class KeyValueMachine(StateMachine):
@@ -225,7 +225,7 @@ class KeyValueMachine(StateMachine):
             if type(number) is not int:  # bools are rejected too
                 raise CommandRejectedError(f"{name} is a {type(number).__name__}, not an int: nothing was added")
         value = encode_value(old + by, _INTEGER_BYTES_MAX)
-        self._check_limits(((key, value, lease),))  # if the lease is being revoked, the key is deleted along with it
+        self._check_limits(((key, value, lease),))  # if the lease is being revoked, that will also delete this key
         return _pack_number(0, self.keyspace.put(key, value, lease)) + value
 
     def _compare_and_set(self, data: bytes, offset: int) -> bytes:
@@ -313,7 +313,7 @@ class KeyValueMachine(StateMachine):
         limit = self.cluster_settings.limits.operations
         txn, operations = decode_transact(data, offset, limit)
         executor = TxnExecutor(self.keyspace, operations, limit, self.cluster_settings.versions.commands)
-        result = executor.run(txn)  # changes nothing yet
+        result = executor.run(txn)  # this does not modify the keyspace
         return _pack_number(0, self._commit(executor.writes())) + result
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
@@ -323,7 +323,10 @@ class KeyValueMachine(StateMachine):
         return keyspace_chunks(self.keyspace)
 
     def restorer(self) -> KeyspaceRestorer:
-        """Return a chunk-by-chunk keyspace builder. Pass the result of its ``finish`` to :meth:`replace_keyspace`."""
+        """Return a builder that restores a keyspace from a snapshot, one chunk at a time.
+
+        Pass the keyspace returned by its ``finish`` method to :meth:`replace_keyspace`.
+        """
         return KeyspaceRestorer(pinned_bytes_max=self.keyspace.pinned_bytes_max)
 
     def restore(self, chunks: Iterable[bytes]) -> None:

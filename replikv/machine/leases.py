@@ -40,7 +40,8 @@ etcd's lease ids are signed 64-bit integers, so values above this one represent 
 NUMBERS: Final = range(1 << 48, (1 << 48) + (1 << 40))
 """The range reserved for the serial numbers that the cluster assigns to leases.
 
-It lasts 35 years at a thousand leases per second. A randomly chosen id has a 1 in 2**23 chance of falling within it.
+At a thousand leases per second, the range would take 35 years to exhaust. A randomly chosen lease id has a 1 in 2**23
+chance of falling within it.
 """
 
 _HEADER: Final = struct.Struct(">BQ")
@@ -66,7 +67,7 @@ class Leases:
         self.numbers: dict[int, int] = {}
         """Maps each caller-chosen lease id to the unique serial number that the cluster assigned to that lease."""
         self._chosen: dict[int, int] = {}
-        """The inverse of ``numbers``."""
+        """Maps serial numbers to caller-chosen lease ids. This is the inverse of ``numbers``."""
 
     def __len__(self) -> int:
         return len(self.table)
@@ -92,7 +93,7 @@ class Leases:
         return lease
 
     def grant_chosen(self, lease: int, ttl_ms: int) -> None:
-        """Create a lease with the given id, which must be unused and outside ``NUMBERS``."""
+        """Create a lease with a caller-chosen id, which must be unused and outside the reserved range ``NUMBERS``."""
         number = max(self.next_id, NUMBERS.start)
         self.next_id = number + 1
         self.table[lease] = ttl_ms

@@ -11,7 +11,10 @@ __all__ = ["OpaqueMachine"]
 
 
 class OpaqueMachine(StateMachine):
-    """A stand-in for the application's state machine if its code is unavailable. It keeps the state as opaque bytes."""
+    """A stand-in for the application's state machine, for use when the application's code is unavailable.
+
+    It stores the state as opaque bytes.
+    """
 
     version: ClassVar[int] = 2**32 - 1
     """The highest possible version, so that state from any version is accepted."""
@@ -20,7 +23,7 @@ class OpaqueMachine(StateMachine):
         self._chunks: list[bytes] = []
 
     def apply(self, position: int, command: bytes) -> bytes:  # noqa: ARG002  # required by the interface
-        """Ignore the command. Do not use this class if the state after the command matters."""
+        """Ignore the command. Do not use this class if the effects of commands need to be preserved."""
         return b""
 
     def snapshot(self) -> Iterator[bytes]:

@@ -84,8 +84,8 @@ def checksum_of(key: str, record: Record) -> int:
 def digest_of(key: str, record: Record) -> int:
     """Return a key's contribution to ``digest_sum``. This is not cryptographically secure.
 
-    The checksum is squared because CRC-32 is linear. Otherwise, swapping the values of two keys would leave the sum
-    unchanged once in 2**16 times.
+    The checksum is squared because CRC-32 is linear. Without squaring, there would be a 1 in 2**16 chance that swapping
+    the values of two keys leaves the sum unchanged.
     """
     checksum = checksum_of(key, record)
     return checksum * checksum

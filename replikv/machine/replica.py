@@ -95,12 +95,13 @@ _ORDER: Final = {
 _SNAPSHOT_HEADER: Final = struct.Struct(">BBQB")
 """The header layout: section, format version, position, and 1 if there is an application state machine."""
 _DIGEST_INPUT: Final = struct.Struct(">QIQQQQIQ")
-"""The layout of a digest's input: position, result checksum, revision, floor, state size, next lease number, lease
-count and session count. The sum of the record digests follows in decimal."""
+"""The layout of the data that is hashed to produce a digest: position, result checksum, revision, oldest retained
+revision, state size, next lease number, lease count and session count. These fields are followed by the sum of the
+record digests, written as a decimal number."""
 _END: Final = struct.Struct(">BQ")
 """The layout of the final chunk: section, and the number of preceding chunks."""
 _FIRST_FORMAT: Final = 1
-"""The snapshot format that has no cluster settings or leases.
+"""The original snapshot format, which does not include cluster settings or leases.
 
 It is used until the cluster's first UPGRADE command, so that members running an earlier release can read it.
 """
@@ -238,7 +239,7 @@ class Replica:
     def _custom_digest(self) -> bytes:
         if self.custom is None or not self.has_custom_state:
             return b""
-        custom: Any = self.custom  # may return any type, but does so identically on every replica
+        custom: Any = self.custom  # application code may return the wrong type, but it does so on every replica
         try:
             digest = custom.digest()
         except MemoryError:
@@ -283,7 +284,10 @@ class Replica:
             self.has_custom_state = True
 
     def _stop_at(self, wanted: Versions) -> UpgradeRequiredError:
-        """Undo the position increment, and return the error for a command that needs versions this replica lacks."""
+        """Return the error for a command that requires versions this replica does not support.
+
+        This also moves ``position`` back by one, because the command was not applied.
+        """
         self.position -= 1  # the command counts as not applied
         return self.upgrade_required("the cluster uses", wanted)
 
@@ -307,7 +311,7 @@ class Replica:
         )
 
     def _execute_custom(self, command: bytes, offset: int) -> bytes:
-        custom: Any = self.custom  # may return any type, but does so identically on every replica
+        custom: Any = self.custom  # application code may return the wrong type, but it does so on every replica
         # Peers running an earlier release may propose a custom command before every member has the StateMachine. In
         # that case, the StateMachine becomes part of the replicated state with the first such command.
         self.has_custom_state = True
@@ -334,7 +338,7 @@ class Replica:
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
     def snapshot(self, *, empty_chunks: bool = False) -> Iterator[bytes]:
-        """Serialize the position and all state as of this call into chunks, each taking at most a millisecond.
+        """Serialize the current position and state into chunks. Each chunk takes at most a millisecond to produce.
 
         Commands that are applied during iteration do not affect the chunks. Chunk boundaries are part of the snapshot.
         The iterator may be discarded before it is exhausted. With ``empty_chunks``, it yields an empty chunk after a
@@ -491,7 +495,7 @@ class Restorer:
         replica.cluster_settings = replica.map.cluster_settings = self._cluster_settings
 
     def abandon(self) -> None:
-        """Pass the partial state to the replica to be freed. Does nothing after ``finish``."""
+        """Hand the partially restored state to the replica, which frees it. This does nothing after ``finish``."""
         keyspace = self._map.abandon()
         if keyspace is not None:
             self._replica.discard(keyspace)

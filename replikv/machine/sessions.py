@@ -32,7 +32,10 @@ from replikv.machine.envelope import ResultStatus
 __all__ = ["RESULT_BYTES_MAX", "SESSIONS_MAX", "WINDOW", "Session", "Sessions", "SessionsRestorer"]
 
 SESSIONS_MAX: Final = 1024
-"""The maximum number of sessions. A peer opens one each time it starts, so 50 peers can each restart 20 times."""
+"""The maximum number of sessions.
+
+A peer opens a session each time it starts, so this is enough for 50 peers to restart 20 times each.
+"""
 
 WINDOW: Final = 4096
 """The window size: how far a command's sequence number may be ahead of the oldest unacknowledged one.
@@ -50,7 +53,10 @@ _VERSION: Final = 1
 _SESSION: Final = struct.Struct(">BQQQQI")
 """A session's layout: tag 0, session id, low watermark, last-used position, nonce, node id length and node id."""
 _RESULT: Final = struct.Struct(">BQI")
-"""A result's layout: tag 1, sequence number, result length and result. It belongs to the preceding session."""
+"""The layout of a cached result in a snapshot: tag 1, sequence number and result length, followed by the result.
+
+Each result belongs to the session that precedes it in the snapshot.
+"""
 _SESSION_ITEM: Final = 0
 _RESULT_ITEM: Final = 1
 
@@ -70,7 +76,7 @@ class Session:
         self.node_id = node_id
         """The node that registered the session. That node uses ``nonce`` to look the session up."""
         self.last_used = last_used
-        """The position of the session's last command. It only increases, and is unique across sessions."""
+        """The position of the session's last command. It never decreases, and no two sessions have the same value."""
         self.low_watermark = 0
         """The sequence number below which the client has received all results."""
         self.results: dict[int, bytes] = {}
@@ -124,7 +130,7 @@ class Sessions:
         """Maps each session id to its session, in ascending id order."""
 
     def register(self, position: int, nonce: int, node_id: bytes) -> int:
-        """Open the session whose id is ``position``, and evict the least recently used one if the table is full."""
+        """Open a session with ``position`` as its id. If the table is full, evict the least recently used session."""
         self._evict(self.sessions_max - 1)
         self.table[position] = Session(nonce, node_id, position)
         return position

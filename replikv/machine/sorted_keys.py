@@ -25,8 +25,11 @@ from typing import Final
 __all__ = ["SortedKeys"]
 
 BLOCK_KEYS: Final = 64
-"""The maximum number of keys per block. Inserting a key copies its block, touching the reference count of every key in
-it. This is about 1 µs slower than a SortedList insertion with 64 keys, and 6 µs slower with 512."""
+"""The maximum number of keys per block.
+
+Inserting a key copies its block, which updates the reference count of every key in the block. Compared with a
+SortedList, an insertion takes about 1 µs longer if blocks hold 64 keys, and 6 µs longer if they hold 512.
+"""
 
 PAGE_BLOCKS: Final = 256
 """The maximum number of blocks per page. A million keys need about 20,000 blocks and 100 pages. The garbage collector
@@ -78,7 +81,8 @@ class SortedKeys:
         if len(block) < BLOCK_KEYS:
             page.blocks[number] = (*block[:at], key, *block[at:])
             return
-        # When appending to a full block, leave that block full, so that keys added in ascending order pack tightly.
+        # Split the full block. If the new key goes at the end, put it in a block of its own instead of splitting in
+        # half, so that keys added in ascending order fill their blocks completely.
         middle = BLOCK_KEYS if at == BLOCK_KEYS else BLOCK_KEYS // 2
         block = (*block[:at], key, *block[at:])
         page.blocks[number : number + 1] = [block[:middle], block[middle:]]

@@ -73,7 +73,8 @@ _NUMBER: Final = struct.Struct(">Q")
 _SIZE: Final = struct.Struct(">I")
 """The operand layout for VALUE: the value's length (0 for no value), followed by the value."""
 _KEYS: Final = struct.Struct(">BII")
-"""The layout of a key or range: form, key or start length, and stop length, followed by those strings."""
+"""The layout of a key or key range: a byte that says which form it takes, the length of the key (or of the range's
+start), and the length of the range's stop. The strings themselves follow."""
 _ONE_KEY, _CLOSED_RANGE, _OPEN_RANGE = 0, 1, 2
 _PUT: Final = struct.Struct(">QII")
 """A PUT step's layout after its kind byte: lease, key length and value length, followed by the key and value."""
@@ -94,7 +95,8 @@ class Target(enum.IntEnum):
     MOD_REVISION = 4
     LEASE = 5
     UNCHANGED = 6
-    """Holds if no key in the range was put or deleted after the operand revision. The relation must be EQUAL."""
+    """True if no key in the range was put or deleted after the revision given as the operand. The relation must be
+    EQUAL."""
 
 
 class Relation(enum.IntEnum):
@@ -236,7 +238,7 @@ def _encode_keys(keys: str | KeyRange, parts: list[bytes]) -> None:
 
 
 def decode_transact(data: bytes, offset: int, operations_max: int) -> tuple[RawTxn, int]:
-    """Decode the transaction that extends from ``offset`` to the end, and return it with its operation count.
+    """Decode the transaction in ``data[offset:]``, and return it together with its number of operations.
 
     Raises CommandRejectedError, struct.error, IndexError or UnicodeDecodeError if the bytes are not valid
     :func:`encode_transact` output, or if the transaction breaks rule 3 or 5 in the module docstring.
@@ -366,7 +368,8 @@ class _WriteSet:
         return found if found is not None else _key_in_ranges(own_ranges, self.puts)
 
     def _add_txn(self, txn: RawTxn) -> str | None:
-        both = _WriteSet()  # only one branch runs, so the branches can conflict only with the surrounding steps
+        # Only one branch runs, so the two branches cannot conflict with each other, only with the surrounding steps.
+        both = _WriteSet()
         for branch in (txn.then, txn.otherwise):
             one = _WriteSet()
             if (found := one.add_all(branch)) is not None:
@@ -446,8 +449,11 @@ def _decode_result(data: bytes, position: int) -> tuple[TransactResult, int]:
 # -- execution ---------------------------------------------------------------------------------------------------------
 
 READ_BYTES_MAX: Final = 2 * 1024 * 1024
-"""The maximum total size of the records that a transaction reads and the values it compares. A single item may exceed
-it. The result is cached in the session, and so ends up in a single snapshot chunk, which must fit in one frame."""
+"""The maximum total size of the records that a transaction reads and the values that it compares.
+
+The limit does not apply if only one item is read. It exists because the transaction's result is cached in the session.
+A cached result is written to a single snapshot chunk, and each chunk must fit in one frame.
+"""
 
 _ORDER: Final = decimal.Context(prec=28, traps=[])
 """A fixed context for comparing Decimals, so that results do not depend on the application's decimal context.
@@ -484,7 +490,7 @@ class TxnExecutor:
         self._written: dict[str, Record] = {}
         """Maps each written key to its new record, which is a tombstone if the key is deleted."""
         self._new: SortedList[str] = SortedList()
-        """The written keys that are not yet in the keyspace."""
+        """The keys that this transaction creates, which are not yet in the keyspace."""
 
     def run(self, txn: RawTxn) -> bytes:
         """Return the encoded result. Raises CommandRejectedError, or EncodingError for an undecodable operand."""
@@ -542,7 +548,7 @@ class TxnExecutor:
         return not empty or _compare(self._target_value(target, None), relation, right)
 
     def _target_value(self, target: Target, record: Record | None) -> Any:
-        """Return the property to compare, from a record or from a missing key."""
+        """Return the property of the record that ``target`` selects. ``record`` is None if the key does not exist."""
         if target == Target.VALUE:
             if record is None:
                 return _MISSING
@@ -635,5 +641,5 @@ def _compare(left: Any, relation: Relation, right: Any) -> bool:
     with decimal.localcontext(_ORDER):
         try:
             return bool(left < right if relation == Relation.LESS else left > right)
-        except TypeError:  # the values have no order
+        except TypeError:  # these values cannot be ordered
             return False

@@ -33,7 +33,7 @@ KEYS_MAX: Final = 5000
 """The maximum number of cached keys per map. With 256-byte values, they use up to 20 MB."""
 
 NESTED_KEYS_MAX: Final = 1000
-"""Values that contain nested containers are cached only while the cache holds at most this many keys.
+"""The cache size, in keys, above which values that contain nested containers are no longer added to the cache.
 
 The garbage collector traverses about ten objects for each nested value, compared with one or two for other values.
 """
@@ -61,9 +61,10 @@ def reserve_cell(value_cache: dict[str, Cell], key: str, data: bytes) -> None:
 
 
 def clear_if_full(value_cache: dict[str, Cell]) -> None:
-    """Clear the cache if it is full. Call this every few seconds, so that currently hot keys can be cached.
+    """Clear the cache if it is full. Call this every few seconds to make room for the keys that are currently hot.
 
-    Do not call this as part of a read. With more keys than cells, each read would add a cell that is never hit.
+    Do not call this as part of a read. If more keys were in use than the cache can hold, every read would add an entry
+    that is cleared before it is used.
     """
     if len(value_cache) >= KEYS_MAX:
         value_cache.clear()

@@ -33,7 +33,7 @@ attack.
 """
 
 NON_STR_KEYS_MAX: Final = 1024
-"""The maximum number, per value, of non-str dict keys and of set elements other than str and bytes.
+"""The maximum number of non-str dict keys in one value, plus set elements that are neither str nor bytes.
 
 Only str and bytes hashes are randomized per process. Other keys can be crafted to collide, and n colliding keys cost n²
 comparisons on every replica. With 1,024 keys, the worst case is about 20 ms.
@@ -43,8 +43,10 @@ DECIMAL_DIGITS_MAX: Final = 1000
 """The maximum number of digits in a Decimal, since decoding time is quadratic. IEEE 754 decimal128 has 34 digits."""
 
 _KEY_BITS: Final = 512
-"""Long dict keys and set elements are slow to compare, so they count extra towards ``NON_STR_KEYS_MAX``: one more for
-every this many bits."""
+"""The number of bits in a dict key or set element that count as one additional key towards ``NON_STR_KEYS_MAX``.
+
+Long keys and elements are given extra weight because they are slow to compare.
+"""
 
 # Tags from the first-come, first-served range of the CBOR registry (RFC 8949, section 9.2): "rkv0" and "rkv1" in ASCII.
 _NAIVE_DATETIME_TAG: Final = 0x726B7630
@@ -66,7 +68,10 @@ _BYTES_MIN: Final = {
 """The minimum encoded size of each atomic type. For int, str and bytes, the size depends on the value."""
 
 _DECODER_DEPTH_MAX: Final = 2 * DEPTH_MAX + 4
-"""The decoder's depth limit. A set counts as two levels (a tag and an array), as does a Decimal; the rest is margin."""
+"""The decoder's depth limit.
+
+It is twice ``DEPTH_MAX`` plus a margin, because a set or a Decimal takes two levels in CBOR (a tag and an array).
+"""
 
 
 def encode_value(value: object, bytes_max: int) -> bytes:
@@ -308,9 +313,11 @@ _ENCODERS: Final[dict[type, Callable[[cbor2.CBOREncoder, Any], Any]]] = {
 
 _INTEGER_SIZES: Final = bytes([1] * 24 + [2, 3, 5, 9] + [0] * 4)
 _FIXED_SIZES: Final = (2 * _INTEGER_SIZES).ljust(0xF4, b"\0") + bytes([1, 1, 1, 0, 0, 0, 0, 9, 0, 0, 0, 0])
-"""Maps a first byte to the total encoded size, for integers of up to eight bytes, False, True, None and doubles. All
-other entries are 0. These values have no tags, containers or trailing bytes, so the decoder's default settings are
-strict enough, and three times faster."""
+"""Maps the first byte of an encoded value to the value's total size, or to 0 if the value is not a fixed-size scalar.
+
+The fixed-size scalars are integers of up to eight bytes, False, True, None and doubles. They have no tags, containers
+or trailing bytes, so they can safely be decoded with the decoder's default settings, which is three times faster.
+"""
 
 
 def _reject(_value: object, _immutable: bool) -> object:

@@ -109,7 +109,7 @@ class Recovered:
 
     survivor: Survivor
     kept: Path
-    """The new path of the old directory."""
+    """The path that the old data directory was moved to."""
     cluster_id: str
     members: Membership
     address: str

@@ -253,7 +253,10 @@ class ExportedLines(Iterator[str]):
     def __init__(self, keyspace: Keyspace, about: dict[str, str]) -> None:
         self._lines = export_lines(keyspace, about)
         self.leased_keys_left_out = count_leased(keyspace)
-        """The number of omitted keys that have a lease, such as locks, leaderships, running jobs and services."""
+        """The number of keys that were omitted because they have a lease.
+
+        Such keys are used for locks, leader elections, running jobs and service registrations, for example.
+        """
         self.keys = len(keyspace) - self.leased_keys_left_out
         """The number of exported keys."""
 
@@ -293,11 +296,11 @@ class MapItems(Protocol):
 
     @property
     def revision(self) -> int:
-        """The latest revision of the source that the keys came from, or 0."""
+        """The source's latest revision, or 0 if it is unknown."""
 
     @property
     def leased(self) -> int:
-        """The number of leased keys omitted from the items. It is final only after the last item has been read."""
+        """The number of keys skipped because they have a lease. The count is final once all items have been read."""
 
     def items(self) -> Iterator[tuple[str, bytes]]:
         """Yield each key once, with its encoded value. Raises EncodingError for invalid input."""
