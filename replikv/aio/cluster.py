@@ -205,7 +205,7 @@ class Cluster(ClusterBase):
         """Whether this peer believes that it is the Raft leader.
 
         Do not rely on this for correctness, because a new leader may already have been elected. With ``workers``, this
-        is true in the process that runs the leader. Can be read from any thread.
+        is true in the worker process that runs the leading peer. Can be read from any thread.
         """
         return self._for_read().is_leader
 
@@ -278,9 +278,9 @@ class Cluster(ClusterBase):
     async def propose(self, command: bytes) -> bytes:
         """Apply a command to your own StateMachine exactly once, and return the result.
 
-        Commands take effect only when every member of the cluster has the state machine, so the call waits for that
-        first. It returns once a majority has written the command to disk and this process's state machine has applied
-        it. If the call is cancelled, the command may have been applied, or may be applied later.
+        The call first waits until every member of the cluster has the state machine, because commands cannot take
+        effect before then. It returns once a majority has written the command to disk and this process's state machine
+        has applied it. If the call is cancelled, the command may have been applied, or may be applied later.
 
         Raises:
             EncodingError: The command is not bytes, or the state machine raised an exception (on every peer). Nothing
@@ -301,7 +301,7 @@ class Cluster(ClusterBase):
         return self._for_read().machine_version
 
     async def outcome(self, token: tuple[int, int]) -> Outcome:
-        """Find out whether a command was applied after it raised OutcomeUnknownError. Pass ``error.token``.
+        """After an OutcomeUnknownError, find out whether the command was applied. Pass ``error.token``.
 
         If the command was applied, the returned Outcome is truthy and carries the result. Otherwise it is falsy, and
         the command is guaranteed never to be applied, so it is safe to retry.
@@ -518,5 +518,5 @@ class Leadership(Wrapper[replikv.Leadership]):
 
     @property
     def remaining_s(self) -> float:
-        """The number of seconds this process is guaranteed to remain leader without a lease renewal; 0 once expired."""
+        """The number of seconds this process is sure to remain leader without renewing its lease, or 0 if expired."""
         return self._for_read().remaining_s

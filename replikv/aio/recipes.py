@@ -115,7 +115,8 @@ class Lock(ContextManagerRecipe[recipes.Lock, Claim]):
     async def wait_released(self) -> None:
         """Wait until the current holder and all current waiters have released the lock, without acquiring it.
 
-        A later arrival may hold the lock by the time this returns. A cancelled call has no side effects.
+        By the time this returns, someone who joined the queue later may hold the lock. A cancelled call has no side
+        effects.
         """
         return await self._wait(self._wrapped.wait_released)
 
@@ -258,7 +259,7 @@ class Barrier(ContextManagerRecipe[recipes.Barrier, Passage]):
         name: The name that identifies the barrier across processes. Must not contain a slash.
         parties: The number of parties, which must be the same in every process. Limited to a few hundred, because a
             single command opens the barrier for all of them.
-        ttl_s: How many seconds a party that has died still counts.
+        ttl_s: How many seconds a dead party continues to be counted as present.
 
     Raises:
         LeaseExpiredError: This process was partitioned from the cluster for too long, while waiting or inside the
@@ -375,7 +376,10 @@ class Election(RecipeWrapper[recipes.Election]):
         return self._block(lambda: self._wrapped.campaign(value), Elected)
 
     def observe(self) -> Leaders:
-        """Return an iterator over the current leader and each change of leader or value that this replica applies."""
+        """Return an iterator that yields the current leader, then yields again when the leader or its value changes.
+
+        Changes are reported as this replica applies them.
+        """
         return Leaders(self._caller, self._for_read().observe())
 
     async def leader(self) -> Leader | None:
@@ -423,7 +427,8 @@ class Leaders(IteratorWrapper[recipes.Leaders]):
     """An async iterator that yields the current leader, and then each new leader or newly published value.
 
     It yields None when there is no leader. A slow reader may miss short-lived leaders and values, but never the latest
-    one. Tokens only increase, as do the revisions for a given token. The iterator does not need to be closed.
+    one. Fencing tokens only increase, and so do the revisions of one leader's values. The iterator does not need to be
+    closed.
     """
 
     __slots__ = ()
@@ -462,9 +467,9 @@ class Queue(QueueBase):
     Args:
         store: The map, or a scope of it. The queue's keys are stored under ``queues/NAME/``.
         name: The name that identifies the queue across processes. Must not contain a slash.
-        visibility_s: How many seconds after a consumer dies or is partitioned its item is redelivered. A healthy
-            consumer may take longer than this, because its lease is renewed. The default matches Amazon SQS; a shorter
-            time detects dead consumers sooner.
+        visibility_s: How many seconds to wait before redelivering an item whose consumer has died or is partitioned. A
+            healthy consumer may take longer than this, because its lease is renewed. The default matches Amazon SQS; a
+            shorter time detects dead consumers sooner.
         max_deliveries: The number of unacknowledged deliveries after which an item is *dead*: it is moved to
             :meth:`dead_items` and is not retried automatically. Use the same value in every process. None means no
             limit.
@@ -685,7 +690,7 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
     def register(
         self, service: str, address: str, *, metadata: dict[str, Any] | None = None
     ) -> AbstractAsyncContextManager[Registration]:
-        """Return a context manager that lists an endpoint for a service while the block runs.
+        """Return a context manager that keeps an endpoint registered for a service while the block runs.
 
         The block is entered once a majority has the endpoint on disk, and exiting it removes the endpoint. An exception
         raised in the body propagates unchanged. If the call is cancelled, the endpoint disappears within ``ttl_s`` at
@@ -737,8 +742,8 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
 
         Args:
             service: The name of the service.
-            retry_after_s: How many seconds to avoid an endpoint after a failure. The default is half of the registry's
-                default ``ttl_s``, which is how long a dead process stays listed.
+            retry_after_s: How many seconds to avoid an endpoint after a failure. The default is half of the time that a
+                dead process stays listed with the registry's default ``ttl_s``.
         """
         return Balancer(self._caller, self._for_read().balancer(service, retry_after_s=retry_after_s))
 

@@ -227,8 +227,8 @@ class Store(Wrapper[replikv.Store], Hints):
     def scoped(self, prefix: str) -> Store:
         """Return a view of the keys under a prefix, with the same interface and with keys relative to the prefix.
 
-        Scopes are free to create and can be nested. They share the revision numbers of the whole map. No separator is
-        appended to ``prefix``, so include one yourself.
+        Such a view is called a *scope*. Scopes cost nothing to create and can be nested. They share the revision
+        numbers of the whole map. No separator is appended to ``prefix``, so include one yourself.
 
         >>> list(store.scoped("feature/").keys())
         ['dark-mode', 'search']
@@ -244,7 +244,7 @@ class Store(Wrapper[replikv.Store], Hints):
         upgrade: Mapping[int, Upgrade] | None = None,
         ignore_unknown: bool = False,
     ) -> TypedStore[T]:
-        """Return a view of the keys under a prefix whose values are instances of one class instead of plain data.
+        """Return a view of the keys under a prefix. Its values are instances of one class instead of plain data.
 
         The class can be a dataclass or an attrs class, a msgspec Struct (with ``replikv[msgspec]``), or a pydantic
         model (with ``replikv[pydantic]``). Each value is stored as a dict of its fields plus ``"schema-version"``, so
@@ -310,7 +310,7 @@ class Store(Wrapper[replikv.Store], Hints):
         return await self._call(self._wrapped.pop, key, default)
 
     async def setdefault(self, key: str, value: Any, *, lease: HeldLease | int | None = None) -> Any:
-        """Set a key only if it does not exist, and return the key's resulting value as a reader would see it.
+        """Set a key only if it does not exist. Return the value that a read of the key would then return.
 
         ``lease`` applies only if the key is created. An existing key keeps its current lease.
         """
@@ -610,7 +610,7 @@ class Store(Wrapper[replikv.Store], Hints):
         )
 
     def lease(self, ttl_s: float = 10.0) -> AbstractAsyncContextManager[Lease]:
-        """Return a context manager that holds a lease, whose keys are deleted when the block exits or the process dies.
+        """Return a context manager that holds a lease. Its keys are deleted when the block exits or the process dies.
 
         ::
 
@@ -618,8 +618,8 @@ class Store(Wrapper[replikv.Store], Hints):
                 await store.put("services/a", "10.0.0.1:80", lease=lease)
                 ...
 
-        The lease is renewed in the background, even across leader changes. The holder relies on it for 90% of the TTL,
-        measured from when it sent the last successful renewal. If that time runs out because the cluster is not
+        The lease is renewed in the background, even across leader changes. The holder treats it as valid for 90% of the
+        TTL, measured from when the last successful renewal was sent. If that time runs out because the cluster is not
         responding, the body is cancelled *before* the cluster deletes the keys, and the block raises LeaseExpiredError.
         The block raises the same error if the lease is revoked elsewhere. A process that was paused may keep running
         after its lease has expired; where that matters, use a fencing token (see docs/locks.md).
@@ -715,7 +715,7 @@ class Store(Wrapper[replikv.Store], Hints):
 
 
 class TypedStore(Wrapper[replikv.TypedStore[T]], Hints, Generic[T]):
-    """A view of the keys under a prefix whose values are instances of one class. Created by :meth:`Store.typed`.
+    """A view of the keys under a prefix, in which all values have the same class. Created by :meth:`Store.typed`.
 
     It behaves like a :class:`Store` with keys relative to the prefix. Any operation that takes or returns a value
     raises SchemaError if the value does not match the class's schema, in which case a write proposes nothing. The error
@@ -753,7 +753,10 @@ class TypedStore(Wrapper[replikv.TypedStore[T]], Hints, Generic[T]):
         return reversed(self._for_read())
 
     def entry(self, key: str) -> TypedEntry[T]:
-        """Return a key's value and revision metadata. Raise KeyError if it is missing, or SchemaError if invalid."""
+        """Return a key's value and revision metadata.
+
+        Raises KeyError if the key is missing, and SchemaError if its value does not match the schema.
+        """
         return self._for_read().entry(key)
 
     def count(
@@ -1075,7 +1078,7 @@ class Lease(LeaseBase):
 
 
 class Claim(Wrapper[replikv.Claim]):
-    """The claim of a contender or lock holder: its key, its lease and its fencing token."""
+    """A place in the queue for a lock or similar resource, consisting of a key, a lease and a fencing token."""
 
     __slots__ = ()
 
@@ -1187,8 +1190,8 @@ class Contenders(Wrapper[replikv.Contenders]):
     async def wait_turn(self, claim: Claim, rule: Rule = replikv.Contenders.nearest) -> None:
         """Wait until a claim is no longer blocked: by default, until all earlier contenders are gone.
 
-        ``rule`` is called with the earlier contenders, in order, and returns those to wait for. The wait ends when it
-        returns none. A cancelled call has no side effects.
+        ``rule`` is called with the earlier contenders, in order, and returns those to wait for. The wait ends when the
+        result is empty. A cancelled call has no side effects.
         """
         return await self._wait(self._wrapped.wait_turn, unwrap(claim, replikv.Claim), rule)
 

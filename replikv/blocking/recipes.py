@@ -125,8 +125,8 @@ class Lock(ContextManagerRecipe[recipes.Lock, Claim]):
     def wait_released(self, *, timeout_s: float | None = None) -> None:
         """Wait until the current holder and all current waiters have released the lock, without acquiring it.
 
-        A later arrival may hold the lock by the time this returns. A call that times out or is interrupted has no side
-        effects.
+        By the time this returns, someone who joined the queue later may hold the lock. A call that times out or is
+        interrupted has no side effects.
 
         ``timeout_s`` is the maximum number of seconds to wait before raising TimeoutError.
         """
@@ -301,7 +301,7 @@ class Barrier(ContextManagerRecipe[recipes.Barrier, Passage]):
         name: The name that identifies the barrier across processes. Must not contain a slash.
         parties: The number of parties, which must be the same in every process. Limited to a few hundred, because a
             single command opens the barrier for all of them.
-        ttl_s: How many seconds a party that has died still counts.
+        ttl_s: How many seconds a dead party continues to be counted as present.
         timeout_s: The maximum number of seconds to wait when entering the ``with`` block before raising TimeoutError.
             It does not limit how long the body runs.
 
@@ -442,7 +442,9 @@ class Election(RecipeWrapper[recipes.Election]):
         return self._block(timeout_s, lambda: self._wrapped.campaign(value), Elected)
 
     def observe(self, *, timeout_s: float | None = None) -> Leaders:
-        """Return an iterator over the current leader and each change of leader or value that this replica applies.
+        """Return an iterator that yields the current leader, then yields again when the leader or its value changes.
+
+        Changes are reported as this replica applies them.
 
         ``timeout_s`` is the maximum number of seconds to wait for each item before raising TimeoutError. You can keep
         iterating after a timeout.
@@ -501,7 +503,8 @@ class Leaders(IteratorWrapper[recipes.Leaders]):
     """An iterator that yields the current leader, and then each new leader or newly published value.
 
     It yields None when there is no leader. A slow reader may miss short-lived leaders and values, but never the latest
-    one. Tokens only increase, as do the revisions for a given token. The iterator does not need to be closed.
+    one. Fencing tokens only increase, and so do the revisions of one leader's values. The iterator does not need to be
+    closed.
     """
 
     __slots__ = ()
@@ -540,9 +543,9 @@ class Queue(QueueBase):
     Args:
         store: The map, or a scope of it. The queue's keys are stored under ``queues/NAME/``.
         name: The name that identifies the queue across processes. Must not contain a slash.
-        visibility_s: How many seconds after a consumer dies or is partitioned its item is redelivered. A healthy
-            consumer may take longer than this, because its lease is renewed. The default matches Amazon SQS; a shorter
-            time detects dead consumers sooner.
+        visibility_s: How many seconds to wait before redelivering an item whose consumer has died or is partitioned. A
+            healthy consumer may take longer than this, because its lease is renewed. The default matches Amazon SQS; a
+            shorter time detects dead consumers sooner.
         max_deliveries: The number of unacknowledged deliveries after which an item is *dead*: it is moved to
             :meth:`dead_items` and is not retried automatically. Use the same value in every process. None means no
             limit.
@@ -798,7 +801,7 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
     def register(
         self, service: str, address: str, *, metadata: dict[str, Any] | None = None, timeout_s: float | None = None
     ) -> AbstractContextManager[Registration]:
-        """Return a context manager that lists an endpoint for a service while the block runs.
+        """Return a context manager that keeps an endpoint registered for a service while the block runs.
 
         The block is entered once a majority has the endpoint on disk, and exiting it removes the endpoint. An exception
         raised in the body propagates unchanged. If the call times out or is interrupted, the endpoint disappears within
@@ -856,8 +859,8 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
 
         Args:
             service: The name of the service.
-            retry_after_s: How many seconds to avoid an endpoint after a failure. The default is half of the registry's
-                default ``ttl_s``, which is how long a dead process stays listed.
+            retry_after_s: How many seconds to avoid an endpoint after a failure. The default is half of the time that a
+                dead process stays listed with the registry's default ``ttl_s``.
         """
         return Balancer(self._caller, self._for_read().balancer(service, retry_after_s=retry_after_s))
 

@@ -246,8 +246,8 @@ class Store(Map[replikv.Store, Any]):
     def scoped(self, prefix: str) -> Store:
         """Return a view of the keys under a prefix, with the same interface and with keys relative to the prefix.
 
-        Scopes are free to create and can be nested. They share the revision numbers of the whole map. No separator is
-        appended to ``prefix``, so include one yourself.
+        Such a view is called a *scope*. Scopes cost nothing to create and can be nested. They share the revision
+        numbers of the whole map. No separator is appended to ``prefix``, so include one yourself.
 
         >>> list(store.scoped("feature/").keys())
         ['dark-mode', 'search']
@@ -263,7 +263,7 @@ class Store(Map[replikv.Store, Any]):
         upgrade: Mapping[int, Upgrade] | None = None,
         ignore_unknown: bool = False,
     ) -> TypedStore[T]:
-        """Return a view of the keys under a prefix whose values are instances of one class instead of plain data.
+        """Return a view of the keys under a prefix. Its values are instances of one class instead of plain data.
 
         The class can be a dataclass or an attrs class, a msgspec Struct (with ``replikv[msgspec]``), or a pydantic
         model (with ``replikv[pydantic]``). Each value is stored as a dict of its fields plus ``"schema-version"``, so
@@ -676,7 +676,7 @@ class Store(Map[replikv.Store, Any]):
         )
 
     def lease(self, ttl_s: float = 10.0, *, timeout_s: float | None = None) -> AbstractContextManager[Lease]:
-        """Return a context manager that holds a lease, whose keys are deleted when the block exits or the process dies.
+        """Return a context manager that holds a lease. Its keys are deleted when the block exits or the process dies.
 
         ::
 
@@ -684,8 +684,8 @@ class Store(Map[replikv.Store, Any]):
                 store.put("services/a", "10.0.0.1:80", lease=lease)
                 ...
 
-        The lease is renewed in the background, even across leader changes. The holder relies on it for 90% of the TTL,
-        measured from when it sent the last successful renewal. If that time runs out because the cluster is not
+        The lease is renewed in the background, even across leader changes. The holder treats it as valid for 90% of the
+        TTL, measured from when the last successful renewal was sent. If that time runs out because the cluster is not
         responding, ``lease.lost`` is set *before* the cluster deletes the keys, and the block raises LeaseExpiredError
         on exit. The body is not interrupted, so check ``lost`` regularly during long-running work. The block raises the
         same error if the lease is revoked elsewhere. A process that was paused may keep running after its lease has
@@ -801,7 +801,7 @@ class Store(Map[replikv.Store, Any]):
 
 
 class TypedStore(Map[replikv.TypedStore[T], T]):
-    """A view of the keys under a prefix whose values are instances of one class. Created by :meth:`Store.typed`.
+    """A view of the keys under a prefix, in which all values have the same class. Created by :meth:`Store.typed`.
 
     It behaves like a :class:`Store` with keys relative to the prefix. Any operation that takes or returns a value
     raises SchemaError if the value does not match the class's schema, in which case a write proposes nothing. The error
@@ -839,7 +839,10 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
         return reversed(self._for_read())
 
     def entry(self, key: str) -> TypedEntry[T]:
-        """Return a key's value and revision metadata. Raise KeyError if it is missing, or SchemaError if invalid."""
+        """Return a key's value and revision metadata.
+
+        Raises KeyError if the key is missing, and SchemaError if its value does not match the schema.
+        """
         return self._for_read().entry(key)
 
     def count(
@@ -1215,7 +1218,7 @@ class Lease(LeaseBase):
 
 
 class Claim(HeldWrapper[replikv.Claim]):
-    """The claim of a contender or lock holder: its key, its lease and its fencing token."""
+    """A place in the queue for a lock or similar resource, consisting of a key, a lease and a fencing token."""
 
     __slots__ = ()
 
@@ -1337,8 +1340,8 @@ class Contenders(Wrapper[replikv.Contenders]):
     ) -> None:
         """Wait until a claim is no longer blocked: by default, until all earlier contenders are gone.
 
-        ``rule`` is called with the earlier contenders, in order, and returns those to wait for. The wait ends when it
-        returns none. A call that times out or is interrupted has no side effects.
+        ``rule`` is called with the earlier contenders, in order, and returns those to wait for. The wait ends when the
+        result is empty. A call that times out or is interrupted has no side effects.
 
         ``timeout_s`` is the maximum number of seconds to wait before raising TimeoutError.
         """

@@ -288,7 +288,7 @@ class Cluster(Runner):
         """Whether this peer believes that it is the Raft leader.
 
         Do not rely on this for correctness, because a new leader may already have been elected. With ``workers``, this
-        is true in the process that runs the leader. Can be read from any thread.
+        is true in the worker process that runs the leading peer. Can be read from any thread.
         """
         return self._leads()
 
@@ -377,9 +377,9 @@ class Cluster(Runner):
     async def propose(self, command: bytes) -> bytes:
         """Apply a command to your own StateMachine exactly once, and return the result.
 
-        Commands take effect only when every member of the cluster has the state machine, so the call waits for that
-        first. It returns once a majority has written the command to disk and this process's state machine has applied
-        it. If the call is cancelled, the command may have been applied, or may be applied later.
+        The call first waits until every member of the cluster has the state machine, because commands cannot take
+        effect before then. It returns once a majority has written the command to disk and this process's state machine
+        has applied it. If the call is cancelled, the command may have been applied, or may be applied later.
 
         Raises:
             EncodingError: The command is not bytes, or the state machine raised an exception (on every peer). Nothing
@@ -417,7 +417,7 @@ class Cluster(Runner):
         return peer.replica.cluster_settings.versions.machine
 
     async def outcome(self, token: tuple[int, int]) -> Outcome:
-        """Find out whether a command was applied after it raised OutcomeUnknownError. Pass ``error.token``.
+        """After an OutcomeUnknownError, find out whether the command was applied. Pass ``error.token``.
 
         If the command was applied, the returned Outcome is truthy and carries the result. Otherwise it is falsy, and
         the command is guaranteed never to be applied, so it is safe to retry.
@@ -499,7 +499,7 @@ class Cluster(Runner):
         *,
         ttl_s: float = 10.0,
     ) -> T:
-        """Run a function whenever this process holds a named leadership, restarting it if the leadership is regained.
+        """Run a function while this process holds a named leadership, and run it again after each re-election.
 
         If the function takes an argument, it is passed the :class:`Leadership`. Losing the leadership cancels the
         function, as in :meth:`leading`, and makes this process a candidate again. The call finishes only when the

@@ -39,9 +39,10 @@ __all__ = ["EtcdGateway", "services_of"]
 PORT_MAX: Final = 65535
 
 STALE_TEXTS_INTERVAL_S: Final = 60.0
-"""How often to delete stale JSON texts.
+"""How often to delete saved JSON text that is out of date.
 
-The gateway stores the original text of JSON values that clients write. A text becomes stale when its value changes.
+When a client writes a JSON value, the gateway also saves the original text. That text is out of date once the value
+changes.
 """
 
 

@@ -21,9 +21,9 @@ T = TypeVar("T")
 
 
 class User(Protocol):
-    """A ``with`` block or a call through which an asyncio or threaded application uses a recipe.
+    """One use of a recipe by an asyncio or threaded application: either a ``with`` block or a single call.
 
-    The recipe itself runs in a trio task, which acts on behalf of this user.
+    The recipe itself runs in a trio task on the application's behalf.
     """
 
     kind: str
@@ -36,7 +36,7 @@ class User(Protocol):
 
 
 current_user: Final[ContextVar[User | None]] = ContextVar("current_user", default=None)
-"""The asyncio or threaded caller that the current trio task acts for, or None if the application uses trio directly."""
+"""The asyncio or threaded caller on whose behalf this trio task runs, or None if the application uses trio directly."""
 
 
 class Holders:
@@ -49,8 +49,8 @@ class Holders:
         check_seconds("ttl_s", ttl_s)
         self.contenders = Contenders(store, prefix, ttl_s)
         self._store = store
-        # The tasks that hold or are waiting for the recipe through this object. A task that entered twice would
-        # deadlock.
+        # The tasks that have acquired this object or are waiting to. They are tracked because a task that acquired it
+        # twice would deadlock.
         self._tasks: set[object] = set()
         # Maps each task to its context manager and the frame of its ``async with`` statement, because __aexit__ is not
         # told which block is exiting.
@@ -106,14 +106,14 @@ class Holders:
         kind: str = "",
         nowait: bool = False,
     ) -> AsyncGenerator[Claim]:
-        """Join the queue and enter the block once ``rule`` allows it (see :meth:`Contenders.wait_turn`).
+        """Join the queue, wait for the contenders that ``rule`` selects, and then enter the block.
 
-        With ``nowait``, raise trio.WouldBlock instead of waiting.
+        See :meth:`Contenders.wait_turn`. With ``nowait``, raise trio.WouldBlock instead of waiting.
         """
         with self.non_reentrant():
             if nowait:
                 await self._store.barrier()
-                _check_free(rule(self.contenders.all()))  # usually fails here, before paying for a lease
+                _check_free(rule(self.contenders.all()))  # fail early if possible, to avoid the cost of a lease
             async with self.contenders.join(value, kind=kind) as claim:
                 if nowait:
                     _check_free(rule(self.contenders.ahead_of(claim)))
@@ -122,7 +122,7 @@ class Holders:
 
 
 class Acquirable:
-    """Base class for recipes that are held by the first ``limit`` contenders in the queue."""
+    """Base class for locks and semaphores, which admit the first ``limit`` contenders in the queue."""
 
     def __init__(self, store: Store, prefix: str, limit: int, ttl_s: float, owner: Any) -> None:
         self._holders = Holders(store, prefix, ttl_s)

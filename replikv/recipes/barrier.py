@@ -20,7 +20,10 @@ class Passage:
     """The result that each party receives when the barrier opens."""
 
     generation: int
-    """The revision that opened the barrier. It is shared by all parties that pass together, and increases each time."""
+    """The revision at which the barrier opened. It is the same for all parties that pass together.
+
+    It increases each time the barrier opens.
+    """
     index: int
     """This party's arrival order, from 0 to ``parties - 1``. Use it to pick one party for work that must happen
     once.
@@ -56,7 +59,7 @@ class Barrier:
         name: The name that identifies the barrier across processes. Must not contain a slash.
         parties: The number of parties, which must be the same in every process. Limited to a few hundred, because a
             single command opens the barrier for all of them.
-        ttl_s: How many seconds a party that has died still counts.
+        ttl_s: How many seconds a dead party continues to be counted as present.
 
     Raises:
         LeaseExpiredError: This process was partitioned from the cluster for too long, while waiting or inside the
@@ -115,8 +118,8 @@ class Barrier:
                         if own_entry.value is not None:
                             return Passage(own_entry.mod_revision, own_entry.value)
                         waiting = [entry for entry in self._contenders.all() if entry.value is None]
-                        # Only the last party opens the barrier, so there is just one transaction. If that party dies
-                        # first, the barrier is one party short anyway.
+                        # Only the last party to arrive opens the barrier, so just one transaction is sent. If that
+                        # party dies before sending it, there are too few parties to open the barrier anyway.
                         if waiting[self._parties - 1 : self._parties] == [own_entry]:
                             await self._open(waiting[: self._parties])
                         else:

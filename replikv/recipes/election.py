@@ -74,7 +74,8 @@ class Leaders:
     """An async iterator that yields the current leader, and then each new leader or newly published value.
 
     It yields None when there is no leader. A slow reader may miss short-lived leaders and values, but never the latest
-    one. Tokens only increase, as do the revisions for a given token. The iterator does not need to be closed.
+    one. Fencing tokens only increase, and so do the revisions of one leader's values. The iterator does not need to be
+    closed.
     """
 
     def __init__(self, store: Store, contenders: Contenders) -> None:
@@ -143,7 +144,10 @@ class Election:
                 elected._ended.set()
 
     def observe(self) -> Leaders:
-        """Return an iterator over the current leader and each change of leader or value that this replica applies."""
+        """Return an iterator that yields the current leader, then yields again when the leader or its value changes.
+
+        Changes are reported as this replica applies them.
+        """
         return Leaders(self._store, self._holders.contenders)
 
     async def leader(self) -> Leader | None:
@@ -156,6 +160,6 @@ class Election:
 
 
 def leader_of(contenders: Contenders) -> Leader | None:
-    """Return the first contender in the queue as a Leader, according to the local replica, or None if it is empty."""
+    """Return the leader according to the local replica: the first candidate in the queue, or None if there is none."""
     entries = contenders.all()
     return Leader(entries[0].value, entries[0].create_revision, entries[0].mod_revision) if entries else None

@@ -30,7 +30,7 @@ def time_of_day() -> float:
 
 
 class JobKeys:
-    """The keys that store a job's state, and the name of the leadership that decides which process runs the job."""
+    """The keys that store a job's state, and the name under which processes campaign for the right to run the job."""
 
     def __init__(self, name: str) -> None:
         self.prefix = f"{PREFIX}{name}/"

@@ -60,7 +60,8 @@ class Lock(Acquirable):
     async def wait_released(self) -> None:
         """Wait until the current holder and all current waiters have released the lock, without acquiring it.
 
-        A later arrival may hold the lock by the time this returns. A cancelled call has no side effects.
+        By the time this returns, someone who joined the queue later may hold the lock. A cancelled call has no side
+        effects.
         """
         await self._store.barrier()
         waiting_for = self._holders.contenders.all()

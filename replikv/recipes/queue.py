@@ -7,7 +7,7 @@ A queue named "mails" stores these keys under ``queues/mails/``, where NUMBER is
 - ``claims/NUMBER``: marks the item as held by a consumer. The key has the value None and is attached to the consumer's
   lease, so it is deleted with that lease. After a failure, the claim remains without a consumer: its value becomes the
   delivery count, and it is attached to a lease that is never renewed and whose TTL is the backoff delay.
-- ``deliveries/NUMBER``: the version of this key is the delivery count.
+- ``deliveries/NUMBER``: a key whose version counts the item's deliveries.
 - ``dead/NUMBER``: an item that was dead-lettered after too many deliveries.
 - ``failures/NUMBER``: a dead item's delivery count and last error. Earlier releases do not write this key.
 
@@ -77,13 +77,13 @@ ERROR_CHARACTERS_MAX: Final = 500
 """The maximum length of the error message stored with a dead item."""
 
 PAGE_SIZE: Final = 64
-"""The number of items read per batch when searching for an unclaimed item. The oldest items may all be claimed."""
+"""The batch size when scanning for a free item. The scan may first have to skip many items that are already claimed."""
 
 CANDIDATES_MAX: Final = 8
-"""The maximum number of candidate items that one command tries. The command claims the first that is still unclaimed.
+"""The maximum number of candidate items in a single claim command.
 
-Under contention, up to this many processes can each claim an item in a single round trip. Each candidate adds about 400
-bytes to the command.
+The command claims the first candidate that is still free. Under contention, up to this many processes can each claim an
+item in a single round trip. Each candidate adds about 400 bytes to the command.
 """
 
 
@@ -108,7 +108,7 @@ class DeadItem:
     number: int
     """The item's number in the queue, to pass to ``revive`` or ``discard``."""
     item: Any
-    """The item that was put."""
+    """The item, as it was passed to :meth:`Queue.put`."""
     deliveries: int | None
     """The number of times the item was delivered, or None if an earlier release of replikv dead-lettered it."""
     error: str | None
@@ -188,7 +188,7 @@ class Delivery:
             raise RuntimeError(f"item {self.number} of queue {self._queue.name!r} was already acknowledged")
         self._manual_ack = True
         if self._claim_guard is not None:
-            self._claim_guard.cancel()  # otherwise deleting the claim would look like a loss and cancel the body
+            self._claim_guard.cancel()  # or deleting the key would look like a lost claim and cancel the body
         await self._queue._acknowledge(self, operations)
         self.acknowledged = True
         with contextlib.suppress(ReplikvError):  # if revocation fails, the lease simply expires
@@ -224,9 +224,9 @@ class Queue:
     Args:
         store: The map, or a scope of it. The queue's keys are stored under ``queues/NAME/``.
         name: The name that identifies the queue across processes. Must not contain a slash.
-        visibility_s: How many seconds after a consumer dies or is partitioned its item is redelivered. A healthy
-            consumer may take longer than this, because its lease is renewed. The default matches Amazon SQS; a shorter
-            time detects dead consumers sooner.
+        visibility_s: How many seconds to wait before redelivering an item whose consumer has died or is partitioned. A
+            healthy consumer may take longer than this, because its lease is renewed. The default matches Amazon SQS; a
+            shorter time detects dead consumers sooner.
         max_deliveries: The number of unacknowledged deliveries after which an item is *dead*: it is moved to
             :meth:`dead_items` and is not retried automatically. Use the same value in every process. None means no
             limit.
@@ -265,12 +265,13 @@ class Queue:
         self._dead = self._prefix + "dead/"
         self._failures = self._prefix + "failures/"
         self._claimants = Contenders(store, self._claims, visibility_s)
-        # Held by the one task in this process that is watching for an item. Other tasks queue up on the lock.
+        # Only the task that holds this lock watches for new items. This process's other tasks wait for the lock.
         self._watch_lock = trio.StrictFIFOLock()
         self._waiting: trio.CancelScope | None = None
         # Items that tasks in this process are about to claim, so that each task tries a different one.
         self._reserved: set[str] = set()
-        # How many items each claim command tries. Doubled whenever other processes claim all of those items first.
+        # The number of candidate items to include in each claim command. It doubles whenever other processes claim all
+        # of the candidates first.
         self._candidates = 1
         self._log = get_logger("queue")
 
@@ -466,7 +467,7 @@ class Queue:
         return None
 
     async def _attempt(self, number: str, lease: Lease) -> Delivery | None:
-        """Try to claim an item, falling back to the next candidate that is still free when the command is applied.
+        """Try to claim an item. If it is already taken when the command is applied, claim the next free candidate.
 
         Return None if other processes claimed the candidates first, the item was dead-lettered instead, or the command
         was too large.
@@ -526,8 +527,8 @@ class Queue:
         If the cluster is unreachable, the item is redelivered when the claim expires.
         """
         number, count = f"{delivery.number:020}", delivery.count
-        # A cancellation may mean that the process is shutting down, or that the item always takes too long. If the
-        # first delivery is cancelled, that therefore does not count as a failure, and the item is redelivered
+        # A cancellation may mean that the item always takes too long, but it may also just mean that the process is
+        # shutting down. A cancelled first delivery is therefore not counted as a failure, and the item is redelivered
         # immediately.
         failures = count if error is None or isinstance(error, Exception) else count - 1
         if delivery.acknowledged or not failures or not delivery._claim.lease.remaining_s:

@@ -92,7 +92,7 @@ class ServiceRegistry:
     async def register(
         self, service: str, address: str, *, metadata: dict[str, Any] | None = None
     ) -> AsyncGenerator[Registration]:
-        """Return a context manager that lists an endpoint for a service while the block runs.
+        """Return a context manager that keeps an endpoint registered for a service while the block runs.
 
         The block is entered once a majority has the endpoint on disk, and exiting it removes the endpoint. An exception
         raised in the body propagates unchanged. If the call is cancelled, the endpoint disappears within ``ttl_s`` at
@@ -169,8 +169,8 @@ class ServiceRegistry:
 
         Args:
             service: The name of the service.
-            retry_after_s: How many seconds to avoid an endpoint after a failure. The default is half of the registry's
-                default ``ttl_s``, which is how long a dead process stays listed.
+            retry_after_s: How many seconds to avoid an endpoint after a failure. The default is half of the time that a
+                dead process stays listed with the registry's default ``ttl_s``.
         """
         return Balancer(self, self._store, service, retry_after_s)
 
@@ -301,7 +301,7 @@ class EndpointWatch:
         self._service = service
         self._prefix = recipe_prefix(self._store, "services", service)
         self._revision = 0
-        """A lower bound on the revision at which the last list of endpoints was read."""
+        """The most recent list of endpoints was read at this revision or a later one."""
         self._last_yielded: list[Endpoint] | None = None
 
     def __aiter__(self) -> EndpointWatch:
@@ -347,7 +347,7 @@ class Balancer:
         self._last = ""
         """The most recently picked address. The next pick is the first address that sorts after it."""
         self._failed: dict[tuple[str, int], float] = {}
-        """Maps (address, registration) to the time of the last failure, for endpoints that are still listed."""
+        """The time at which each registered endpoint last failed, keyed by (address, registration)."""
 
     def pick(self) -> Endpoint:
         """Return the next endpoint, in O(n) time. Raise NoEndpointError if the service has none."""

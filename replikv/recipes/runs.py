@@ -45,15 +45,15 @@ class Run:
     lost: threading.Event
     """An event that is set when the run's lease is lost or the cluster shuts down.
 
-    A regular job function should then return. An async job function is cancelled.
+    When it is set, a synchronous job function should return. An async job function is cancelled automatically.
     """
     _lease: Lease = dataclasses.field(repr=False)
 
     @property
     def remaining_s(self) -> float:
-        """The number of seconds until the run's lease may expire and another run could start; 0 after that.
+        """The number of seconds for which the run's lease is sure to remain valid, or 0 once that time is up.
 
-        The time is measured on this process's clock.
+        After that, another run could start. The time is measured on this process's clock.
         """
         return 0.0 if self.lost.is_set() else self._lease.remaining_s
 
@@ -126,25 +126,26 @@ class Attempt:
     async def wait_thread(self) -> None:
         """Wait until the job's function is no longer running in a thread.
 
-        Once :meth:`call` has finished, a thread that has not called the function yet will never do so.
+        If the thread has not started the function by the time :meth:`call` finishes, it never will.
         """
         while self._in_thread:  # noqa: ASYNC110 - the event loop may end before the thread
             await trio.sleep(THREAD_POLL_INTERVAL_S)
 
     def _in_own_thread(self, run: Run, with_loop: bool) -> None:
-        # Set this flag before checking ``lost``. ``call`` sets ``lost`` before ``wait_thread`` reads the flag.
+        # Set this flag before checking ``lost``. The event loop does the reverse: it sets ``lost`` in ``call``, then
+        # reads the flag in ``wait_thread``. At least one side therefore sees the other's write.
         self._in_thread = True
         try:
             awaitable = self._awaitable = self._begin(run)
             if awaitable is not None and with_loop:
                 asyncio.run(self._finish_until_lost(run, awaitable))
-        except BaseException as exc:  # this thread is never cancelled or interrupted, so the function raised it
+        except BaseException as exc:  # must come from the job, as this thread is never cancelled or interrupted
             self._fail(run, exc)
         finally:
             self._in_thread = False
 
     def _begin(self, run: Run) -> Awaitable[object] | None:
-        """Call the function, and return its result if that still has to be awaited."""
+        """Call the job's function. Return its result if the result is awaitable, or None otherwise."""
         if not run.remaining_s:
             return None
         self.outcome, self._began = "cut off", self._now()
@@ -152,7 +153,7 @@ class Attempt:
             result = self._function(run) if self._takes_run else self._function()
             if inspect.isawaitable(result):
                 return result
-            if not self._takes_run or run.remaining_s:  # otherwise it may have returned early because of ``lost``
+            if not self._takes_run or run.remaining_s:  # or else the job may have quit early on seeing ``lost``
                 self.outcome = "done"
         return None
 
@@ -163,7 +164,7 @@ class Attempt:
                 self.outcome = "done"
 
     async def _finish_until_lost(self, run: Run, awaitable: Awaitable[object]) -> None:
-        """Await the job until it finishes or the lease is lost. ``asyncio.run`` then cancels the task if necessary."""
+        """Wait until the job finishes or its lease is lost. If the job is still running, ``asyncio.run`` cancels it."""
         task = asyncio.create_task(self._finish(run, awaitable))
         while not task.done() and run.remaining_s:
             await asyncio.wait([task], timeout=THREAD_POLL_INTERVAL_S)

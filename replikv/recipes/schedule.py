@@ -1,6 +1,6 @@
 """Scheduled jobs, each of which runs in only one of the cluster's processes.
 
-1. Each job has a named leadership, and only its holder checks the clock.
+1. Each job elects its own leader with ``cluster.leading()``. Only the holder of that leadership checks the clock.
 2. Before a run starts, a single transaction advances the next run time and creates the ``running`` key with the
    holder's lease. The transaction compares the revision of the job's state, so a due run is claimed only once, even if
    several processes believe they are the holder. The next run time moves backwards only if clocks differ by more than
@@ -49,10 +49,13 @@ LATE_S: Final = 60.0
 """How late a run may start before ``missed="skip"`` drops it. Long enough to cover a failover or a restart."""
 
 SKEW_S: Final = 86_400.0
-"""The maximum tolerated clock skew. A run scheduled further ahead than this is attributed to a faulty clock."""
+"""The maximum tolerated clock skew.
+
+If the next run is too far ahead for this much skew to explain, it is assumed to have been scheduled by a faulty clock.
+"""
 
 SLEEP_MAX_S: Final = 30.0
-"""The maximum sleep duration, because the wall clock may be adjusted or the host suspended during a sleep."""
+"""The longest single sleep. Sleeps are capped because the wall clock may jump or the host may be suspended."""
 
 RETRY_S: Final = 1.0
 """The delay before retrying a request that failed or timed out. A process also waits this long after an aborted run."""
@@ -204,18 +207,19 @@ class _Job:
         elif not due or (state.resumed and due <= now):
             due = self.trigger.after(now, now)
         elif self.missed == "skip" and due < now - LATE_S and not state.paused:
-            # Go back only half of LATE_S, so that the selected run is not itself too late by the time it is claimed.
+            # Skip to the first run that is less than LATE_S / 2 overdue. With the full LATE_S, that run could also be
+            # too late by the time it is claimed.
             due = self.trigger.after(now - LATE_S / 2, now - LATE_S / 2)
         elif self.missed != "all" and due > self.trigger.after(now + SKEW_S, now + SKEW_S):
-            # The next run is implausibly far ahead, so move it back. This is not done with missed="all": if this
-            # process's clock is the faulty one, the next process to run the job would repeat every run since the time
-            # that clock showed.
+            # The next run is implausibly far in the future, so reschedule it. That would be unsafe with missed="all":
+            # if the real problem is that our own clock is behind, we would schedule the run in the past, and the next
+            # process to take over the job would repeat every run since then.
             due = self.trigger.after(now, now)
         outcome = "cut off" if state.outcome == "running" else state.outcome
         return dataclasses.replace(state, when=self.trigger.description, next=due, resumed=False, outcome=outcome)
 
     def claimed(self, state: JobState, now: float) -> JobState | None:
-        """Return the state updated for the run that should start now, or None if no run is due."""
+        """If a run should start now, return the job state to store when claiming it. Otherwise, return None."""
         if not state.paused:
             if state.outcome in ("cut off", "not begun") and self.cut_off == "repeat":
                 return state

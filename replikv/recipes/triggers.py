@@ -43,7 +43,8 @@ class Every:
     def first(self, now: float, last: float) -> float:
         """Return this trigger's first run time.
 
-        ``last`` is when the job's last run was due under its previous trigger, or 0 if it has never run.
+        ``last`` is the scheduled time of the job's most recent run under its previous trigger, or 0 if the job has
+        never run.
         """
         return max(now, last + self._period_s) if last else now
 

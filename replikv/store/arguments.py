@@ -55,7 +55,7 @@ def check_count(name: str, count: int, least: int) -> int:
 
 
 def range_of(scope: str, prefix: str | None, start: str | None, stop: str | None) -> KeyRange:
-    """Convert a key range that is relative to the prefix ``scope`` into the corresponding range of the whole map.
+    """Convert a key range from relative keys to full keys by prepending ``scope``.
 
     Raises EncodingError if ``prefix``, ``start`` or ``stop`` is not a str.
     """

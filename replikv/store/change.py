@@ -36,10 +36,12 @@ class Change:
     """Whether this put created the key. ``previous`` cannot tell you this, because None is a valid value. Always False
     for the initial state of a ``snapshot=True`` watch, where the earlier state is unknown."""
     last: bool = dataclasses.field(default=True, compare=False)
-    """Whether this is the watch's last change for this revision. If so, you have seen only complete revisions, never
-    half of an ``update``. For the initial state of a ``snapshot=True`` watch, the flag is true for the last key. With
-    ``coalesce=True``, a revision's changes may be split up, so the flag only means that no other change is
-    buffered."""
+    """Whether this is the last change that the watch reports for this revision.
+
+    If so, every revision you have seen so far is complete, and you are not in the middle of an ``update``. For the
+    initial state of a ``snapshot=True`` watch, the flag is true for the last key. With ``coalesce=True``, a revision's
+    changes may be split up, so the flag only means that no other change is buffered.
+    """
     entry: Entry | None = dataclasses.field(default=None, repr=False, compare=False)
     """The key's entry after a put, with its revisions, version and lease, or None if the key was deleted."""
     previous_entry: Entry | None = dataclasses.field(default=None, repr=False, compare=False)
@@ -56,7 +58,7 @@ class Change:
         last: bool = True,
         entry: Entry | None = None,
         previous_entry: Entry | None = None,
-    ) -> None:  # hand-written, as the generated __init__ is twice as slow (half the total cost of delivering a change)
+    ) -> None:  # hand-written: the generated __init__ is twice as slow and takes half of a change's delivery time
         _set_key(self, key)
         _set_value(self, value)
         _set_previous(self, previous)

@@ -47,14 +47,15 @@ from replikv.store.watches.subscriptions import Subscription
 __all__ = ["Claim", "Contenders", "Rule"]
 
 Rule: TypeAlias = Callable[[Sequence[Entry]], Sequence[Entry]]
-"""A function that takes the earlier contenders, in order, and returns those to wait for. An empty result ends the
-wait.
+"""A function that decides which contenders to wait for.
+
+It receives the contenders that are ahead in the queue, in order. The wait ends when it returns an empty sequence.
 """
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Claim:
-    """The claim of a contender or lock holder: its key, its lease and its fencing token."""
+    """A place in the queue for a lock or similar resource, consisting of a key, a lease and a fencing token."""
 
     key: str
     """The key that represents this claim in the map."""
@@ -181,7 +182,7 @@ class Contenders:
                 body.cancel()
 
         def on_error(_: Exception) -> None:
-            # Some changes were missed, because this replica installed a snapshot whose history no longer has them.
+            # Some changes were missed: this replica installed a snapshot in which they had already been compacted.
             if not self._exists(claim):
                 losses.append(None)
                 body.cancel()
@@ -211,17 +212,18 @@ class Contenders:
 
     @staticmethod
     def nearest(ahead: Sequence[Entry]) -> Sequence[Entry]:
-        """Return only the contender directly ahead. This is the :meth:`wait_turn` rule for exclusive claims.
+        """Return only the contender that is directly ahead in the queue.
 
-        With this rule, each release wakes exactly one contender.
+        Pass this as the ``rule`` of :meth:`wait_turn` for exclusive access. With this rule, each release wakes exactly
+        one contender.
         """
         return ahead[-1:]
 
     async def wait_turn(self, claim: Claim, rule: Rule = nearest) -> None:
         """Wait until a claim is no longer blocked: by default, until all earlier contenders are gone.
 
-        ``rule`` is called with the earlier contenders, in order, and returns those to wait for. The wait ends when it
-        returns none. A cancelled call has no side effects.
+        ``rule`` is called with the earlier contenders, in order, and returns those to wait for. The wait ends when the
+        result is empty. A cancelled call has no side effects.
         """
         self._store.check_thread()
         await trio.lowlevel.checkpoint()

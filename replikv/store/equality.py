@@ -19,7 +19,7 @@ _DECIMAL_NAN: Final = decimal.Decimal("NaN")
 
 
 def equals_itself(data: bytes) -> bool:
-    """Return whether a replica considers an encoded value equal to itself, which means that it contains no NaN."""
+    """Return whether an encoded value compares equal to itself on a replica. This is true unless it contains NaN."""
     if b"\xf9\x7e\x00" not in data and b"NaN" not in data:  # every encoded float or Decimal NaN contains one of these
         return True
     return equal_values(data, data)

@@ -1,4 +1,4 @@
-"""Named leaderships with fencing tokens, for an application's processes. Implements ``cluster.leading()``.
+"""Implements ``cluster.leading()``, which elects one process to a named role and gives it a fencing token.
 
 Leaderships are built entirely on the map. Each candidate is a contender (see store/contenders.py), with a leased key
 under the leadership's name. That key's create_revision is the candidate's queue position and later its fencing token,
@@ -55,7 +55,7 @@ class Leadership:
 
     @property
     def remaining_s(self) -> float:
-        """The number of seconds this process is guaranteed to remain leader without a lease renewal; 0 once expired."""
+        """The number of seconds this process is sure to remain leader without renewing its lease, or 0 if expired."""
         return self.lease.remaining_s
 
 
@@ -72,9 +72,9 @@ class LeadershipRound(Generic[T]):
 
     @contextlib.contextmanager
     def running(self, leadership: Any) -> Iterator[Callable[[], T]]:
-        """Return a context manager to run the application's function in, which yields that function ready to call.
+        """Return a context manager that yields the application's function, to be called inside the block.
 
-        If the function requires an argument, ``leadership`` is filled in for it.
+        If the function requires an argument, ``leadership`` is already bound to it.
         """
         call = self._function
         try:

@@ -33,9 +33,12 @@ from replikv.store.replicator import Replicator
 __all__ = ["KEEP", "HeldLease", "Keep", "Lease", "LeaseStatus", "held_leases", "lease_id"]
 
 MARGIN: Final = 0.1
-"""The fraction of the TTL that a holder leaves unused, to allow for its clock running slower than the leader's."""
+"""The safety margin, as a fraction of the TTL, in case the holder's clock runs slower than the leader's."""
 RENEWALS: Final = 3
-"""The number of keep-alive requests per TTL. With three, as in etcd, a lease survives one lost and one late request."""
+"""The number of keep-alive requests sent per TTL.
+
+With three, as in etcd, a lease survives even if one request is lost and another is late.
+"""
 
 
 class _Keep(enum.Enum):
@@ -79,7 +82,10 @@ class LeaseStatus:
     ttl_s: float
     """The time to live in seconds. Each keep-alive resets the remaining time to this value."""
     remaining_s: float
-    """The seconds until the lease expires if it is not renewed. The leader may allow more time, but never less."""
+    """The number of seconds until the lease expires if it is not renewed.
+
+    The leader may allow more time, but never less.
+    """
     keys: tuple[str, ...]
     """The keys attached to the lease, in sorted order. A scope lists only its own keys, relative to its prefix."""
 
@@ -127,7 +133,7 @@ class Lease(ProcessLocal):
         self._ended = False
         # Whether the ``async with`` block has been entered.
         self._held = False
-        # Whether the deadline passed before a renewal succeeded, which cancels the body.
+        # Whether a renewal deadline was missed. Missing one cancels the body of the ``async with`` block.
         self._overdue = False
         # Why the lease was lost, if known.
         self._loss: ReplikvError | None = None
@@ -283,7 +289,7 @@ class Lease(ProcessLocal):
             self._replicator.shutdown_deadline.answered()
 
     def _error(self) -> ReplikvError | None:
-        """Return the error that the block must raise if the lease was lost but the body raised nothing, or None.
+        """Return the error to raise when the body exits without an exception, or None if the lease was not lost.
 
         The error is raised even if the body revoked the lease after losing it, because the body was cancelled and the
         cancel scope has swallowed that cancellation.
@@ -310,7 +316,7 @@ _held: Final = trio.lowlevel.RunVar[dict[trio.lowlevel.Task, list[Lease]]]("held
 
 
 def held_leases() -> dict[trio.lowlevel.Task, list[Lease]]:
-    """Return a live dict that maps each task in this event loop to the leases it currently holds via ``async with``."""
+    """Return this event loop's shared dict that maps each task to the leases it holds via ``async with``."""
     try:
         return _held.get()
     except LookupError:

@@ -1,4 +1,4 @@
-"""After a restart, revokes the leases that this peer still held when its previous process exited."""
+"""Cleanup of orphaned leases: those that this peer still held when it last exited."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ CONCURRENT_REVOKES_MAX: Final = 64
 async def revoke_orphaned_leases(
     store: Store, replicator: Replicator, recorded: Callable[[], Awaitable[Sequence[int]]]
 ) -> None:
-    """Revoke orphaned leases as soon as the cluster responds, to free their locks before the leases expire."""
+    """Revoke orphaned leases as soon as the cluster responds, to release their locks ahead of expiry."""
     try:
         await _until_answered(replicator.barrier)  # brings the lease table up to date
     except ClusterClosedError:

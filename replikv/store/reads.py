@@ -34,14 +34,14 @@ class LocalReads(Hints, ProcessLocal):
         self._replicator = replicator
         self._recent = replicator.replica.keyspace.value_cache
         self._prefix = prefix
-        """The prefix of this scoped view, which is prepended to each key to form the key in the whole map."""
+        """The prefix that this scoped view prepends to each key before looking it up in the whole map."""
 
     # -- one key -------------------------------------------------------------------------------------------------------
 
     def __getitem__(self, key: str) -> Any:
         """Return a copy of a key's value from the local replica, in O(1) time. Raise KeyError if the key is missing."""
-        # Fast path for most reads. It costs two to three times as much as a dict lookup wrapped in a user-defined
-        # class. ``_read`` handles every case, including this one.
+        # Fast path for most reads. It takes two to three times as long as a ``__getitem__`` method that only does a
+        # dict lookup. ``_read`` handles every case, including this one.
         if type(key) is str:
             cell = self._recent.get(self._prefix + key)
             if cell:
@@ -266,7 +266,7 @@ class LocalReads(Hints, ProcessLocal):
     def _scan(
         self, prefix: str, start: str | None, stop: str | None, reverse: bool, limit: int | None, revision: int | None
     ) -> Iterator[tuple[str, Record]]:
-        # The scan pins its revision now, rather than when the caller's generator is first advanced.
+        # Start the scan now, so that it reads the current revision even if the caller starts iterating later.
         keys = range_of(self._prefix, prefix, start, stop)
         if limit is not None:
             check_count("limit", limit, 0)

@@ -1,4 +1,4 @@
-"""The interface between the store and the peer, which is the store's only dependency on consensus."""
+"""The interface between the store and the peer. The store depends on consensus only through this interface."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Replicator(Protocol):
     def check_open(self) -> None:
         """Raise ClusterClosedError unless the cluster is open. Thread-safe.
 
-        When the cluster closes, this method starts raising before ``replica.keyspace.value_cache`` is cleared.
+        During shutdown, the cluster counts as closed before ``replica.keyspace.value_cache`` is cleared.
         """
         ...
 
@@ -66,7 +66,7 @@ class Replicator(Protocol):
         ...
 
     async def wait_commands(self, version: int) -> None:
-        """Wait until every member supports this version of the map's command set, so that its commands can be used.
+        """Wait until every member supports the given version of the map's commands, which makes them safe to use.
 
         Raises UnavailableError after ``settings.request_timeout_s``, or ClusterClosedError. Cancellation has no side
         effects.
@@ -83,8 +83,9 @@ class Replicator(Protocol):
     async def query_lease(self, lease: int, *, renew: bool) -> tuple[float, int, int]:
         """Query the leader for the state of a lease, and renew the lease if ``renew`` is true.
 
-        Returns three values: the time when the request was sent, on trio's clock; the milliseconds for which the lease
-        is granted from that time, or 0 if it does not exist; and its remaining milliseconds on the leader's clock.
+        Returns three values: the time when the request was sent, on trio's clock; how many milliseconds the lease is
+        valid from that time, or 0 if the lease does not exist; and how many milliseconds it has left according to the
+        leader's clock.
 
         Raises UnavailableError or ClusterClosedError. If this call is cancelled, the lease may still have been renewed.
         """

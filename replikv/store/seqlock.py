@@ -39,7 +39,7 @@ PAUSE_S: Final = 0.0002
 PAUSES_MAX: Final = 10_000
 """The maximum number of times a reader sleeps while waiting for a write to finish (two seconds in total).
 
-After that, the reader assumes that it is blocking the writer, so that the write would never finish.
+After that, the reader assumes that it is itself blocking the writer, and that further waiting would deadlock.
 """
 
 
@@ -75,7 +75,7 @@ def read_consistent(
     interrupting: Callable[[Keyspace], T],
     keyspace: Keyspace | None = None,
 ) -> T:
-    """Call ``read`` on a consistent state of the replica, retrying as needed, and pass on its result or exception.
+    """Call ``read`` until it runs without a concurrent write, then return its result or raise its exception.
 
     If the caller is a signal handler or finalizer that has interrupted a write, ``interrupting`` is called instead of
     ``read``. ``keyspace`` defaults to the replica's current keyspace. Raises ClusterClosedError if the cluster is
@@ -104,7 +104,7 @@ def _is_unchanged(replicator: Replicator, read: Keyspace, sequence: int, wanted:
 
 
 def record_during_change(replicator: Replicator, key: str) -> Record | None:
-    """Return a key's record safely while a write is in progress. This is the slow path for single-key reads."""
+    """Safely read a key's record while a write is in progress. This is the slow path for single-key reads."""
 
     def read(keyspace: Keyspace) -> Record | None:
         return keyspace.version_at(key, keyspace.revision)
@@ -162,8 +162,8 @@ def _scan(
     block = min(limit, SCAN_KEYS_MIN)
 
     def read(keyspace: Keyspace) -> tuple[list[tuple[str, Record]], str | None]:
-        # If a write interrupts this attempt, the next attempt reads fewer keys. The more often a key has changed since
-        # the scan's revision, the slower it is to read, so a large batch might never finish between two writes.
+        # If a write interrupts this attempt, read fewer keys next time. Otherwise a large batch might never finish
+        # between two writes, because each change to a key since the scan started makes that key slower to read.
         nonlocal block
         count, block = block, max(1, block // 2)
         return keyspace.run(pin, keys, after, reverse, count)

@@ -48,7 +48,7 @@ from replikv.store.watches.watch import Watch, WatchOptions
 
 __all__ = ["Store"]
 
-MAP: Final = int(CommandKind.MAP)  # using the IntEnum member would cost an attribute lookup per command
+MAP: Final = int(CommandKind.MAP)  # a plain int avoids an enum attribute lookup for every command
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
@@ -98,8 +98,8 @@ class Store(LocalReads):
     def scoped(self, prefix: str) -> Store:
         """Return a view of the keys under a prefix, with the same interface and with keys relative to the prefix.
 
-        Scopes are free to create and can be nested. They share the revision numbers of the whole map. No separator is
-        appended to ``prefix``, so include one yourself.
+        Such a view is called a *scope*. Scopes cost nothing to create and can be nested. They share the revision
+        numbers of the whole map. No separator is appended to ``prefix``, so include one yourself.
 
         >>> list(store.scoped("feature/").keys())
         ['dark-mode', 'search']
@@ -115,7 +115,7 @@ class Store(LocalReads):
         upgrade: Mapping[int, Upgrade] | None = None,
         ignore_unknown: bool = False,
     ) -> TypedStore[T]:
-        """Return a view of the keys under a prefix whose values are instances of one class instead of plain data.
+        """Return a view of the keys under a prefix. Its values are instances of one class instead of plain data.
 
         The class can be a dataclass or an attrs class, a msgspec Struct (with ``replikv[msgspec]``), or a pydantic
         model (with ``replikv[pydantic]``). Each value is stored as a dict of its fields plus ``"schema-version"``, so
@@ -193,7 +193,7 @@ class Store(LocalReads):
         return default
 
     async def setdefault(self, key: str, value: Any, *, lease: HeldLease | int | None = None) -> Any:
-        """Set a key only if it does not exist, and return the key's resulting value as a reader would see it.
+        """Set a key only if it does not exist. Return the value that a read of the key would then return.
 
         ``lease`` applies only if the key is created. An existing key keeps its current lease.
         """
@@ -231,7 +231,7 @@ class Store(LocalReads):
         new = None if value is ABSENT else self._value(key, value)
         change = Delete(key) if new is None else Put(key, value, lease)
         payload = commands.encode_compare_and_set(name, old, new, 0 if lease is KEEP else await self._lease(lease))
-        self._check_size(len(payload))  # the command holds two values
+        self._check_size(len(payload))  # the command contains both the expected and the new value
         if old is not None and not equals_itself(old):
             return await self._set_if_same(key, decode_value(old), change)
         if lease is KEEP:
@@ -373,8 +373,8 @@ class Store(LocalReads):
                 (inner,) = result.results
                 assert isinstance(inner, TransactResult)
                 return convert_result(txn, inner, revision, self._prefix)
-            # Another write changed the lease of a key that is put with KEEP. This replica has now applied that write,
-            # so retry.
+            # The transaction puts a key with ``lease=KEEP``, but a concurrent write changed that key's lease. This
+            # replica has now applied that write, so retry.
 
     async def transact(self, fn: Callable[[Transaction, *Ts], T], *args: *Ts) -> T:
         """Run ``fn(tx, *args)`` as a single transaction, retrying on conflict, and return its result.
@@ -626,7 +626,7 @@ class Store(LocalReads):
     # -- leases --------------------------------------------------------------------------------------------------------
 
     def lease(self, ttl_s: float = 10.0) -> AbstractAsyncContextManager[Lease]:
-        """Return a context manager that holds a lease, whose keys are deleted when the block exits or the process dies.
+        """Return a context manager that holds a lease. Its keys are deleted when the block exits or the process dies.
 
         ::
 
@@ -634,8 +634,8 @@ class Store(LocalReads):
                 await store.put("services/a", "10.0.0.1:80", lease=lease)
                 ...
 
-        The lease is renewed in the background, even across leader changes. The holder relies on it for 90% of the TTL,
-        measured from when it sent the last successful renewal. If that time runs out because the cluster is not
+        The lease is renewed in the background, even across leader changes. The holder treats it as valid for 90% of the
+        TTL, measured from when the last successful renewal was sent. If that time runs out because the cluster is not
         responding, the body is cancelled *before* the cluster deletes the keys, and the block raises LeaseExpiredError.
         The block raises the same error if the lease is revoked elsewhere. A process that was paused may keep running
         after its lease has expired; where that matters, use a fencing token (see docs/locks.md).
@@ -666,7 +666,7 @@ class Store(LocalReads):
         lease = Lease(self._replicator, self.revoke_lease, await self.grant_lease(ttl_s), ttl_s, sent)
         self._replicator.shutdown_deadline.answered()
         await self._replicator.hold_lease(lease.id)
-        if trio.current_time() - sent > ttl_s / 2:  # the grant was slow, leaving little time for the body
+        if trio.current_time() - sent > ttl_s / 2:  # granting the lease took so long that little of its TTL is left
             await lease._renew()
         self._replicator.start_soon(lease._keep_alive, f"lease {lease.id}")
         lease_holders = self._replicator.lease_holders
@@ -795,13 +795,13 @@ class Store(LocalReads):
     async def _lease(self, lease: HeldLease | int | None) -> int:
         """Return the lease ID to encode in a command, or raise LeaseExpiredError if leases are not enabled yet.
 
-        This extends :func:`lease_id` for command types that are older than leases. Leases are enabled by the first
-        UPGRADE entry in the log. Until then, such a command must not refer to a lease, because members without lease
-        support would apply the command while the others would reject it.
+        Use this instead of :func:`lease_id` for command types that existed before leases were introduced. Leases are
+        enabled by the first UPGRADE entry in the log. Until then, such a command must not refer to a lease, because
+        members without lease support would apply the command while the others would reject it.
         """
         number = lease_id(lease)
         if number and not self._replicator.replica.cluster_settings.versions.commands:
-            await self._replicator.barrier()  # this replica may be lagging behind the UPGRADE entry
+            await self._replicator.barrier()  # this replica may not have applied the UPGRADE entry yet
             if not self._replicator.replica.cluster_settings.versions.commands:
                 raise LeaseExpiredError(no_lease(number))
         return number

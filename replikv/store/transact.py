@@ -42,9 +42,10 @@ _MAP: Final = int(CommandKind.MAP)
 
 
 class Transaction:
-    """The view of the map for one attempt of a transaction function: a single revision plus the attempt's own writes.
+    """The map as a transaction function sees it: a single revision, plus the function's own writes.
 
-    It is valid only inside the function that ``store.transact`` calls. Using it afterwards raises ConfigurationError.
+    Each attempt gets a new view, which is valid only inside the function that ``store.transact`` calls. Using it
+    afterwards raises ConfigurationError.
     """
 
     def __init__(self, keyspace: Keyspace, scope: str, settings: Settings) -> None:
@@ -241,7 +242,7 @@ class Transaction:
         if limit is not None and len(found) == limit:
             if not found:
                 return found
-            last = found[-1][0]  # no later key was read
+            last = found[-1][0]  # the scan stopped at this key
             keys = KeyRange(last, keys.stop) if reverse else KeyRange(keys.start, last + "\0")
         self._make_room(self._ranges_read, keys)
         self._ranges_read[keys] = None
@@ -272,7 +273,7 @@ class Transaction:
             )
 
     def _still_holds(self, keyspace: Keyspace) -> bool:
-        """Return whether everything that the transaction read is unchanged in this keyspace."""
+        """Return whether ``keyspace`` still matches everything that the transaction read."""
         for key, revision in self._keys_read.items():
             record = keyspace.get(key)
             if revision != (0 if record is None else mod_revision_of(record)):
@@ -291,8 +292,8 @@ async def run_transaction(
         )
     replicator.check_thread()
     settings = replicator.settings
-    # Like the peer's own deadlines, this one is a tick shorter than request_timeout_s, so that the caller gets the
-    # timeout error within request_timeout_s.
+    # Time out one tick early, as the peer does for its own requests, so that the caller receives the error within
+    # request_timeout_s.
     deadline = trio.current_time() + settings.request_budget_s
     runs, fresh = 0, False
     while True:

@@ -240,12 +240,12 @@ class TxnResult:
 _NO_LEASE: Final = 2**64 - 1
 """A lease ID that is never granted.
 
-A put with ``lease=KEEP`` is given this ID if its key does not exist, so that every replica rejects the put.
+If a put has ``lease=KEEP`` but its key does not exist, this ID is substituted so that every replica rejects the put.
 """
 
 
 class Lowering:
-    """Validates a transaction and converts it to the state machine's form, with full keys and encoded values.
+    """Validates a transaction and prepares it for the state machine by prefixing its keys and encoding its values.
 
     Raises:
         EncodingError, ValueTooLargeError: a key, a value or the transaction as a whole cannot be stored.
@@ -259,18 +259,19 @@ class Lowering:
         self._keyspace = keyspace
         self._depth = 0
         self.kept: list[Comparison] = []
-        """Comparisons that check that each key put with ``lease=KEEP`` still has the lease it has on this replica.
+        """The comparisons added for puts with ``lease=KEEP``. Each checks that a key's lease has not changed.
 
-        If there are any, the caller's transaction is nested in an outer transaction with these comparisons. If one of
-        them fails, the transaction must be converted and proposed again.
+        The expected lease is read from this replica. If this list is not empty, the caller's transaction is nested in
+        an outer transaction that makes these comparisons. If one of them fails, the transaction must be converted and
+        proposed again.
         """
         self.missing: list[str] = []
-        """The keys that are put with ``lease=KEEP`` but do not exist on this replica."""
+        """The keys that the transaction puts with ``lease=KEEP`` even though they do not exist on this replica."""
         self._operations = 0
         self._value_bytes = 0
 
     def lower(self, txn: Txn) -> tuple[RawTxn, Txn]:
-        """Return the transaction in the state machine's form, along with a copy of the original.
+        """Convert the transaction to the state machine's representation. Return that and a copy of the original.
 
         The copy holds its comparisons and operations in tuples, and is later passed to :func:`convert_result`.
         """
@@ -305,7 +306,7 @@ class Lowering:
             ) from exc
 
     def put(self, key: str, value: Any, lease: HeldLease | int | Keep | None) -> machine_txn.Put:
-        """Convert a put to the state machine's form."""
+        """Convert a Put to the representation that the state machine uses."""
         name = self.key(key)
         return machine_txn.Put(name, self.value(key, value), self._keep(name) if lease is KEEP else lease_id(lease))
 

@@ -55,7 +55,7 @@ class TypedChange(Change, Generic[T]):
 
 
 class TypedStore(LocalReads, Generic[T]):
-    """A view of the keys under a prefix whose values are instances of one class. Created by :meth:`Store.typed`.
+    """A view of the keys under a prefix, in which all values have the same class. Created by :meth:`Store.typed`.
 
     It behaves like a :class:`Store` with keys relative to the prefix. Any operation that takes or returns a value
     raises SchemaError if the value does not match the class's schema, in which case a write proposes nothing. The error
@@ -94,7 +94,10 @@ class TypedStore(LocalReads, Generic[T]):
         return self._schema.decode(key, self._store[key])
 
     def entry(self, key: str) -> TypedEntry[T]:
-        """Return a key's value and revision metadata. Raise KeyError if it is missing, or SchemaError if invalid."""
+        """Return a key's value and revision metadata.
+
+        Raises KeyError if the key is missing, and SchemaError if its value does not match the schema.
+        """
         return self._typed_entry(self._store.entry(key))
 
     def items(
@@ -232,7 +235,7 @@ class TypedStore(LocalReads, Generic[T]):
         return await self._store.update(plain, lease=lease)
 
     def _as_stored(self, key: str, value: T) -> dict[str, Any]:
-        """Return the key's stored data if it decodes to ``value``, or else the encoded form of ``value``.
+        """Return the data stored under the key if it decodes to ``value``. Otherwise, encode ``value`` and return that.
 
         The two can differ, because the stored data may use an older schema version, omit a field that has a default, or
         contain an ignored field.
