@@ -35,14 +35,15 @@ IDLE: Final = 2
 STAY: Final = 3
 
 BUSY_CPU_SHARE: Final = 0.2
-"""The CPU usage, as a fraction of one core, at which a leader counts as busy. It is low because even a CPU-bound
-process gets no more than this on an overloaded host."""
+"""The CPU usage, as a fraction of one core, at which a leader counts as busy. The threshold is low because, on an
+overloaded host, even a CPU-bound process gets no more CPU time than this."""
 IDLE_LOAD_RATIO: Final = 1 / 3
 """A voter counts as idle if its load is below this fraction of the leader's."""
 
 ITERATION_S: Final = 0.0003
 OPERATION_S: Final = 0.0001
-"""Estimates of the peer's own CPU time per driver iteration and per put or read, about three times the real cost."""
+"""Estimates of the CPU time that the peer itself uses per driver iteration and per operation (a put or read). Both are
+about three times the real cost."""
 
 BACKOFF_TIMEOUTS: Final = 30
 BACKOFF_TIMEOUTS_MAX: Final = 3600
@@ -78,7 +79,7 @@ class LeaderPlacement:
         self._log = get_logger("placement", node=node.raft.id)
 
     def check(self, successor: Callable[[Collection[str]], str]) -> None:
-        """Report the leader's load or transfer leadership if it is busy. Called twice per election timeout."""
+        """If the leader is busy, report its load or transfer leadership. Called twice per election timeout."""
         raft = self._node.raft
         progress = raft.tracker.progress
         idle = [voter for voter in self._idle_voters if voter in progress and progress[voter].match >= self._committed]

@@ -39,12 +39,13 @@ class Quiescence:
         self._settings = settings
         self._has_work = has_work
         self.skips_sweep = False
-        """Whether this peer is a quiescent leader, whose last tick skipped the sweep."""
+        """Whether this peer is a quiescent leader and skipped the check for expired deadlines on its last tick."""
         self.sleep_scope: trio.CancelScope | None = None
         """Set while this peer is a quiescent follower. Cancelling it resumes ticking."""
         self.last_heartbeat_at = -math.inf
         """When the follower last quiesced, or last received a message from the leader while quiescent."""
-        # The tick of the last event that later ticks may have to act on, and the applied index at that time.
+        # The tick and the applied index at the time of the last activity, meaning any event that may create work for
+        # later ticks.
         self._active_tick = 0
         self._active_index = 0
         self._wake_at = self._heartbeat_timeout_s = 0.0
@@ -56,7 +57,10 @@ class Quiescence:
             self._active_index = applied_index
 
     def is_idle(self, tick: int) -> bool:
-        """Whether there is a leader, no pending work, and no activity for longer than any tick-driven timeout."""
+        """Return whether there is a leader, no work is pending, and the last activity was long enough ago.
+
+        The period without activity must be longer than every timeout that is measured in ticks.
+        """
         return (
             self._active_index == self._raft.log.last_index()
             and tick - self._active_tick > 2 * self._settings.election_ticks
@@ -84,7 +88,10 @@ class Quiescence:
         self.sleep_scope.deadline = now if now >= self._wake_at else now + self._heartbeat_timeout_s
 
     async def sleep(self) -> tuple[int, float]:
-        """Quiesce a follower right after a tick. Returns the number of ticks to replay and the time of the next one."""
+        """Quiesce a follower. Must be called right after a tick.
+
+        Returns the number of missed ticks to replay, and the time at which the next tick is due.
+        """
         raft, settings, tick_s = self._raft, self._settings, self._settings.heartbeat_interval_s
         interval = idle_voter_ticks if raft.membership.is_voter(raft.id) else idle_learner_ticks
         timeout_ticks, elapsed_ticks = interval(settings.election_ticks) + SLACK_TICKS, raft.leader_contact_elapsed + 1

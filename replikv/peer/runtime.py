@@ -84,14 +84,15 @@ class Runtime:
         self.ended = trio.Event()
         """Set when the runtime stops."""
         self.last_commit = "yes"
-        """The index and term of the last committed entry, or a placeholder, to announce in the ``REJOINS`` attribute. A
-        removed peer may be the only one that knows that its removal was committed."""
+        """The index and term of the last committed entry, or a placeholder, as announced in the ``REJOINS`` attribute.
+        It is announced because a removed peer may be the only one to know that its removal was committed."""
         self.restoring: RestoreProgress | None = None
         """The progress of restoring the replica from disk, or None when no restore is running."""
         self.refusals: dict[str, str] = {}
         """The reason that each node gave when it last refused this peer's connection."""
         self.disconnects: Counter[str] = Counter()
-        """How often each node has disconnected since its log last grew. The health tracker resets the counts."""
+        """The number of times that each node has disconnected since that node's log last grew. The health tracker
+        resets the counts."""
         # Maps each member that this peer has refused to the time of the last refusal and the reason.
         self._declined: dict[str, tuple[float, str]] = {}
         self._transport = transport
@@ -252,7 +253,7 @@ class Runtime:
 
     @property
     def unused(self) -> bool:
-        """Whether this incarnation has never voted and has an empty log, so that the cluster does not need it."""
+        """Whether this peer has an empty log and has never voted, which means that the cluster does not need it."""
         return self._is_empty()
 
     @property
@@ -261,7 +262,10 @@ class Runtime:
         return lacks_log(self.driver.node.raft)
 
     async def greet(self, node_id: str) -> None:
-        """Send this peer's current hello to a member by opening a channel. Does nothing if it is unreachable."""
+        """Open a channel to a member in order to send it this peer's current hello (handshake message).
+
+        Does nothing if the member is unreachable.
+        """
         with contextlib.suppress(OSError, AuthenticationError):
             await (await self._transport.open_channel(node_id)).aclose()
 
@@ -288,7 +292,10 @@ class Runtime:
             self._campaigns_first = self.bootstrap.campaigns_first
 
     def _start_first_election(self) -> None:
-        """Start a new cluster's first election once all members are connected. They are waiting for this peer."""
+        """Start a new cluster's first election once all members are connected.
+
+        The other members wait for this peer to do so.
+        """
         raft = self.driver.node.raft
         if raft.leader != NO_NODE or raft.term > 0:
             self._campaigns_first = False
@@ -356,15 +363,15 @@ class Runtime:
         raft = self.driver.node.raft
         while not self.removed.is_set():
             await self.removed.wait()
-            # A removed leader still has to send the commit index, transfer leadership and perhaps answer requests. If
-            # the leader was removed along with this peer and fails to do so, this peer's responses to vote requests
-            # tell the remaining voters that both were removed.
+            # A removed leader still has to send the commit index, transfer leadership and perhaps answer requests.
+            # If this peer was removed together with the leader, and the leader fails to do those things, the remaining
+            # voters learn of both removals from this peer's responses to their vote requests.
             with trio.move_on_after(5 * self.settings.election_timeout_s):
                 while raft.leader != NO_NODE and raft.leader not in self.admission.membership.voters:
                     await self.driver.leader_changed.wait()
             await trio.sleep(2 * self.settings.heartbeat_interval_s)
             if self.identity.node_id in self.admission.membership.ids:
-                self.removed = trio.Event()  # it was removed and re-added before it learned of either change
+                self.removed = trio.Event()  # this peer was removed and re-added before it learned of either change
         if self.decisions.stops_if_removed:  # a peer that rejoins keeps its leases
             await self._release_leases()
         self.decisions.removed()
@@ -373,7 +380,7 @@ class Runtime:
         self.decisions.on_disk_rollback(message, evidence)
 
     def _membership_applied(self, membership: Membership) -> None:
-        if self.running:  # until then, the driver is only replaying old entries
+        if self.running:  # before the runtime is running, the driver is only replaying old entries
             self._follow_membership(membership)
 
     def _follow_membership(self, membership: Membership) -> None:
@@ -391,7 +398,10 @@ class Runtime:
         self.driver.snapshot_sent(node_id, failed)
 
     async def send_first_snapshot(self, channel: Channel, node_id: str, index: int) -> None:
-        """Send a new member a snapshot at ``index`` or later, taking one if needed. Raises trio's resource errors."""
+        """Send a snapshot to a new member, first taking one if there is none at ``index`` or later.
+
+        Raises a trio resource error if the channel is closed or broken.
+        """
         driver = self.driver
         await driver.barriers.wait_applied(index, driver.deadline())
         await driver.snapshots.take(index)

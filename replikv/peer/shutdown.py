@@ -21,12 +21,12 @@ class Departure:
     """The shutdown steps that run after the data directory is released, so that they do not delay a successor."""
 
     def __init__(self, runtime: Runtime, backup: ContinuousBackup | None, *, leader: str, last_copy: bool) -> None:
-        """``leader`` is the node that was the leader, as far as this peer knew, when the shutdown started."""
+        """``leader`` is the id of the last known leader at the time the shutdown started."""
         self._node_id = node_id = runtime.identity.node_id
         self._backup = backup
         self._had_leader = leader != NO_NODE
-        # The last voter to stop has every committed write. In a cluster whose voters are not demoted on shutdown, the
-        # last leader has them all.
+        # The last voter to stop has every committed write. If voters are not demoted on shutdown, it is the last leader
+        # that has every committed write.
         votes = runtime.admission.membership.is_voter(node_id)
         follows = {leader, runtime.driver.node.raft.leader}.isdisjoint({NO_NODE, node_id})
         self._cluster_continues = not last_copy and (follows or not votes)
@@ -68,7 +68,7 @@ class ShutdownDeadline:
     def deadline(self) -> float:
         """Return the deadline, on trio's clock, for a step that starts now. It may already have passed."""
         now = trio.current_time()
-        # A step that starts this long after the deadline is unrelated: the program kept running in between.
+        # If the deadline passed this long ago, the program must have kept running, so this step gets a new deadline.
         if not self._final and now > self._deadline + self.limit_s:
             self._deadline = now + self.limit_s
         return self._deadline

@@ -80,7 +80,7 @@ HOLDERS_SHARE: Final = 0.75
 SUCCESSOR_SHARE: Final = 0.5
 """The fraction of ``shutdown_timeout_s`` that an ephemeral voter waits for a learner to be promoted in its place."""
 TRANSFER_SHARE: Final = 0.875
-"""The fraction of ``shutdown_timeout_s`` by which leadership should have been transferred."""
+"""The fraction of ``shutdown_timeout_s`` within which the leadership transfer should finish."""
 
 
 class Supervisor:
@@ -130,7 +130,7 @@ class Supervisor:
         self.health: HealthTracker | None = None
         self._listening = False
         self.caught_up = False
-        """Whether this peer knows a leader and has applied everything that was committed before it found one."""
+        """Whether this peer has a leader, and has applied every entry committed before it discovered a leader."""
         # The nursery for the store's tasks.
         self._nursery: trio.Nursery | None = None
         self._log = get_logger("peer", node=node_id)
@@ -214,7 +214,8 @@ class Supervisor:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the peer until cancelled.
 
-        It reports having started once the peer is a member, its state is restored and the transport is listening.
+        ``task_status.started()`` is called once the peer is a member, its state has been restored and the transport is
+        listening.
 
         On shutdown, a leader transfers leadership, queued writes are flushed to disk and the storage is closed. Pending
         calls raise ClusterClosedError, or OutcomeUnknownError if their command was already proposed.
@@ -284,13 +285,16 @@ class Supervisor:
                     components.cancel()
 
     async def _wait_bootstrap(self) -> None:
-        """Wait until any backup has been restored and the cluster has its origin, the unique id used in backup
-        names."""
+        """Wait until any backup has been restored and the cluster has been assigned an origin.
+
+        The origin is the cluster's unique id, which appears in the names of its backups.
+        """
         try:
             await self.wait_leader()
         except ClusterClosedError:
             await trio.sleep_forever()  # another task raises the error that closed the cluster
-        with trio.move_on_after(self._settings.request_timeout_s):  # no origin is assigned if voters run an old release
+        # The wait needs a timeout because the cluster never gets an origin if its voters run an earlier release.
+        with trio.move_on_after(self._settings.request_timeout_s):
             while not self.runtime.admission.origin and not self.driver.ended:
                 await self.driver.membership_changed.wait()
 
@@ -307,7 +311,8 @@ class Supervisor:
         leader = self.driver.node.raft.leader
         async with trio.open_nursery() as nursery:
             if self.config.ephemeral or isinstance(self.storage, VolatileStorage):
-                # Runs concurrently with releasing the leases, so that slow lease holders cannot use up its time.
+                # Demote this peer while the leases are being released, so that slow lease holders cannot use up the
+                # time allowed for the demotion.
                 successor_deadline = deadline - (1 - SUCCESSOR_SHARE) * limit_s
                 nursery.start_soon(demote_self, self.runtime, successor_deadline, transfer_deadline)
             await self.lease_holders.cancel_all(deadline - (1 - HOLDERS_SHARE) * limit_s)
@@ -319,16 +324,20 @@ class Supervisor:
         self.driver.persister.stop_timeout_s = max(deadline - trio.current_time(), (1 - TRANSFER_SHARE) * limit_s)
 
     async def _release_leases_when_removed(self) -> None:
-        """Revoke this process's leases. The leader accepts a removed peer's messages for two more election timeouts."""
+        """Revoke this process's leases after this peer has been removed from the cluster.
+
+        This is possible because the leader keeps accepting a removed peer's messages for two election timeouts.
+        """
         await self.lease_holders.cancel_all(
             self.shutdown_deadline.begin_peer_shutdown() - (1 - HOLDERS_SHARE) * self._settings.shutdown_timeout_s
         )
 
     @trio.lowlevel.enable_ki_protection
     async def _run_tasks(self, scope: trio.CancelScope, *, task_status: trio.TaskStatus[None]) -> None:
-        """Run the store's tasks. They outlive :meth:`_shut_down`, because they keep leases alive until then.
+        """Run the store's background tasks, which must keep leases alive until :meth:`_shut_down` has finished.
 
-        If a task raises, as a callback does on Ctrl-C, the peer shuts down gracefully just as if it were cancelled.
+        If a task raises an exception (for example, Ctrl-C in a callback), the peer shuts down gracefully, just as if it
+        had been cancelled.
         """
         with scope:
             async with trio.open_nursery() as nursery:
@@ -352,14 +361,15 @@ class Supervisor:
                     await nursery.start(self._run_component, self._run_seeding if seeds else self._run_runtimes)
                     await nursery.start(self._run_component, self._run_transport)
                     self._listening = True
-                    # If a cancellation is already pending, it has reached the components and it is too late to shield.
+                    # A pending cancellation has already reached the components, so shielding them would be too late.
                     if trio.current_effective_deadline() > -math.inf:
                         scope.shield = True
                     task_status.started()
                     await trio.sleep_forever()
                 finally:
                     self.access.is_open = False
-                    self.replica.keyspace.value_cache.clear()  # cached reads skip the check that the peer is open
+                    # Clear the cache, because a read that hits it does not check whether the peer is still open.
+                    self.replica.keyspace.value_cache.clear()
                     self.lease_holders.abort()
                     self._pending_requests.fail_all(self.access.closed_error)
 
@@ -377,7 +387,7 @@ class Supervisor:
 
     @trio.lowlevel.enable_ki_protection
     async def _run_seeding(self, *, task_status: trio.TaskStatus[None]) -> None:
-        """Run :meth:`_run_runtimes`, interrupting it whenever this peer restarts the log (``seeding.py``)."""
+        """Run :meth:`_run_runtimes`, and interrupt it whenever this peer starts a new Raft log (see ``seeding.py``)."""
         seeder = Seeder(lambda: self.runtime, self._recovery, self._backup, self._system.new_id)
         while True:
             async with trio.open_nursery() as nursery:
@@ -427,7 +437,10 @@ class Supervisor:
 
     @trio.lowlevel.enable_ki_protection
     async def _catch_up(self, driver: Driver) -> None:
-        """Keep :attr:`caught_up` current. After losing its leader, a replica is stale until a read barrier succeeds."""
+        """Keep :attr:`caught_up` up to date.
+
+        Once the peer loses its leader, the replica is considered stale until a read barrier succeeds.
+        """
         try:
             while not driver.ended:
                 with contextlib.suppress(UnavailableError):
@@ -435,7 +448,8 @@ class Supervisor:
                     self.caught_up = True
                     self.runtime.decisions.caught_up()
                     warning, self._empty_warning = self._empty_warning, ""
-                    if warning and self.runtime.bootstrap and self.replica.position < NUMBERS_LEFT_OUT:  # not restored
+                    # A low position means that the cluster was not restored from a backup.
+                    if warning and self.runtime.bootstrap and self.replica.position < NUMBERS_LEFT_OUT:
                         self._log.warning("cluster bootstrapped empty", reason=warning)
                     while driver.node.raft.leader != NO_NODE and not driver.ended:
                         await driver.leader_changed.wait()
@@ -457,7 +471,8 @@ class Supervisor:
         if isinstance(self.storage, VolatileStorage):
             self.storage = VolatileStorage(self._system.new_id)
         learner = self.config.joining is not None and self.config.joining.learner
-        if not isinstance(self.storage, VolatileStorage):  # a restart does not have to pass learner=True again
+        # A learner stays a learner even if it was restarted without learner=True.
+        if not isinstance(self.storage, VolatileStorage):
             as_before = rejoin.outdated or not self.config.addresses
             learner = learner or (as_before and is_permanent_learner(previous.admission.attributes_of(self.node_id)))
         joining = Joining(identity.node_id, identity.address, identity.listen, learner=learner)
@@ -478,7 +493,7 @@ class Supervisor:
 
     @trio.lowlevel.enable_ki_protection
     async def _expire_pending(self) -> None:
-        """Time out pending calls between two runtimes, while there is no driver to do it."""
+        """Time out pending calls while the runtime is being replaced, when there is no driver to do so."""
 
         def why() -> str:
             step = self._enrollment.step

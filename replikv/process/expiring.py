@@ -14,8 +14,8 @@ from typing import Final
 __all__ = ["STEP_S", "ExpiringEvent"]
 
 STEP_S: Final = 0.25
-"""The longest uninterrupted wait. A signal that arrives just before a wait does not interrupt it, so Python runs the
-handler only after the wait returns."""
+"""The maximum time to block in a single wait. If a signal arrives just before a wait starts, it does not interrupt the
+wait, and Python cannot run the signal handler until the wait returns."""
 
 
 class ExpiringEvent(threading.Event):

@@ -31,8 +31,8 @@ REPEAT_S: Final = 60.0
 """The window within which duplicate log lines are suppressed."""
 
 CAUSES_MAX: Final = 64
-"""The maximum number of distinct lines that a logger remembers, and that it writes within ``REPEAT_S``. The limit is
-needed because some lines contain text sent by other processes."""
+"""The maximum number of distinct lines that a logger remembers. This also limits how many it writes within
+``REPEAT_S``. The limit is needed because some lines contain text sent by other processes."""
 
 FORK_WAIT_S: Final = 1.0
 """How long a fork waits for another thread to finish writing a log line."""
@@ -129,7 +129,7 @@ class Logger:
             pass  # raised by a processor inside a ``logging`` formatter, where structlog cannot catch it
         except BaseException as exc:  # raised by the application's processor, filter or handler, or a closed pipe
             if not isinstance(exc, Exception) and threading.current_thread() is threading.main_thread():
-                raise  # this is meant to exit the program, and may come from a signal handler
+                raise  # the exception is meant to exit the program, and may have come from a signal handler
             with contextlib.suppress(Exception):
                 if (
                     logging.raiseExceptions

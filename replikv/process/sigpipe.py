@@ -22,7 +22,10 @@ NO_SIGNAL: Final = int(getattr(socket, "MSG_NOSIGNAL", 0))
 
 @contextlib.contextmanager
 def without_sigpipe() -> Iterator[None]:
-    """Discard any SIGPIPE triggered inside the ``with`` block. Use this for third-party writes that accept no flags."""
+    """Discard any SIGPIPE triggered inside the ``with`` block.
+
+    Use this around writes made by third-party code, where there is no way to pass ``send`` flags.
+    """
     if not hasattr(signal, "sigtimedwait") or signal.getsignal(signal.SIGPIPE) is signal.SIG_IGN:
         yield
         return

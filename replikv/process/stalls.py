@@ -25,8 +25,8 @@ class StallDetector(trio.abc.Instrument):
 
     def __init__(self) -> None:
         self.due = math.inf
-        """The ``time.monotonic`` time at which the current loop iteration started or, between iterations, at which the
-        next one should start. It is infinite while the loop is not being monitored."""
+        """When the current loop iteration started, according to ``time.monotonic``. Between iterations, this is when
+        the next one should start. It is infinite while the loop is not being monitored."""
         self._thread = threading.get_ident()
         self._node_ids: list[str] = []
         # The duration and end time of the last stall.
@@ -48,7 +48,7 @@ class StallDetector(trio.abc.Instrument):
                 self.due = math.inf
 
     def before_io_wait(self, timeout: float) -> None:
-        """Record any stall and the next due time. Trio calls this at the end of each loop iteration."""
+        """Record any stall, and note when the next iteration is due. Trio calls this after each loop iteration."""
         now = monotonic()
         if now - self.due > STALL_S:
             self._last_stall = now - self.due, now
@@ -60,7 +60,7 @@ class StallDetector(trio.abc.Instrument):
 
     @property
     def late_s(self) -> float:
-        """The number of seconds by which the next iteration is overdue. Negative while the loop may still sleep."""
+        """The number of seconds by which the next iteration is overdue. This is negative if it is not due yet."""
         return monotonic() - self.due
 
     def stall(self, within_s: float = 0.0) -> str:

@@ -93,7 +93,7 @@ class Seal:
 
 
 class Seals:
-    """This peer's unanswered seals, each with a waiting task."""
+    """The SEAL commands that this peer has submitted and that await a response. Each has a task waiting for it."""
 
     def __init__(self, randomness: random.Random) -> None:
         self._random = randomness
@@ -104,9 +104,9 @@ class Seals:
         return len(self._seals)
 
     async def submit(self, token: tuple[int, int], deadline: float) -> bytes:
-        """Seal the command identified by ``token`` and return the response. The caller must wake the driver first.
+        """Submit a SEAL for the command identified by ``token``, and return the response.
 
-        The command may be sealed even if this call is cancelled.
+        The caller must wake the driver first. The SEAL may take effect even if this call is cancelled.
         """
         seal = Seal(token, trio.lowlevel.current_task(), deadline)
         nonce = NONCE_BIT | self._random.getrandbits(62)
@@ -121,11 +121,14 @@ class Seals:
 
     @property
     def waiting(self) -> bool:
-        """Whether any seals are waiting to be proposed. This takes O(seals) time."""
+        """Whether any SEAL commands are waiting to be proposed. The cost is linear in the number of pending SEALs."""
         return any(seal.sent_ticks is None for seal in self._seals.values())
 
     def take(self, now_ticks: int, session: int, low: int) -> tuple[list[int], list[bytes]]:
-        """Return the nonces and commands of the seals to propose now. ``low`` is the low watermark of ``session``."""
+        """Return the SEAL commands to propose now, as a list of nonces and a list of encoded commands.
+
+        ``low`` is the low watermark of ``session``.
+        """
         nonces: list[int] = []
         commands: list[bytes] = []
         for nonce, seal in self._seals.items():
@@ -140,13 +143,13 @@ class Seals:
         return nonces, commands
 
     def requeue(self, nonces: Iterable[int]) -> None:
-        """Queue seals again after they failed to be proposed."""
+        """Requeue the given SEAL commands, which could not be proposed."""
         for nonce in nonces:
             if nonce in self._seals:
                 self._seals[nonce].sent_ticks = None
 
     def retry_all(self) -> None:
-        """Queue all in-flight seals again, because they may have been lost."""
+        """Requeue all in-flight SEAL commands, because they may have been lost."""
         self.requeue(self._seals)
 
     def retry_overdue(self, before_ticks: int) -> None:
@@ -156,7 +159,7 @@ class Seals:
                 seal.sent_ticks = None
 
     def applied(self, commands: Sequence[bytes], results: Sequence[bytes]) -> None:
-        """Wake the tasks whose seals are among the commands that the replica just applied."""
+        """Wake the tasks that are waiting for any SEAL commands that the replica just applied."""
         for command, result in zip(commands, results, strict=True):
             if len(command) >= HEADER.size and command[1] == CommandKind.SEAL:
                 seal = self._seals.pop(HEADER.unpack_from(command)[4], None)

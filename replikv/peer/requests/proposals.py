@@ -106,17 +106,20 @@ class Proposals:
         self._random = randomness
         self._queue: deque[Proposal] = deque()
         self._in_flight: dict[int, Proposal] = {}
-        # Maps each proposal with an earlier deadline than usual to the time at which it was submitted.
+        # The submission times of proposals whose deadline is earlier than usual.
         self._early_deadlines: dict[Proposal, float] = {}
         # Commands to resend. They take priority over new commands.
         self._retries: deque[Proposal] = deque()
-        # Maps each unsettled sequence number to the time until which it holds back the low watermark. This is infinite
-        # if the caller has the token and may query the outcome. A cancelled caller never does. Its command stays here
-        # until it is applied, so that the watermark does not overtake an attempt in flight, or until its deadline, in
-        # case the attempt was lost. Every replica rejects a command that arrives below the watermark.
+        # The commands whose callers stopped waiting before the result was known. Maps each sequence number to the time
+        # at which it stops holding back the low watermark.
+        #
+        # That time is infinite if the caller has the command's token, because the caller may still query the outcome.
+        # A cancelled caller never has the token, but its command must still hold back the watermark, because replicas
+        # reject any command that arrives below it. Such a command is removed when it is applied or, in case it was
+        # lost, when its deadline passes.
         self._unsettled: dict[int, float] = {}
         self.window_full = False
-        """Whether the replicas hold too many results for this session to accept a command, so sending should pause."""
+        """Whether sending should pause because the replicas are already storing too many results for this session."""
         # The position at which the session was registered, or 0 if there is no session.
         self.session = 0
         self._nonce = randomness.getrandbits(63)
@@ -148,7 +151,7 @@ class Proposals:
 
     @trio.lowlevel.enable_ki_protection
     async def submit_with_early_deadline(self, kind: int, payload: bytes, deadline: float) -> bytes:
-        """Submit a command with an arbitrary deadline. :meth:`submit` requires deadlines in ascending order."""
+        """Like :meth:`submit`, but the deadline may be earlier than those of previously submitted commands."""
         proposal = Proposal(self, kind, payload, trio.lowlevel.current_task(), deadline)
         self._early_deadlines[proposal] = trio.current_time()
         self._queue.append(proposal)
@@ -171,7 +174,7 @@ class Proposals:
         return answer
 
     def add(self, proposal: Proposal) -> None:
-        """Queue a proposal that notifies its caller directly, instead of waiting in :meth:`submit`."""
+        """Queue a proposal without waiting for it. Unlike with :meth:`submit`, the proposal notifies the caller."""
         self._queue.append(proposal)
 
     # -- sending -------------------------------------------------------------------------------------------------------
@@ -179,8 +182,9 @@ class Proposals:
     def take(self, now_ticks: int, bytes_max: int) -> tuple[list[Proposal], bytes]:
         """Return the proposals to send now, retries first, along with their commands packed in log entry format.
 
-        The batch is limited by ``bytes_max`` of payload (but holds at least one command), by the window, and by the
-        number of commands in flight. It is empty until there is a session (see :meth:`take_registration`).
+        The batch holds at least one command, but is otherwise limited to ``bytes_max`` bytes of payload. The session's
+        window of sequence numbers and the cap on commands in flight also limit it. The batch is always empty until a
+        session has been registered (see :meth:`take_registration`).
         """
         taken: list[Proposal] = []
         if not self.session:
@@ -189,7 +193,7 @@ class Proposals:
         retries, in_flight, queue = self._retries, self._in_flight, self._queue
         while retries and size < bytes_max:
             if taken and len(retries[0].payload) > bytes_max:
-                break  # a leader may reject this command as too large, along with the smaller ones in its batch
+                break  # if the leader rejects this command as too large, it also rejects the rest of the batch
             proposal = retries.popleft()
             if proposal.task is not None and proposal.sequence in in_flight:
                 size += len(proposal.payload)
@@ -387,7 +391,8 @@ class Proposals:
                 self._open_session(found)
             return
         if self.session not in sessions.table:
-            # The session was evicted in the part of the log that was skipped. Its commands may have been applied first.
+            # The session was evicted by one of the entries that the snapshot replaced. Its commands may have been
+            # applied before the eviction.
             lost, session = list(self._in_flight.values()), self.session
             self._reset_session([])
             for proposal in lost:
@@ -455,7 +460,7 @@ class Proposals:
     def mark_unsettled(self, proposal: Proposal, *, token: bool) -> None:
         """Record that the caller stopped waiting for the result.
 
-        ``token`` means that the caller received the command's token, and may use it to query the outcome later.
+        ``token`` is true if the caller received the command's token and can use it to query the outcome later.
         """
         if proposal is self._timed:
             self._timed = None
@@ -472,7 +477,7 @@ class Proposals:
         while low < end and low not in in_flight and low not in unsettled:
             low += 1
         if end - low > UNSETTLED_MAX:
-            # Callers that have stopped waiting must not block the window, so allow their results to be dropped.
+            # Drop the results of old commands that no caller is waiting for, so that they do not block new commands.
             for sequence in [s for s in unsettled if end - s > UNSETTLED_MAX]:
                 del unsettled[sequence]
             while low < end and low not in in_flight and low not in unsettled:

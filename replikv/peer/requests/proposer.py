@@ -72,7 +72,7 @@ class Proposer:
         self._ticks = 0
         # Batches forwarded by other peers, to be proposed in this driver iteration.
         self._forwarded: list[Batch] = []
-        # The (sender, number) of recent batches, so that a duplicate of an already proposed batch is not refused.
+        # Identifies recent batches by (sender, batch number), to avoid refusing a duplicate of one already proposed.
         self._recently_forwarded: dict[tuple[str, int], None] = {}
         # The number of the last batch that this peer forwarded. Numbering starts at a random value, so that a refusal
         # meant for this peer's previous process does not match any batch.
@@ -82,12 +82,12 @@ class Proposer:
         # Nothing is sent before this tick, because the last attempt was refused or could not be sent.
         self._paused_until_ticks = 0
         self.forwarded_index = 0
-        """The index of the last entry in which this leader proposed commands forwarded by other peers."""
+        """The index of the last log entry that this leader created from commands forwarded by other peers."""
         self._compactor = Compactor(settings)
         self._log = get_logger("proposer", node=node.raft.id)
 
     def tick(self, ticks: int) -> None:
-        """Advance to tick ``ticks``, and stop tracking forwarded batches that are too old to be refused."""
+        """Advance to tick ``ticks``, and forget forwarded batches that are so old that no refusal is expected."""
         self._ticks = ticks
         if self._node.raft.role is Role.LEADER:
             self._compactor.tick(ticks, self._replica.keyspace.revision)
@@ -139,8 +139,9 @@ class Proposer:
             return
 
         if unused:
-            # A member without the StateMachine would have to stop at such a command, but earlier releases forward them
-            # anyway. Their callers get the same error as for a lost command: the outcome is unknown.
+            # Drop custom commands, because a member that has no StateMachine would have to stop on reaching one. Peers
+            # on earlier releases still forward them. As with any lost command, the caller gets an error saying that
+            # the outcome is unknown.
             packed = pack_commands(command for command in commands if command[1] != CommandKind.CUSTOM)
             if not packed:
                 return
@@ -242,7 +243,7 @@ kept up to 1% longer than configured."""
 
 
 class Compactor:
-    """Decides on the leader how far to compact the history, based on the leader's settings."""
+    """Decides how much of the history to compact. Runs on the leader and uses the leader's settings."""
 
     def __init__(self, settings: Settings) -> None:
         self._revisions_max = settings.history_revisions
@@ -269,7 +270,7 @@ class Compactor:
         samples = self._samples
         if not samples or (revision > samples[-1][1] and ticks >= samples[-1][0] + self._sample_ticks):
             samples.append((ticks, revision))
-        # Keep the newest sample that is old enough at the front, since that is where the history should start.
+        # The history should start at the newest sample that has reached the age limit, so drop any earlier samples.
         while len(samples) > 1 and samples[1][0] <= ticks - self._age_ticks:
             samples.popleft()
         self._ticks = ticks

@@ -17,7 +17,8 @@ from replikv.process.results import Raised, resume
 __all__ = ["ReadBarriers"]
 
 ROUNDS_MAX = 2
-"""The maximum number of concurrent rounds: one being confirmed, and one for tasks that arrived later."""
+"""The maximum number of concurrent ReadIndex rounds. While one round awaits confirmation, a second can start for the
+tasks that arrived after it."""
 
 
 class Waiter:
@@ -37,7 +38,7 @@ class ReadBarriers:
     def __init__(self, first_context: int) -> None:
         # Waiters that have not been assigned to a round yet.
         self._waiting: deque[Waiter] = deque()
-        # Maps each context to the tick at which its round started and the round's waiters.
+        # The rounds in progress, keyed by their ReadIndex context. Each value is (start tick, waiters).
         self._rounds: dict[int, tuple[int, list[Waiter]]] = {}
         # A heap of (index that must be applied, context as a tiebreaker, waiters).
         self._confirmed: list[tuple[int, int, list[Waiter]]] = []
@@ -76,7 +77,10 @@ class ReadBarriers:
         return not (self._waiting or self._rounds or self._confirmed)
 
     def begin_round(self, now_ticks: int) -> int | None:
-        """Start a round for all waiters and return its context. Return None if there are none, or too many rounds."""
+        """Start a ReadIndex round for all waiting tasks, and return the context number that identifies it.
+
+        Return None if no tasks are waiting, or if too many rounds are already in progress.
+        """
         if not self._waiting or len(self._rounds) >= ROUNDS_MAX:
             return None
         waiters = [waiter for waiter in self._waiting if waiter.task is not None]

@@ -56,5 +56,8 @@ async def back_up(
 
 
 def _closable(chunks: Iterator[bytes]) -> Generator[bytes, None, None]:
-    """Wrap the chunks in a generator whose ``close`` unpins the revision, even if a traceback still references it."""
+    """Wrap the chunks in a generator that can be closed explicitly.
+
+    Closing it unpins the revision being backed up, even if a traceback still holds a reference to the generator.
+    """
     yield from chunks

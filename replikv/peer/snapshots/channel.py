@@ -56,16 +56,16 @@ FRAGMENT: Final = b"\x05"
 """Part of a chunk that exceeds the receiver's frame size limit. The chunk continues in the next frame."""
 
 IDLE_TIMEOUT_S: Final = 10.0
-"""How long the sender may stay silent, or the receiver may stop reading. This is ample, because chunks are small and
-disks are fast enough."""
+"""The maximum time that the sender may go without sending, or the receiver without reading. The limit is generous,
+because chunks are small and do not take long to read from or write to disk."""
 
 KEEPALIVE_INTERVAL_S: Final = IDLE_TIMEOUT_S / 4
 """The interval at which a waiting sender sends KEEPALIVE frames."""
 
 RESPONSE_TIMEOUT_S: Final = 60.0
-"""How long to wait for a response. The receiver is silent while it finishes its own snapshot, or syncs and installs the
-received one, which takes seconds. The timeout frees the sender for other transfers if the receiver's process is
-suspended."""
+"""How long the sender waits for a response. The receiver can be silent for several seconds while it finishes writing a
+snapshot of its own, or while it syncs and installs the one it received. If the receiver's process is suspended, this
+timeout frees the sender for other transfers."""
 
 _RESUME: Final = struct.Struct(">Q")
 _DIGEST: Final = struct.Struct(">Q32s")  # chunk count, SHA-256 of the chunks

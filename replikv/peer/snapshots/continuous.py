@@ -45,8 +45,8 @@ CHECK_S: Final = 60.0
 backup itself."""
 
 RESTORE_GAP: Final = 10 * NUMBERS_LEFT_OUT
-"""How far a restore advances revisions and positions. The gap allows for quorum recoveries that the old cluster may
-have performed after its last backup."""
+"""The amount added to revisions and positions when a backup is restored. This skips any numbers that the old cluster
+may have used in quorum recoveries after its last backup."""
 
 REASON_CHARACTERS_MAX: Final = 300
 """The maximum length of an error message shared with other members. It is sent in hellos, which must stay small."""
@@ -67,7 +67,8 @@ class ContinuousBackup:
         # The position of this cluster's newest backup as of the last listing, and its creation time on trio's clock.
         self._saved = 0
         self._saved_at = -math.inf
-        # This cluster's first epoch, set once this process has seen the cluster own the location.
+        # The first epoch in which this cluster owned the backup location. It is None until this process has seen that
+        # the cluster is the owner.
         self._owned_since: int | None = None
         # Allow one call at a time, so that threads do not pile up behind a call that hangs.
         self._limiter = trio.CapacityLimiter(1)
@@ -98,7 +99,7 @@ class ContinuousBackup:
                 wanted = await self._wait_due()
 
     async def finish(self, *, cluster_continues: bool, had_leader: bool) -> bool:
-        """Write a final backup after the peer has stopped, and return whether the location has this replica's state.
+        """Write a final backup after the peer has stopped, and return whether this replica's state is backed up.
 
         If the map is large and the cluster keeps running, the backup is left to the other members.
         """
@@ -115,7 +116,7 @@ class ContinuousBackup:
         return self._saved >= self._position()
 
     def _position(self) -> int:
-        """Return the replica's position for the backup.
+        """Return the replica's current position, which is the position that a new backup would have.
 
         Return 0 if nothing was ever written, which prevents an empty cluster from being backed up.
         """
@@ -129,7 +130,10 @@ class ContinuousBackup:
         return max(self._settings.backup_interval_s, size / self._settings.backup_bytes_per_s)
 
     async def _wait_due(self) -> int:
-        """Wait until this peer is due to check the location, and return the position that the backup must include."""
+        """Wait until it is time to check whether a new backup is needed.
+
+        Returns the replica position that the newest backup should have reached.
+        """
         listed_at, least_s = trio.current_time(), self._settings.backup_interval_s
         wanted, changed_at = self._saved, math.inf
         while True:
@@ -148,7 +152,10 @@ class ContinuousBackup:
                 return wanted
 
     async def _save(self, wanted: int, *, is_leader: bool) -> None:
-        """Write a backup unless the location has this cluster's state at position ``wanted``. Raises StorageError."""
+        """Write a backup, unless an existing backup of this cluster already covers the replica position ``wanted``.
+
+        Raises StorageError on failure.
+        """
         names = await self._call(self.location.names)
         runtime, generations = self._runtime(), generations_in(names)
         if not (origin := runtime.admission.origin):
@@ -172,7 +179,10 @@ class ContinuousBackup:
             await self._call(self.location.remove, name)
 
     def _epoch(self, generations: list[Generation], origin: str, *, is_leader: bool) -> int:
-        """Return the epoch in which this cluster may write. Raises StorageError if another cluster is the owner."""
+        """Return the epoch (the numbered period of ownership of the backup location) under which to write backups.
+
+        Raises StorageError if another cluster owns the location.
+        """
         if not generations:
             return 1
         owner = generations[-1]
@@ -196,11 +206,12 @@ class ContinuousBackup:
     # -- reading -------------------------------------------------------------------------------------------------------
 
     async def restore(self, origin: str) -> tuple[Replica, int] | None:
-        """Read the newest backup, and claim the location for the new cluster with this origin.
+        """Read the newest backup, and claim the backup location for the new cluster whose id is ``origin``.
 
-        Returns the state and the amount by which to advance its revision and position, or None if the location is
-        usable but contains no backup. Raises StorageError, or UpgradeRequiredError if this program cannot use the
-        state.
+        Returns the restored state and the amount to add to its revision and position. Returns None if the location is
+        usable but contains no backup.
+
+        Raises StorageError on failure, or UpgradeRequiredError if this program cannot use the state.
         """
         generations = generations_in(await self._call(self.location.names))
         if (newest := newest_backup(generations)) is None:
@@ -213,11 +224,15 @@ class ContinuousBackup:
         claim = Generation.now(generations[-1].epoch + 1, origin)
         await self._call(self.location.touch, claim.name)
         self._log.info("restoring backup", name=newest.name, keys=len(state.keyspace))
-        # Every epoch since that backup has used up its own range of revisions, even if it left no backup.
+        # Each change of owner since that backup starts a new epoch. Skip a range of revisions for every such epoch,
+        # even if no backup was written during it.
         return state, (claim.epoch - newest.epoch) * RESTORE_GAP
 
     async def newer_state(self) -> Replica | None:
-        """Return the state in this cluster's newest backup if it is ahead of the replica. Raises StorageError."""
+        """Return the state from this cluster's newest backup, or None unless that backup is ahead of the replica.
+
+        Raises StorageError on failure.
+        """
         runtime = self._runtime()
         generations = generations_in(await self._call(self.location.names))
         newest = newest_backup(each for each in generations if each.origin == runtime.admission.origin)

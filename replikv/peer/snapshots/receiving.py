@@ -109,11 +109,11 @@ class SnapshotReceiver:
         self._resume_s = settings.snapshot_resume_s
         self._lock = lock
         self._install = install
-        # The offer to receive next, once the current offer is finished.
+        # The incoming transfer that is waiting for the current transfer to finish.
         self._waiting: _Offer | None = None
         self._offered = trio.Event()
-        # The offer whose chunks are arriving. It is reset to None once all chunks have arrived, after which another
-        # sender can no longer replace it.
+        # The incoming transfer that is in progress. This is reset to None once all chunks have arrived, so that another
+        # sender can no longer take over.
         self._current: _Offer | None = None
         # The snapshot that has not been installed yet. It is None unless ``run`` holds the lock.
         self._partial_snapshot: PartialSnapshot | None = None
@@ -164,7 +164,7 @@ class SnapshotReceiver:
                     self._drop()
 
     def failure_at(self, committed: int) -> str:
-        """Return why the last snapshot could not be stored.
+        """Return the reason that the last snapshot could not be stored.
 
         Return an empty string if the commit index ``committed`` shows that the snapshot is no longer needed.
         """
@@ -259,7 +259,7 @@ class SnapshotReceiver:
         received = ReceivedSnapshot(offer.node_id, offer.header.term, partial_snapshot.metadata, restorer, trio.Event())
         self._install(received)
         await received.done.wait()
-        restorer.abandon()  # in case the driver did not need it
+        restorer.abandon()  # clean up in case the driver did not install the new state
         self._drop()
         offer.answer = ACCEPTED
 
@@ -286,12 +286,12 @@ async def _drain(channel: Channel) -> None:
 
 
 async def receive_initial_snapshot(channel: Channel, storage: Storage) -> SnapshotMetadata:
-    """Receive an empty storage's first snapshot from a member that is running ``SnapshotSender.send_over``.
+    """Receive the first snapshot for an empty storage. The sending member must be running ``SnapshotSender.send_over``.
 
     Commits the snapshot and returns its metadata, which can then be passed to ``storage.initialize``. A cancelled or
     failed call leaves nothing in the storage, and the caller must then close the channel.
 
-    Raises TransferError if the transfer fails, or StorageError.
+    Raises TransferError if the transfer fails, and StorageError if the snapshot cannot be stored.
     """
     if storage.identity is not None:
         raise InternalError(

@@ -41,7 +41,7 @@ from replikv.transport.base import Channel, Transport
 __all__ = ["RateLimiter", "SendSlots", "SnapshotSender"]
 
 READ_CHUNKS: Final = 16
-"""The number of default-sized chunks (1 MiB in total) that are read and hashed per worker thread call."""
+"""The number of chunks to read and hash in each call to the worker thread. At the default chunk size, this is 1 MiB."""
 
 RETRY_DELAY_MIN_S: Final = 0.25
 RETRY_DELAY_MAX_S: Final = 16.0
@@ -139,7 +139,8 @@ class SnapshotSender:
         The usual transfer limits apply, but the outcome is not reported. Returns the metadata once the snapshot is
         durable on the receiver. If the call is cancelled or fails, the caller must close the channel.
 
-        Raises TransferError, CorruptionError, a trio resource error, or InternalError if there is no such snapshot.
+        Raises InternalError if there is no such snapshot. May also raise TransferError, CorruptionError or a trio
+        resource error.
         """
         transfer = self.joining[node_id] = Transfer(trio.current_time(), waiting=True)
         try:

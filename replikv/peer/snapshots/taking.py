@@ -1,4 +1,4 @@
-"""Takes snapshots of this peer's state as of one driver iteration, and writes them while more commands are applied."""
+"""Takes point-in-time snapshots of this peer's state, and writes them while commands continue to be applied."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ T = TypeVar("T")
 __all__ = ["SnapshotTaker", "call_storage", "chunks_in_slices", "compactable_index", "keepable_index", "write_all"]
 
 SLICE_S = 0.001
-"""How long to encode chunks before sleeping for the same length of time so that other tasks can run. A put takes about
-ten event loop iterations, and must not be delayed by a time slice in each of them."""
+"""How long to encode chunks without a break. The task then sleeps for equally long so that other tasks can run. Merely
+yielding is not enough, because a put takes about ten event loop iterations and would be delayed in every one."""
 
 FULL_RETRY_S = 10.0
 """The delay before retrying a snapshot that failed because the disk was full."""
@@ -74,8 +74,8 @@ class SnapshotTaker:
         self.busy = False
         """Whether a snapshot is in progress."""
         self.last_bytes = 0
-        """The size of the last snapshot. The log must grow at least this large before its size triggers a new
-        snapshot."""
+        """The size of the last snapshot. The log's size does not trigger a new snapshot until the log is at least this
+        large."""
         self._log = get_logger("snapshots")
 
     def due(self, log_bytes: int, log_entries: int) -> bool:
@@ -160,10 +160,10 @@ def compactable_index(image: MemoryStorage, settings: Settings) -> int:
 
 
 def keepable_index(image: MemoryStorage, needed: int, index: int, settings: Settings) -> int:
-    """Return the index to compact up to, at most ``index``, when a follower still needs the entries after ``needed``.
+    """Return the index up to which to compact the log, given that a follower still needs the entries after ``needed``.
 
-    At most ``settings.catch_up_log_bytes`` bytes and ``settings.snapshot_log_entries`` entries are kept for the
-    follower.
+    The result never exceeds ``index``. At most ``settings.catch_up_log_bytes`` bytes and
+    ``settings.snapshot_log_entries`` entries are kept for the follower.
     """
     low = max(image.first_index() - 1, needed, index - settings.snapshot_log_entries)
     if low >= index:
