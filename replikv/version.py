@@ -7,4 +7,4 @@ __all__ = ["COMPILED", "__version__"]
 __version__ = "0.1.0.dev0"
 
 COMPILED: Final = not __file__.endswith(".py")
-"""Whether this is the compiled build (see ``tools/compiled_wheel.py``), in which this module is also compiled."""
+"""Whether this is the compiled build (see ``tools/compiled_wheel.py``). That build compiles this module too."""

@@ -99,7 +99,7 @@ def transcript_of(hello: bytes, challenge: bytes) -> bytes:
 
 
 def tag(secret: bytes, label: Label, transcript: bytes, reason: str = "") -> bytes:
-    """Compute a proof or a key from the secret. The tag of a refusal also covers its ``reason``."""
+    """Compute an HMAC tag for use as a proof or a key. For a refusal, the tag also authenticates ``reason``."""
     return hmac.digest(secret, b"replikv 1 " + label.value + b"\0" + transcript + reason.encode(), "sha256")
 
 
@@ -203,7 +203,7 @@ class MacFrameDecoder(FrameDecoder):
         self._count = 0
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Return the frames completed by these bytes, with their MACs removed. Raises ProtocolError."""
+        """Consume received bytes and return any complete frames, without their MACs. Raises ProtocolError."""
         return [self._verify(frame) for frame in super().feed(data)]
 
     def _verify(self, signed: bytes) -> bytes:

@@ -31,8 +31,8 @@ class Hello:
     node_id: str
     incarnation: str
     bound_index: int = 0
-    """The log index at which the sender's incarnation was recorded in the cluster membership. If the sender has not
-    seen that entry yet, this is the log index of the membership in which it became a member."""
+    """The index of the log entry that recorded the sender's incarnation in the cluster membership. If the sender has
+    not seen that entry yet, this is instead the log index of the configuration that made the sender a member."""
     address: str = ""
     """The address at which other peers can dial the sender."""
     protocol_min: int = PROTOCOL_MIN
@@ -102,7 +102,7 @@ class Receiver(Protocol):
         ...
 
     def refused(self, node_id: str, reason: str) -> None:
-        """Handle the rejection of our hello by a peer that we dialed.
+        """Handle a refusal from a peer that we dialed.
 
         ``reason`` is the remote peer's message. If either side failed to authenticate, it is instead a local message
         that starts with "not authenticated". The transport keeps redialing with a long backoff.
@@ -110,7 +110,7 @@ class Receiver(Protocol):
         ...
 
     def turned_away(self, hello: Hello, reason: str) -> None:
-        """Handle the rejection of our hello by a peer that dialed us.
+        """Handle a refusal from a peer that dialed us and then rejected our hello.
 
         With a secret or TLS, this is called only for authenticated peers.
         """
@@ -161,7 +161,7 @@ class Transport(abc.ABC):
     def dial_rarely(self, node_id: str, rarely: bool) -> None:  # noqa: B027  # optional: only saves work
         """Allow or disallow a long reconnect backoff for a peer.
 
-        A long backoff suits an offline peer that will open a connection to us when it comes back.
+        A long backoff is appropriate when the peer is offline and will connect to us as soon as it is back.
         """
 
     def is_connected(self, node_id: str) -> bool:
@@ -192,7 +192,9 @@ class Transport(abc.ABC):
         """
 
     async def resolve(self, address: str) -> Sequence[str]:
-        """Resolve the host name in ``address`` to one address per peer. The default returns ``address`` unchanged.
+        """Resolve the host name in ``address``, and return one address for each peer that the name points to.
+
+        The default implementation returns ``address`` unchanged.
 
         The result is empty if the name cannot currently be resolved.
         """
@@ -203,7 +205,10 @@ class Transport(abc.ABC):
         return []
 
     def objections(self) -> Mapping[str, str]:
-        """Return why we rejected peers that we dialed, as a mapping of node id to reason. The default is empty."""
+        """Return a mapping from node id to rejection reason for the peers that we dialed but then rejected.
+
+        The default implementation returns an empty mapping.
+        """
         return {}
 
     @abc.abstractmethod

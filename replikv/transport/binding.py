@@ -66,7 +66,10 @@ def listen_failure(address: Address, exc: OSError) -> str:
 
 
 def may_succeed_later(address: Address, error: AddressError) -> bool:
-    """Return whether a retry may succeed, because the host name is not in DNS yet or still points to another host."""
+    """Return whether binding might succeed on a retry.
+
+    This is the case if the host name is not in DNS yet, or still points to another host.
+    """
     unknown = isinstance(error.__cause__, socket.gaierror)
     return (unknown or error.errno == errno.EADDRNOTAVAIL) and not is_ip_address(address.host)
 

@@ -15,8 +15,8 @@ EXPIRY_WARNING_S: Final = 30 * DAY_S
 """How long before a certificate expires to start warning. Let's Encrypt clients renew at the same point."""
 
 EXPIRY_WARNING_FRACTION: Final = 1 / 6
-"""Expiry warnings are issued only during this final fraction of a certificate's validity period. cert-manager renews
-when a third of the period remains, so the certificates that it manages never trigger a warning."""
+"""Warn about expiry only when at most this fraction of a certificate's validity period remains. Certificates managed by
+cert-manager never trigger a warning, because they are renewed when a third of the period remains."""
 
 
 class Validity(NamedTuple):

@@ -44,9 +44,9 @@ __all__ = [
 ]
 
 RECEIVE_BYTES_MAX: Final = 64 * 1024
-"""The buffer size for one read, the same as in trio. Python allocates the buffer before it knows how much data will
-arrive. Above glibc's mmap threshold (128 KiB), the allocation costs two system calls plus page faults, or 30
-microseconds for a 60-byte acknowledgement."""
+"""The buffer size for one read, equal to trio's default. Python allocates the whole buffer before it knows how much
+data will arrive. A buffer larger than glibc's mmap threshold (128 KiB) costs two system calls plus page faults, which
+adds 30 microseconds even when reading a 60-byte acknowledgement."""
 
 _READS_DESCRIPTORS: Final = os.name == "posix"
 """Whether ``os.read`` works on sockets."""
@@ -70,7 +70,8 @@ def close_inherited(socket: trio.socket.SocketType) -> None:
 
 
 DEAD_AFTER_MAX_S: Final = 86_400.0
-"""The upper bound for ``dead_after_s``. Keepalive times are a third of it, and Linux rejects values above 32,767 s."""
+"""The upper bound for ``dead_after_s``. The TCP keepalive times are set to a third of ``dead_after_s``, and Linux
+rejects keepalive times above 32,767 s."""
 
 
 def set_tcp_options(stream: trio.SocketStream, dead_after_s: float) -> None:
@@ -301,8 +302,8 @@ class StreamChannel(Channel):
         self._frame_bytes_max = frame_bytes_max
         self._decoder = connection.decoder(frame_bytes_max)
         self._ready: deque[bytes] = deque()
-        """Frames that were decoded from the last socket read but not returned yet. Their total size is at most one read
-        plus the earlier part of a frame that the read completed."""
+        """Frames that were decoded from the last socket read but have not been returned yet. Their total size is at
+        most the size of one read, plus any bytes of the first frame that arrived in earlier reads."""
         self._closed = False
 
     async def send(self, frame: bytes) -> None:

@@ -29,7 +29,7 @@ class Dialer:
     """
 
     def __init__(self) -> None:
-        # Maps each host name to its single-thread limiter. An entry disappears once no thread or task is using it.
+        # Maps each host name to a limiter that allows one thread. An entry disappears once no thread or task uses it.
         self._limiters: weakref.WeakValueDictionary[str, trio.CapacityLimiter] = weakref.WeakValueDictionary()
 
     async def look_up(self, host: str, port: int, flags: int = 0) -> list[Resolved]:

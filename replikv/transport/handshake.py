@@ -60,7 +60,7 @@ HANDSHAKE_BYTES_MAX: Final = 4 * 1024
 """The size limit for a handshake frame, whose sender is not yet authenticated. replikv sends about 300 bytes."""
 
 REASON_CHARACTERS_MAX: Final = 500
-"""The maximum length of a refusal's reason, which is limited because it ends up in logs."""
+"""The maximum length of the reason in a refusal. The limit exists because the reason is logged."""
 
 FRAMES: Final = "frames"
 """The connection type (``purpose``) for one-way traffic, which carries frames from the dialer to the responder."""
@@ -75,7 +75,8 @@ AUTH_NONE: Final = "none"
 """The mechanism name used when authentication is disabled, in which case nonces and proofs are empty."""
 
 CBOR_DEPTH_MAX: Final = 8
-"""The maximum CBOR nesting depth. This release needs 2. The rest leaves room for future fields, which are ignored."""
+"""The maximum CBOR nesting depth. This release needs only 2 levels. The higher limit leaves room for fields that later
+releases may add, which this release ignores."""
 
 T = TypeVar("T")
 
@@ -135,7 +136,7 @@ def _decode(body: bytes) -> tuple[str, dict[str, Any]]:
 
 def _field(fields: dict[str, Any], name: str, kind: type[T]) -> T:
     value = fields.get(name)
-    if type(value) is not kind:  # not isinstance(), which accepts a bool as an int
+    if type(value) is not kind:  # isinstance() would accept a bool as an int
         raise ProtocolError(f"the {name!r} field of a handshake frame is not of type {kind.__name__}")
     return value
 
@@ -226,16 +227,16 @@ class Handshake(abc.ABC):
         self.theirs: Hello | None = None
         """The remote peer's hello. Treat it as unauthenticated until ``established`` is set."""
         self.version = 0
-        """The negotiated protocol version, which is set at the same time as ``theirs``."""
+        """The negotiated protocol version. It is set when the remote peer's hello is received."""
         self.purpose = ""
-        """The purpose of the connection, which is set at the same time as ``theirs``."""
+        """The purpose of the connection. It is set when the remote peer's hello is received."""
         self.refusal: str | None = None
         """The reason for the refusal that terminated the handshake, if any."""
         self.declined = False
         """Whether this side sent the refusal."""
         self.unauthenticated = False
-        """Whether authentication failed, or the refusal came from an unauthenticated peer. If so, the refusal cannot be
-        trusted and must not be acted on."""
+        """Whether the handshake ended with an authentication failure or with a refusal from an unauthenticated peer. In
+        either case, ``refusal`` cannot be trusted and must not be acted on."""
         self.established = False
         self.keys: tuple[bytes, bytes] | None = None
         """The MAC keys for outgoing and incoming frames, or None if there is no secret."""

@@ -23,13 +23,13 @@ from replikv.transport.wire import DeclinedError, PeerConnectionError, RefusedEr
 __all__ = ["NON_MEMBER_CALLS_MAX", "Backoff", "Link", "LinkedTransport", "admit_expected", "admit_non_member"]
 
 NON_MEMBER_CALLS_MAX: Final = 16
-"""The maximum number of concurrent calls from processes that may not be members. These calls are join requests, and
-membership changes are applied one at a time, so additional calls would only wait. Member connections have separate
-limits."""
+"""The maximum number of concurrent calls from processes that are not necessarily members. These calls are join
+requests. Membership changes are applied one at a time, so a higher limit would only leave more calls waiting.
+Connections from members have separate limits."""
 
 RARE_DIAL_DELAY_MAX_S: Final = 60.0
-"""The maximum reconnect delay for a peer that is allowed a long backoff (see :meth:`Transport.dial_rarely`). Up to this
-cap, the delay is half the time since the peer was last seen."""
+"""The maximum reconnect delay when long backoff is enabled for a peer (see :meth:`Transport.dial_rarely`). The delay is
+half the time since the peer was last seen, capped at this value."""
 
 JITTER: Final = 0.5
 """The maximum fraction by which each delay is randomly shortened, so that peers that were disconnected together do not
@@ -81,9 +81,9 @@ def admit_non_member(served: int) -> str | None:
 
 
 class Link(abc.ABC):
-    """The outbound connection to one peer. That peer sends its frames to us over its own link.
+    """The outbound connection to one peer. Frames from that peer arrive on a separate connection, which it opens.
 
-    The link's task alternately calls ``receiver.connected`` and ``receiver.disconnected``.
+    The link's task calls ``receiver.connected`` and ``receiver.disconnected`` in strict alternation.
     """
 
     def __init__(self, node_id: str, receiver: Receiver, settings: Settings, rng: random.Random) -> None:
@@ -93,11 +93,11 @@ class Link(abc.ABC):
         self.dropped_frames = 0
         self.received_frames = 0
         self.rejection = ""
-        """The reason why we rejected the peer on the last dial. Empty if we admitted it or if nobody responded."""
+        """The reason we rejected the peer when we last dialed it. Empty if we admitted it or got no response."""
         self.rarely = False
         """Whether a long reconnect backoff is allowed. See :meth:`Transport.dial_rarely`."""
         self._seen_at = trio.current_time()
-        """The last time that the peer was connected, dialed us, or was assigned an address."""
+        """When the peer was last seen, meaning that we were connected to it, it dialed us, or its address was set."""
         self._last_error = ""
         """The reason why the last attempt failed, kept so that the same error is logged only once."""
         self._receiver = receiver
@@ -211,8 +211,8 @@ class Link(abc.ABC):
         self._last_error = error
         if refused or declined:
             return self._backoff.longest_s()
-        # Reset only after a long-lived connection, so that a peer that accepts and immediately closes is not redialed
-        # in a tight loop.
+        # Reset the backoff only after a long-lived connection. Otherwise, we would redial in a tight loop if a peer
+        # accepted each connection and closed it immediately.
         if held_s > self._settings.reconnect_delay_max_s:
             self._backoff.reset()
         if held_s > self._settings.reconnect_delay_s:
@@ -312,7 +312,7 @@ class LinkedTransport(Transport):
             del self._links[link.node_id]
 
     def _admitted(self, node_id: str) -> None:
-        """Redial a peer as soon as it dials us, so that a restarted peer receives our frames without delay."""
+        """Dial a peer as soon as it connects to us, so that a peer that has restarted gets our frames without delay."""
         link = self._links.get(node_id)
         if link is not None:
             link.dial_now()

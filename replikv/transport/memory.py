@@ -148,7 +148,7 @@ class MemoryNetwork:
             pipe.break_ends()
 
     def _break_channels_from(self, node_id: str, target: MemoryTransport) -> None:
-        """Break every channel that the node has opened to the transport."""
+        """Break every channel that ``node_id`` has opened to ``target``."""
         for pipe in [pipe for pipe in self._channels if pipe.far is target]:
             if pipe.near is not None and pipe.near.node_id == node_id:
                 pipe.break_ends()
@@ -309,7 +309,8 @@ class MemoryTransport(LinkedTransport):
                     task_status.started(listen)
                     await self._deliver()
                 finally:
-                    self.network._unlisten(listen)  # before the nursery closes, as incoming calls start tasks in it
+                    # Stop listening before the nursery closes, because incoming calls start tasks in the nursery.
+                    self.network._unlisten(listen)
         finally:
             self._nursery = None
             self.stopped = True
@@ -405,7 +406,7 @@ class MemoryTransport(LinkedTransport):
 
     def _serve_non_member(self, hello: Hello, channel: Channel) -> None:
         assert self._nursery is not None
-        self._non_member_calls += 1  # count it now, because more calls may arrive before the task starts
+        self._non_member_calls += 1  # count the call now, because more may arrive before its task starts
 
         async def serve() -> None:
             try:
@@ -453,7 +454,7 @@ class _MemoryLink(Link):
         target = self._near.network._connect(self._near, self.node_id, address)
         for previous in target._incoming:
             if previous.sender == self._near.node_id:
-                previous.hang_up()  # as over TCP, close a session left open by the node's previous process
+                previous.hang_up()  # like the TCP transport, close any session from the node's previous process
         session = self._session = _Session(self._near.node_id, target)
         target._incoming.add(session)
         try:

@@ -11,11 +11,11 @@ import trio
 __all__ = ["FRAME_OVERHEAD_BYTES", "Outbox"]
 
 FRAME_OVERHEAD_BYTES: Final = 64
-"""The memory overhead of a queued frame. Counting it ensures that the number of empty frames is also bounded."""
+"""The memory overhead of a queued frame. It counts towards the size limit, so even empty frames cannot pile up."""
 
 BATCH_BYTES_MAX: Final = 512 * 1024
-"""The maximum batch size for one ``send_all``. Many small frames share a system call, and copying this much takes well
-under 1 ms."""
+"""The maximum batch size for one ``send_all``. It is large enough for many small frames to share a system call, but
+small enough that copying a batch takes well under 1 ms."""
 
 
 class Outbox:
@@ -35,7 +35,7 @@ class Outbox:
         self._remainder = b""
         """The unsent part of a frame that was partially written directly to the socket. It must be sent first."""
         self._wakeup: trio.Event | None = None
-        """The event that the next ``put`` sets, or None if the reader is not waiting."""
+        """The event that wakes the reader on the next ``put``, or None if the reader is not waiting."""
 
     @property
     def empty(self) -> bool:

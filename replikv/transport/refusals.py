@@ -27,7 +27,7 @@ __all__ = [
 
 
 class Refused(enum.StrEnum):
-    """The code that prefixes a refusal sent for membership reasons. It determines how the refused peer reacts."""
+    """The code at the start of a membership-related refusal. The code determines how the rejected peer reacts."""
 
     CLUSTER = "wrong-cluster"
     INCARNATION = "wrong-incarnation"
@@ -38,12 +38,13 @@ class Refused(enum.StrEnum):
 
 
 FOR_SILENCE: Final = "it was silent for too long"
-"""The text after the ``Refused.REMOVED`` code if the leader removed the member for being unreachable. A member that
-receives this refusal rejoins the cluster."""
+"""The explanation that follows the ``Refused.REMOVED`` code when the leader removed the member for being unreachable. A
+member that receives this refusal rejoins the cluster."""
 FORGOTTEN: Final = "the cause is not known"
-"""The text after the ``Refused.REMOVED`` code if the entry that removed the member was compacted out of the log."""
+"""The explanation that follows the ``Refused.REMOVED`` code when the log entry that removed the member has been
+compacted away."""
 FORCE: Final = "force=True"
-"""The hint that the leader includes when it refuses a membership change that can be forced. The CLI replaces it with
+"""The hint that the leader adds to a refusal when the membership change could be forced. The CLI replaces the hint with
 ``--force``."""
 
 DIALED_AS: Final = "was dialed as"
@@ -54,9 +55,9 @@ AUTHENTICATES_BY: Final = "authenticates by"
 
 
 def not_incarnation(incarnation: str) -> str:
-    """Return the phrase that identifies a refused incarnation.
+    """Return the phrase that a refusal uses to name the rejected incarnation.
 
-    A peer ignores a ``Refused.INCARNATION`` refusal unless it names that peer's own incarnation.
+    A peer ignores a ``Refused.INCARNATION`` refusal unless the refusal names the peer's own incarnation.
     """
     return f"not {incarnation[:8]}"
 

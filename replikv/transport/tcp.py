@@ -40,9 +40,9 @@ from replikv.transport.wire import PeerConnectionError, RefusedError, Unauthenti
 __all__ = ["TcpTransport"]
 
 HANDSHAKES_MAX: Final = 64
-"""The maximum number of inbound handshakes in progress. Beyond this limit, a new connection evicts the oldest, which is
-the least likely to succeed because a handshake takes only milliseconds. OpenSSH's equivalent limit, MaxStartups, is
-100."""
+"""The maximum number of inbound handshakes in progress. At this limit, a new connection evicts the oldest handshake.
+A handshake normally takes only milliseconds, so the oldest is the least likely to succeed. OpenSSH's equivalent limit,
+MaxStartups, is 100."""
 
 CONNECTIONS_MAX: Final = 1024
 """The maximum number of open connections from members. A voter in a 50-process cluster has about 100."""
@@ -116,14 +116,15 @@ class TcpTransport(LinkedTransport):
         self._handshakes: dict[trio.CancelScope, None] = {}
         """The inbound handshakes in progress, oldest first."""
         self._accepted: dict[Connection, _Inbound] = {}
-        """The inbound connections. Each is added at the moment it is admitted, so that limits are enforced exactly and
-        no connection is missed when its peer is removed."""
+        """The inbound connections. Each is added as soon as it is admitted, so that connection limits are enforced
+        exactly and removing a peer closes all of its connections."""
         self._certificates: dict[str, Validity] = {}
         """Maps each node id, including our own, to the validity period of its latest certificate."""
         self._listen_problems: list[str] = []
         """The problems with the listen address that :meth:`doctor` reports."""
         self._channels_out: weakref.WeakSet[Connection] = weakref.WeakSet()
-        """The connections of outbound channels. The callers own them, but they are closed when ``run`` exits."""
+        """The connections that carry outbound channels. Each belongs to the caller that opened it, but is also closed
+        when ``run`` exits."""
 
     def __copy__(self) -> TcpTransport:
         """Return a new transport with the same arguments."""
@@ -208,7 +209,10 @@ class TcpTransport(LinkedTransport):
 
     @trio.lowlevel.enable_ki_protection
     async def _watch_certificates(self, tls: TlsContexts) -> None:
-        """Periodically reread our certificate, which may be replaced at run time, and log any that expire soon."""
+        """Periodically log a warning for each certificate that expires soon.
+
+        Our own certificate is reread each time, because it can be replaced at run time.
+        """
         assert self._receiver is not None
         while True:
             with contextlib.suppress(ConfigurationError):  # our hello has no address, so no peer can dial us
@@ -234,7 +238,7 @@ class TcpTransport(LinkedTransport):
         """Close a forked child's copies of the listening sockets. The parent keeps listening."""
         for listener in self._listeners:
             close_inherited(listener.socket)
-        self._random.seed()  # otherwise, all children would use the same backoff delays
+        self._random.seed()  # otherwise, all forked children would use the same backoff delays
 
     async def open_channel(self, node_id: str) -> Channel:
         """Implement :meth:`Transport.open_channel`. Each channel has its own connection and handshake."""

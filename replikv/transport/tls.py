@@ -32,7 +32,10 @@ class TlsContexts:
     """The SSL contexts for inbound and outbound connections. Both use mutual TLS, so each side needs a certificate."""
 
     def __init__(self, tls: ssl.SSLContext | tuple[ssl.SSLContext, ssl.SSLContext], *, names: bool) -> None:
-        """Validate the contexts, or raise ConfigurationError. With ``names``, certificates must match node ids."""
+        """Validate the contexts, or raise ConfigurationError.
+
+        If ``names`` is true, each peer's certificate must match its node id.
+        """
         contexts: Any = (tls, tls) if isinstance(tls, ssl.SSLContext) else tls
         pair = isinstance(contexts, tuple | list) and len(contexts) == 2
         if not (pair and all(isinstance(context, ssl.SSLContext) for context in contexts)):
@@ -68,11 +71,11 @@ class TlsContexts:
             raise UnauthenticatedError(f"no {CERTIFICATE} can match the name {host!r}: {exc}") from exc
 
     def own_validity(self, host: str) -> Validity | None:
-        """Return the validity period of our certificate or, if the contexts use two, of the one that expires first.
+        """Return the validity period of our certificate. If each context has its own, use the one that expires first.
 
         An SSLContext does not expose its certificate, so two sessions perform an in-memory handshake and each reports
-        the other's certificate. Returns None if that handshake fails, in which case handshakes with other peers also
-        fail and report the reason.
+        the other's certificate. Returns None if that handshake fails. In that case, handshakes with other peers will
+        fail too, and the reason is reported then.
         """
         try:
             sides = self.accept(), self.dial(host)
@@ -155,7 +158,10 @@ class TlsSession:
         return Validity.of(self._object.getpeercert() or {})
 
     def certificate_mismatch(self, hello: Hello) -> str | None:
-        """Return why the certificate does not match the hello's node id, or None if it matches or ``names`` is off."""
+        """Check that the certificate matches the node id in ``hello``, and return an error message if it does not.
+
+        Returns None if they match or if ``names`` is false.
+        """
         if not self.names:
             return None
         certificate = self._object.getpeercert() or {}

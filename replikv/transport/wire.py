@@ -23,7 +23,7 @@ HEADER_BYTES: Final = HEADER.size
 
 
 class PeerConnectionError(Exception):
-    """A connection failed or closed, for the reason in the message.
+    """A connection failed or was closed. The message gives the reason.
 
     The transport catches this error and notifies its receiver instead of propagating it.
     """
@@ -85,7 +85,7 @@ class FrameDecoder:
         return not self._partial
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Return the frames completed by these bytes. After a ProtocolError, the decoder must not be used again."""
+        """Consume received bytes and return any complete frames. Do not reuse the decoder after a ProtocolError."""
         frames: list[bytes] = []
         position = self._resume(data, frames) if self._partial else 0
         end = len(data)

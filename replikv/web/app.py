@@ -44,7 +44,7 @@ OVERVIEW_CACHE_S: Final = 0.5
 CHANGES_MAX: Final = 25
 VERSIONS_MAX: Final = 50
 KEYS_MAX: Final = 500
-"""The maximum numbers of changes, key versions and search results returned per request."""
+"""The per-request limits on the number of changes, key versions and search results returned."""
 
 PREVIEW_CHARACTERS: Final = 300
 
@@ -178,7 +178,7 @@ class Endpoints:
         return JSONResponse({"entry": entry, "history": history})
 
     async def put(self, request: Request) -> Response:
-        """Store a value, provided that the key is still at the revision the user saw."""
+        """Store a value, provided that the key's revision has not changed since the user loaded it."""
 
         def put(peer: ControlClient, key: str, value: str, revision: int) -> bool:
             return peer.call("put", key=key, value=_parsed(value), if_revision=revision) is not None

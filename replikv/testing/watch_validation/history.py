@@ -115,7 +115,7 @@ class ChangeHistory:
     def _chain(self) -> None:
         """Derive each change's ``previous`` and ``created`` fields from the earlier changes."""
         values: dict[str, Any] = {}
-        # The keys whose current value is known. This is None until the history has a gap, because all keys are known.
+        # The keys whose current value is known. None means all keys, which holds until the first gap in the history.
         known: set[str] | None = None
         last = 0
         for rev in sorted(self._revisions):

@@ -1,4 +1,4 @@
-"""Watch streams, which are the recorded events of a watch, as objects and in JSON Lines format."""
+"""Classes and a JSON Lines format for watch streams. A stream is the recorded sequence of events from one watch."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ class StreamEvent:
 
     event: EventKind
     rev: int = 0
-    """For a change, its revision. For ``progress``, the revision up to and including which the watch has delivered
-    everything. For ``lagged``, the LaggedError's ``revision``, from which the next stream resumes. For ``compacted``,
-    the revision at which the retained history starts."""
+    """A revision whose meaning depends on the event. For a change, it is the revision of the change. For ``progress``,
+    the watch has delivered everything up to and including this revision. For ``lagged``, it is the LaggedError's
+    ``revision``, from which the next stream resumes. For ``compacted``, it is where the retained history starts."""
     kind: str | None = None
     """The kind of change: "put", "delete" or "expire"."""
     key: str | None = None
@@ -64,9 +64,9 @@ class WatchStream:
     stream: int = 1
     """The stream's sequence number within its watcher."""
     since: int = 0
-    """The watch delivers the changes after this revision. It is the ``since=`` argument if one was given, and otherwise
-    the replica's revision (``store.revision``) on entering the ``async with`` block. With ``snapshot``, it is the
-    snapshot's revision."""
+    """The revision after which the watch delivers changes. It is the ``since=`` argument if one was given, and
+    otherwise the replica's revision (``store.revision``) on entering the ``async with`` block. If ``snapshot`` is set,
+    it is the snapshot's revision."""
     key: str | None = None
     prefix: str = ""
     start: str | None = None
