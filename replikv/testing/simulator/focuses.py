@@ -1,4 +1,4 @@
-"""Focuses, which are option presets that each target one rule, using a light load and the faults relevant to that rule.
+"""Option presets, called focuses, that each test one rule of the protocol with a light load and the relevant faults.
 
 A uniform mix of faults almost never exercises a rule that requires three rare events in a row. Consecutive random seeds
 cycle through the focuses, so any sweep of a few dozen seeds covers all of them.
@@ -37,9 +37,9 @@ _OUTAGES: Final = ("crashed", "partitioned", "hung")
 
 
 class Focus:
-    """A set of option overrides, in which a tuple lists alternatives to choose from.
+    """A set of option overrides. If a value is a tuple, one of its elements is chosen for each run.
 
-    Every other fault that the seed enables is kept with probability ``noise``.
+    Any fault that the seed enables but the overrides do not mention stays enabled with probability ``noise``.
     """
 
     def __init__(self, base: dict[str, Any] | None = None, /, *, noise: float = 0.25, **options: Any) -> None:
@@ -54,10 +54,10 @@ class Focus:
 
 
 def _deal(seed: int, name: str, choices: tuple[object, ...]) -> object:
-    """Pick the value of the option ``name`` for a seed from ``choices``.
+    """Pick one of ``choices`` as the value of the option ``name`` for this seed.
 
-    Each time a focus comes up again, it gets the next value in a shuffled order, like a card dealt from a deck. This
-    way, even a short range of seeds covers all the choices.
+    Successive seeds with the same focus step through the choices in a shuffled order, like cards dealt from a deck.
+    This way, even a short range of seeds covers all the choices.
     """
     cycle, position = divmod(seed, len(_CYCLE))
     deck, card = divmod(cycle, len(choices))
@@ -295,7 +295,7 @@ FOCUSES: Final = {
 }
 
 _DOUBLED: Final = ("bootstrap", "deploy", "recovery", "identity", "jobs")
-"""The focuses that appear twice in the cycle of focuses, because they have the most variants."""
+"""The focuses (option presets) that are used twice as often as usual, because they have the most variants."""
 _MIXED: Final = (*list(FOCUSES)[:-1], *_DOUBLED)
 _CYCLE: Final = [
     *(name for position, focus in enumerate(_MIXED) for name in (focus, *["none"] * (position % 3 == 0))),
@@ -306,6 +306,6 @@ _CYCLE: Final = [
 def focus_of(seed: int) -> str:
     """Return the name of the focus (the option preset) that a seed uses.
 
-    About a fifth of all seeds have the focus "none", and draw from all faults.
+    About a fifth of all seeds have the focus "none", which means that any fault may be enabled.
     """
     return _CYCLE[seed % len(_CYCLE)]

@@ -27,7 +27,7 @@ __all__ = ["LeaseHolder", "expected_errors"]
 
 _EXPECTED: Final = (UnavailableError, OutcomeUnknownError, LeaseExpiredError, QuotaExceededError)
 _SLEEP_MAX_S: Final = 1.0
-"""The longest a holder sleeps before checking whether fault injection has stopped."""
+"""The maximum time that a lease holder sleeps before it checks whether fault injection has stopped."""
 _LOCK_POLL_S: Final = 0.05
 """The interval at which a holder checks whether a lock is free."""
 _KEYS: Final = 4

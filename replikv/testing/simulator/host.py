@@ -43,7 +43,10 @@ _WRITES_AHEAD: Final = 6
 
 
 class Site:
-    """The hosts of one deployment. Two sites use the same node ids, so ``prefix`` distinguishes their host names."""
+    """The hosts of one deployment.
+
+    Different sites use the same node ids, so ``prefix`` is added to host names to keep them unique.
+    """
 
     def __init__(self, network: Network, prefix: str = "") -> None:
         self.network = network
@@ -68,7 +71,7 @@ class Site:
         self.learners: set[str] = set()
         """The node ids that the operator has added as permanent learners."""
         self.durable: set[str] = set()
-        """The node ids of the durable members in an otherwise ephemeral cluster."""
+        """The node ids of the members that have persistent disks, in a cluster whose other members are ephemeral."""
         self.long_leases: list[tuple[Process, Lease]] = []
         """Leases whose TTL is longer than the waiting period for a quorum recovery."""
         self.has_operator = True
@@ -102,7 +105,7 @@ class Site:
         self._listings.append((self.world.now, listed))
 
     def _resolve(self) -> list[str]:
-        """Resolve the service name to records of a random age, as if they came from a DNS cache."""
+        """Resolve the service name. The result is stale by a random amount, as if it came from a DNS cache."""
         as_of = self.world.now - self._random.random() * self.world.options.name_age_s
         answer = self.resolved[BaseProcess.current] = next(
             one for since, one in reversed(self._listings) if since <= as_of
@@ -110,7 +113,7 @@ class Site:
         return answer
 
     def processes(self) -> list[Process]:
-        """Return the processes whose cluster is open."""
+        """Return the processes that currently have their ``Cluster`` open."""
         return [process for host in self.hosts for process in host.processes.values() if process.is_open]
 
     def leader(self) -> ObservedNode | None:
@@ -138,15 +141,15 @@ class Host(BaseHost):
         self.deleted = False
         """Whether the host is a deleted pod, which disappears when its last process exits."""
         self.joins = number > options.peers
-        """Whether the host starts with ``join=`` instead of ``members=``. Used only if ``start`` is ``members``."""
+        """Whether the host starts with ``join=`` instead of ``members=``. Used only with ``start="members"``."""
         self.learner = False
         """Whether the host joins with ``learner=True``."""
         self.start_mode: Literal["usual", "join", "directory"] = "usual"
-        """How the next start locates the cluster: with the usual arguments, by ``join=``, or from the stored data."""
+        """How the host finds the cluster when it next starts: from the usual arguments, ``join=``, or stored data."""
         self.join_override: list[str] = []
         """Addresses to pass as ``join=`` at the next start, instead of the service name."""
         self.errors: list[ReplikvError] | None = None
-        """A list that collects the errors that processes exit with, or None unless a scenario expects such an exit."""
+        """If a scenario expects processes to exit with errors, the list that collects those errors. Otherwise None."""
         self.has_lost_disk = False
         """Whether the host has ever lost a disk."""
         self.may_reach_other_cluster = False
@@ -348,7 +351,7 @@ class Host(BaseHost):
         self.world.after(0.0, self.cut_power)
 
     def _on_exit(self, process: Process, error: BaseException | None) -> None:
-        """Check that a process exited for a legitimate reason, and do what its error message tells an operator to."""
+        """Check that a process exited for a legitimate reason, and follow the advice in its error message."""
         world, options = self.world, self.world.options
         self.kill(process)
         while isinstance(error, BaseExceptionGroup):
@@ -397,7 +400,7 @@ class Host(BaseHost):
         self.world.log(f"{self.name} gets an empty disk")
         self.world.counts["disks lost"] += 1
         self.site.oracle.lost |= self.volume.incarnations
-        # With only members=, a majority of empty members would bootstrap a new cluster.
+        # If hosts start with members= alone, a majority that had lost their data would bootstrap a new cluster.
         self.joins |= len(self.site.initial_hosts) < 3 or any(host.has_lost_disk for host in self.site.initial_hosts)
         self.has_lost_disk = True
         self.insert(self._empty_volume())

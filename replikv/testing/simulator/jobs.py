@@ -27,7 +27,10 @@ from replikv.testing.simulator.world import EPOCH, SKEW_S, BaseHost, InvariantVi
 __all__ = ["LATE_S", "JobError", "Jobs"]
 
 LATE_S: Final = 1.0
-"""How late a job's run may start before ``missed="skip"`` skips it. This overrides the real limit of one minute."""
+"""The maximum delay in starting a run of a ``missed="skip"`` job. A run that would start later is skipped.
+
+This overrides the real limit of one minute.
+"""
 _SLACK_S: Final = 1e-3
 
 
@@ -46,7 +49,7 @@ class _Job:
     token: int = 0
     """The revision at which the job's last run was claimed, or 0 if no claim has been observed."""
     calls: dict[int, RunOutcome] = dataclasses.field(default_factory=dict)
-    """Maps the token of each started run to its outcome, which is "cut off" until the job function finishes."""
+    """Maps each run's fencing token to its outcome. The outcome is "cut off" until the job function finishes."""
     active: tuple[Process, Run] | None = None
     called_at: float = -math.inf
     resumed_at: float = -math.inf
@@ -152,7 +155,7 @@ class Jobs:
                 self._check_plan(job, before)
 
     def _check_plan(self, job: _Job, before: JobState) -> None:
-        """Check that a job's next run time changes only after a pause, or to skip runs that are too late to start."""
+        """Check that a job is rescheduled only when it is resumed after a pause, or when overdue runs are skipped."""
         now, moved = EPOCH + self._world.now, job.state.next != before.next
         if before.resumed and not job.state.resumed:
             self._world.counts["jobs resumed"] += 1

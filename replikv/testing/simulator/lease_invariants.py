@@ -65,14 +65,14 @@ class LeaseInvariants:
         self._rate_max = 1 + options.drift
         self._clocks_agree = options.drift <= SAFE_DRIFT_MAX
         self.chosen: dict[int, int] = {}
-        """For leases with a client-chosen id, maps the internal lease number to that id. These ids are never reused."""
+        """Maps internal lease numbers to lease ids, for leases whose id a client chose. These ids are never reused."""
         # Maps each lease to (time the request was sent, granted TTL), in simulated time.
         self._promised: dict[int, tuple[float, float]] = {}
         # Maps each ended lease to (time the first replica applied the revocation, whether a leader initiated it).
         self._ended: dict[int, tuple[float, bool]] = {}
         # Maps each lease to its holder.
         self._held_leases: dict[int, HeldLease] = {}
-        # For each lock, the holders that may still rely on it, and the highest token issued.
+        # Two maps keyed by lock: the holders that may still rely on the lock, and its highest fencing token so far.
         self._holders: dict[str, list[HeldLease]] = {}
         self._tokens: dict[str, int] = {}
         # Maps each lock to the (revision, token) pairs of its fenced writes.
@@ -104,7 +104,7 @@ class LeaseInvariants:
             self.record_holder(held)
 
     def forget_holder(self, lease: int) -> None:
-        """Stop checking the holder of a lease that someone else is about to revoke."""
+        """Stop checking a lease's holder, because another client is about to revoke the lease."""
         self._held_leases.pop(lease, None)
 
     def was_revoked(self, lease: int) -> bool:

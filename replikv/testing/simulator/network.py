@@ -29,7 +29,7 @@ _WINDOW_FRAMES: Final = 16
 
 
 def between(some: Iterable[BaseHost], others: Collection[BaseHost]) -> list[tuple[str, str]]:
-    """Return the directed links between two groups of hosts, each followed by its reverse."""
+    """Return the links between two groups of hosts. Each link is listed twice in a row, once per direction."""
     pairs = [(one.name, other.name) for one in some for other in others if one is not other]
     return [link for one, other in pairs for link in ((one, other), (other, one))]
 
@@ -179,7 +179,7 @@ class Endpoint(Channel):
         self._end(error)
 
     def reset(self) -> None:
-        """Break the connection from outside the two processes."""
+        """Break the connection at both ends, as a network failure would."""
         for end in (self, self.other):
             end._break()
 

@@ -66,7 +66,10 @@ class Observer(ObservedNode):
 
     @_check
     def read_started(self, context: int) -> None:
-        """Record the start of a linearizable read, and check that no earlier process used the same context."""
+        """Record the start of a linearizable read.
+
+        Also check that the node did not use the same ReadIndex context before a restart.
+        """
         if self.oracle.readers.setdefault((self.node_id, context), self.process) is not self.process:
             violated(
                 "linearizable reads",
@@ -116,7 +119,7 @@ class Observer(ObservedNode):
 class ObservedApplier(Applier):
     """An Applier that reports to the oracle.
 
-    It checks the clock after every command, so it can pause partway through even a small log entry.
+    This applier checks the clock after every command, so it can pause in the middle of a log entry, even a small one.
     """
 
     commands_per_clock_check = 1

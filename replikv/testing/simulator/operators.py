@@ -58,8 +58,8 @@ class Operator:
             if len(ids) > 2:
                 self._propose(leader, [MemberChange(ChangeKind.REMOVE, some[0])], Transition.AUTO)
         elif membership.joint:
-            # If the operator always ended the joint configuration, it would mask a leader that fails to do so
-            # automatically (etcd#12136).
+            # Leave the joint configuration only if it is not meant to end automatically. Otherwise, the operator would
+            # mask a bug in which the leader never leaves it (etcd#12136).
             if not membership.auto_leave:
                 self._propose(leader, [], Transition.AUTO)
         elif spares and random.random() < 0.5:
@@ -103,8 +103,8 @@ class Operator:
                 and record.incarnation in site.oracle.lost
             ):
                 self.request([], [host.node_id])
-            # A peer cannot recover if no member dials it and every address it knows is stale. It must report this in
-            # doctor(), and is then restarted with current addresses.
+            # A peer cannot reconnect if no member dials it and all of its known addresses are stale. The peer must
+            # report this in doctor(), and the operator then restarts it with current addresses.
             reachable = {site.service, *(member.address for member in membership.members.values())}
             known = host.listed
             if record and host.node:
@@ -144,7 +144,8 @@ class Operator:
     def _may_remove(self, node_ids: list[str]) -> bool:
         """Return whether these members may be removed, and record the request if so.
 
-        If members are disposable, the first host must remain a member, or the others might bootstrap a new cluster.
+        If stopped members might never return, the first host must remain a member. Otherwise, the other hosts might
+        bootstrap a new cluster.
         """
         if self.world.options.disposable and self.site.hosts[0].node_id in node_ids:
             return False

@@ -20,7 +20,7 @@ __all__ = ["RATES", "SAFE_DRIFT_MAX", "Options"]
 SAFE_DRIFT_MAX: Final = 0.05
 """The largest clock drift under which leases are safe.
 
-With this much drift, any two clock rates differ by less than one ninth, which is the safety margin of lease holders.
+With this much drift, any two clock rates differ by less than one ninth. Lease holders leave that much safety margin.
 """
 _SAFE_DRIFT_SHARE: Final = 0.8
 _CHOICES: Final = {
@@ -43,12 +43,12 @@ def _one_of(values: Sequence[object], *, default: object) -> Any:
 
 
 def _sometimes(share: float) -> Any:
-    """Return a boolean option field that is true in the fraction ``share`` of runs."""
+    """Return a boolean option field that is drawn as true with probability ``share``."""
     return _drawn(lambda random: random.random() < share, False)
 
 
 def _maybe(low: float, high: float, share: float = 0.5) -> Any:
-    """Return an option field that is between ``low`` and ``high`` in the fraction ``share`` of runs, or else 0."""
+    """Return an option field that is drawn between ``low`` and ``high`` with probability ``share``, or else is 0."""
     return _drawn(lambda random: round(random.uniform(low, high), 4) if random.random() < share else 0.0, 0.0)
 
 
@@ -62,7 +62,10 @@ class Options:
 
     seed: int
     focus: str = "none"
-    """The name of the preset that the other options are drawn from. Each targets one rule; see ``focuses.py``."""
+    """The name of the preset that the other options are drawn from.
+
+    Each preset is designed to test one rule of the protocol. See ``focuses.py``.
+    """
     # -- nodes and clients ---------------------------------------------------------------------------------------------
     peers: int = _one_of([1, 2, 3, 3, 3, 3, 4, 5, 5, 7], default=3)
     """The number of initial voters, from 1 to 7."""
@@ -77,7 +80,7 @@ class Options:
     late_starts: float = _maybe(0.1, 0.5, 0.2)
     """The probability that a host's first start is delayed."""
     warm: bool = _sometimes(0.5)
-    """Whether fault injection waits until the cluster is ready, instead of starting before the first peer does."""
+    """Whether fault injection waits until the cluster is ready. If false, it begins before the first peer starts."""
     name_age_s: float = _maybe(0.1, 2.0)
     """The maximum age of a cached DNS response."""
     in_memory: bool = _sometimes(0.2)
@@ -90,7 +93,7 @@ class Options:
     """
     backup: bool = _sometimes(0.2)
     outage: str = _one_of(["none", "none", *_CHOICES["outage"]], default="none")
-    """How a minority of voters stays broken after the other faults stop. See ``outages.py``."""
+    """The kind of failure that keeps a minority of the voters down after the other faults stop. See ``outages.py``."""
     disaster: str = _one_of(_CHOICES["disaster"], default="none")
     """The disasters that end the run, separated by ``+``. See ``disasters.py`` and ``recoveries.py``."""
     drills: int = 0
@@ -111,7 +114,10 @@ class Options:
     heartbeat_s: float = _one_of([0.05, 0.1, 0.1], default=0.1)
     election_heartbeats: int = _one_of([5, 10, 10], default=10)
     own_timing: bool = _sometimes(0.2)
-    """Whether peers use different heartbeat intervals and election timeouts. The configured timeout is the maximum."""
+    """Whether heartbeat intervals and election timeouts vary between peers.
+
+    No peer's election timeout is longer than the configured one.
+    """
     founding_timeout_s: float = _one_of([1.0, 4.0], default=4.0)
     backup_bytes_per_s: int = _one_of([1 << 20, 1 << 20, 500], default=1 << 20)
     lease_reads: bool = _sometimes(0.25)
@@ -131,7 +137,10 @@ class Options:
     """How long a member may be unresponsive before it is removed, or 0 to use the defaults."""
     voters_max: int = _one_of([3, 5, 5], default=5)
     apply_look_s: float = _one_of([0.0, 0.0, 0.0004], default=0.0)
-    """How far time advances whenever the applier reads the clock, which limits how much it applies in one batch."""
+    """How far simulated time advances each time the applier reads the clock.
+
+    A larger value means that the applier gets through fewer commands per batch.
+    """
     turn_s: float = _one_of([0.0005, 0.003], default=0.002)
     """The maximum scheduling delay before a peer gets a time slice to process its input."""
     write_s: float = _one_of([0.001, 0.01, 0.05], default=0.005)
@@ -241,8 +250,8 @@ class Options:
     def _with_safe_drift(self, chance: float) -> Options:
         """Return a copy of these options with clock drift and clock jumps reduced to what leases can tolerate.
 
-        With lease holders or jobs, the drift is reduced in most runs. With lease reads it is always reduced, and clock
-        jumps are disabled.
+        If there are lease holders or jobs, the drift is reduced in most runs. If lease reads are enabled, the drift is
+        always reduced and clock jumps are disabled.
         """
         drift = self.drift
         if self.lease_reads:
@@ -258,18 +267,21 @@ class Options:
 
     @property
     def disposable(self) -> bool:
-        """Whether members might never come back, and therefore demote themselves to learners when they shut down."""
+        """Whether a stopped member might never return. Such members demote themselves to learners on shutdown."""
         return self.in_memory or self.pods
 
     @property
     def fast(self) -> bool:
-        """Whether a commit takes only a small fraction of an election timeout, so that tight time limits apply."""
+        """Whether commits take only a small fraction of an election timeout. If so, checks use tight time limits."""
         step_s = self.delay_s + self.jitter_s + self.turn_s + self.write_s
         return 30 * step_s <= self.heartbeat_s * self.election_heartbeats and self.inflight_messages_max > 2
 
     @property
     def undisturbed(self) -> bool:
-        """Whether the cluster must never lose quorum, because it is ``fast`` and faces at worst graceful shutdowns."""
+        """Whether the cluster is expected to keep its quorum throughout the run.
+
+        This is the case if ``fast`` is true and nothing more disruptive than a graceful shutdown can happen.
+        """
         return (
             self.fast and self.outage == "none" and not any(getattr(self, name) for name in (*_DISTURBANCES, "drills"))
         )
@@ -323,9 +335,10 @@ class Options:
         return dataclasses.replace(base, **changes)
 
     def traceable(self) -> Options:
-        """Return a copy of these options that disables everything that a trace for the model checker cannot represent.
+        """Return a copy of these options that is suitable for recording a trace for the model checker.
 
-        The resulting run is short but eventful, because a model checker takes minutes to validate its trace.
+        Features that a trace cannot represent are disabled. The run is kept short but eventful, because the model
+        checker takes minutes to validate a trace.
         """
         without = (
             *["duplication", "snapshots", "absences", "remove_after_s", "late_starts", "in_memory", "workers"],
@@ -349,14 +362,14 @@ class Options:
             heartbeat_s=0.2,
             snapshot_log_entries=1 << 20,
             apply_look_s=0.0,
-            old_peers=False,  # upgrading them requires a restart
+            old_peers=False,  # upgrading an old peer requires a restart
             partitions=max(self.partitions, 0.2),
             changes=max(self.changes, 0.4),
             transfers=max(self.transfers, 0.2),
         )
 
     def differences(self) -> dict[str, str]:
-        """Return the options that differ from what the seed would draw, with their values as strings."""
+        """Return the options whose values differ from those generated from the seed, formatted as strings."""
         drawn = dataclasses.replace(Options.draw(self.seed, self.focus), focus=focus_of(self.seed))
         return {name: str(getattr(self, name)) for name in FIELDS if getattr(self, name) != getattr(drawn, name)}
 

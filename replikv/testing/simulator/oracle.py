@@ -44,11 +44,11 @@ _MAP: Final = 1
 _CUSTOM: Final = int(CommandKind.CUSTOM)
 _REVOKE: Final = int(Operation.REVOKE)
 DIGEST_S: Final = 2.0
-"""The interval between the reference digests that other replicas are compared against."""
+"""How often a replica's state digest is recorded as a reference for checking the other replicas."""
 
 
 class ObservedNode:
-    """The oracle's view of one Runtime, which is a peer's driver and storage from startup until they stop."""
+    """The oracle's view of one Runtime. A Runtime is a peer's driver and storage, from startup to shutdown."""
 
     def __init__(self, mount: Mount, driver: Driver, storage: Storage) -> None:
         assert storage.identity is not None
@@ -66,7 +66,7 @@ class ObservedNode:
         """The revision up to which this node's changes have been checked."""
         self.digested_index = -1
         self.rejections_checked_index = 0
-        """The index of the node's membership when the simulator last checked which hellos the node would admit."""
+        """The node's membership index as of the last check of which peers the node would accept connections from."""
         self.began_at = mount.process.world.now
         self.committed_before = 0
         """The cluster's commit index when this runtime started."""
@@ -87,7 +87,10 @@ class Oracle:
         self.lease_invariants = LeaseInvariants(world)
         self.read_leases = ReadLeaseInvariants(world)
         self.listeners: list[Callable[[int, Changes | None], None]] = []
-        """Callbacks that receive each new revision and its changes (None if compacted before the oracle saw them)."""
+        """Callbacks that are called with each new revision and its changes.
+
+        The changes are None if they were compacted before the oracle saw them.
+        """
         self.removed: dict[str, bool] = {}
         """Maps the id of each currently removed node to whether it was removed for being unresponsive."""
         self.led_at: dict[str, float] = collections.defaultdict(lambda: -math.inf)
@@ -96,7 +99,7 @@ class Oracle:
         This is updated even after invariant checking has stopped.
         """
         self.settled_at: dict[str, float] = collections.defaultdict(lambda: -math.inf)
-        """Like ``led_at``, but ignores leaders that lasted only a few ticks, because a peer may not notice them."""
+        """Like ``led_at``, but ignores leaders that lasted only a few ticks, since peers may never notice those."""
         self.readers: dict[tuple[str, int], object] = {}
         """Maps (node id, read context) to the process that used that context."""
         self.moments = itertools.count(1)
@@ -111,11 +114,11 @@ class Oracle:
         self.membership = Membership()
         """The newest membership that any node has applied."""
         self._cluster_id = self._origin = ""
-        # Maps node id, then incarnation, to the durable log. Old logs are kept because an acknowledgement may arrive
-        # after its sender's disk was lost.
+        # The durable logs, keyed by node id and then by incarnation. The logs of earlier incarnations are kept because
+        # an acknowledgement may arrive after its sender's disk was lost.
         self._logs: dict[str, dict[str, MemoryStorage]] = {}
-        # Maps each incarnation whose disk was rolled back to the last term for which it may have forgotten votes or
-        # entries.
+        # After a disk rollback, a node may have forgotten votes or entries up to some term. This maps each affected
+        # incarnation to that term.
         self._rolled_back_terms: dict[str, int] = {}
         self.core = ElectionInvariants()
         self.revision = 0
@@ -143,11 +146,11 @@ class Oracle:
     # -- members -------------------------------------------------------------------------------------------------------
 
     def running(self) -> list[ObservedNode]:
-        """Return the runtimes that are still running."""
+        """Return the nodes that are still running."""
         return [node for node in self.nodes.values() if not node.process.exited and not node.driver.ended]
 
     def began(self, node: ObservedNode) -> None:
-        """Record a new runtime."""
+        """Record that a node has started."""
         before, self.nodes[node.node_id] = self.nodes.get(node.node_id), node
         self._logs.setdefault(node.node_id, {})[node.incarnation] = node.durable
         if before is not None and before.incarnation != node.incarnation:
@@ -179,9 +182,9 @@ class Oracle:
         )
 
     def has_intact_quorum(self, membership: Membership, *without: str) -> bool:
-        """Return whether a majority of voters would still have their data.
+        """Return whether a majority of the voters in ``membership`` still have their data.
 
-        The incarnations in ``without`` are counted as having lost theirs.
+        The incarnations in ``without`` are treated as if they had lost their data.
         """
         gone = self.lost.union(without)
         for voters in filter(None, (membership.voters, membership.outgoing)):
@@ -193,7 +196,7 @@ class Oracle:
     def has_majority(self, *without: str) -> bool:
         """Return whether :meth:`has_intact_quorum` holds for every membership that may still be in use.
 
-        These are the newest membership, and the memberships of all voters that have not lost their data.
+        This covers the newest membership, and the one held by each voter that has not lost its data.
         """
         intact = [node for node in self.nodes.values() if node.incarnation not in self.lost]
         voters = [node for node in intact if self.membership.is_voter(node.node_id) or not self.memberships]
@@ -205,8 +208,8 @@ class Oracle:
     def can_spare(self, node: ObservedNode | None) -> bool:
         """Return whether the cluster can tolerate the loss of a node's data.
 
-        It can if the node has no data, or if the other members have recorded its incarnation and form a quorum without
-        it.
+        This is true if the node has no data. It is also true if the other members have recorded the node's incarnation
+        (the id of its data directory) and can form a quorum without the node.
         """
         if node is None or not node.raft.term:
             return True
@@ -214,7 +217,7 @@ class Oracle:
         if record is None or record.incarnation != node.incarnation:
             return False
         members = [self.nodes.get(node_id) for node_id in self.membership.ids]
-        waits = self.world.options.start == "both"  # in this mode, empty peers do not vote for each other
+        waits = self.world.options.start == "both"  # in this mode, peers with no data do not vote for each other
 
         def knows(one: ObservedNode | None) -> bool:
             if waits and (one is None or not one.durable.last_index()):
@@ -244,7 +247,7 @@ class Oracle:
             self.world.log(f"from entry {index} on: {describe(self.membership)}")
 
     def _check_incarnation(self, node: ObservedNode) -> None:
-        """Check that a node does not vote or acknowledge in place of an earlier incarnation that had Raft state."""
+        """Check that a node that has lost its Raft state does not vote or acknowledge entries as the old member."""
         record, logs = self.membership.members.get(node.node_id), self._logs[node.node_id]
         if (
             record
@@ -260,7 +263,10 @@ class Oracle:
     # -- consensus -----------------------------------------------------------------------------------------------------
 
     def _is_bound(self, node: ObservedNode) -> bool:
-        """Return whether Raft's guarantees apply to the node: it has data, and no fault has made it forget any."""
+        """Return whether Raft's guarantees apply to the node.
+
+        They apply if the node has data and has not lost any of it to a fault.
+        """
         return node.raft.term > self._rolled_back_terms.get(node.incarnation, 0) and not node.driver.outdated
 
     def sending(self, node: ObservedNode, message: Message) -> None:
@@ -430,7 +436,7 @@ class Oracle:
                 )
 
     def _record_changes(self, node: ObservedNode) -> None:
-        """Record the changes that this replica is the first to apply, and compare the rest with the recorded ones."""
+        """Check a replica's changes against the recorded ones, and record any that no replica has applied before."""
         keyspace = node.replica.keyspace
         since = min(max(node.revision, keyspace.floor), self.revision)
         try:

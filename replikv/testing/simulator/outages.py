@@ -25,12 +25,15 @@ from replikv.testing.simulator.world import violated
 __all__ = ["Outage"]
 
 _RESUME_S: Final = 30.0
-"""The time limit for the first write, which allows for restarts, elections and snapshots caused by earlier faults."""
+"""The time limit for the first successful write.
+
+This allows for the restarts, elections and snapshots that earlier faults caused.
+"""
 _OBSERVED_TIMEOUTS: Final = 6
 _STALL_TIMEOUTS_MAX: Final = 5
-"""The longest write stall allowed once writes have resumed, in election timeouts.
+"""The maximum duration of a write stall after writes have resumed, measured in election timeouts.
 
-This leaves time for two elections, as needed after a leadership transfer to a hung voter.
+This leaves time for two elections, which are needed if leadership is transferred to a hung voter.
 """
 _STALLS_MAX: Final = 2
 """The maximum number of write stalls that may last about an election timeout or longer."""
@@ -122,7 +125,8 @@ class Outage:
             await trio.sleep(self._timeout_s * self._random.uniform(0.2, 0.4))
 
     def _writes_within(self, seconds: float) -> bool:
-        count = len(self._writes) + len(self._writers)  # each writer may have one write that committed earlier
+        # Each writer may still report one write that was committed before this call.
+        count = len(self._writes) + len(self._writers)
         return self._world.advance_until(lambda: self._count_writes() > count, seconds)
 
     def _resumes(self) -> bool:
@@ -165,7 +169,7 @@ class Outage:
             self._fail(f"writes stalled for {', '.join(f'{gap:.1f} s' for gap in stalls)}")
 
     async def _wait_ready(self, process: Process) -> None:
-        """Check that ``wait_ready()`` blocks on the leader if stopping one more voter would lose the quorum.
+        """Check that the leader's ``wait_ready()`` does not return if the quorum depends on every running voter.
 
         The leader can see which voters are down, so it must not let a rolling restart proceed.
         """
@@ -189,7 +193,7 @@ class Outage:
                 self._fail("removing a voter caused a loss of quorum")
 
     def _mount_late(self) -> None:
-        """Restart a healthy voter on an empty directory, and then on its real one."""
+        """Restart a healthy voter with an empty data directory, and then again with its original directory."""
         hosts, options = self._working_voters(), self._world.options
         if hosts and not options.in_memory and options.start != "members":
             for seconds in self._chaos.mount_late(self._random.choice(hosts), 3 * self._timeout_s):
@@ -199,7 +203,7 @@ class Outage:
     def _stop_voter(self) -> None:
         """Shut down a healthy pod gracefully while another pod is dead, and check that the rest keep a quorum.
 
-        This requires the dead pod to be demoted along with the one that shuts down.
+        To keep a quorum, the cluster must demote both the dead pod and the pod that is shutting down.
         """
         hosts, options = self._working_voters(), self._world.options
         if not options.fast or options.outage == "hung":
@@ -215,7 +219,7 @@ class Outage:
     def _await_successors(self) -> None:
         """Check that a learner replaces an unresponsive voter.
 
-        If no learner is available, the wait still gives the leader a chance to make an unsafe change.
+        If no learner is available, wait anyway, to expose any unsafe membership change that the leader might make.
         """
         site, options = self._site, self._world.options
         after_s = 3.0 if options.pods else options.replace_after_s

@@ -11,7 +11,10 @@ __all__ = ["Patch", "compiled_module"]
 
 
 def compiled_module(owner: Any) -> str | None:
-    """Return the name of the compiled replikv module that is or defines ``owner``, or None if there is none."""
+    """Return the name of ``owner``'s module if that is a compiled replikv module, or else None.
+
+    ``owner`` may itself be a module.
+    """
     module: str = getattr(owner, "__module__", None) or owner.__name__
     return module if module.startswith("replikv.") and not str(sys.modules[module].__file__).endswith(".py") else None
 

@@ -93,7 +93,7 @@ class Process(BaseProcess):
     def node(self) -> ObservedNode:
         """The peer that the application uses.
 
-        A worker process may also run the host's peer. In that case this is the worker's own peer, whose id is longer.
+        A worker process may run two peers: its own and the host's. This returns its own, which has the longer node id.
         """
         return self.nodes[max(self.nodes)]
 
@@ -133,7 +133,10 @@ class Process(BaseProcess):
         self.do(self._stopping.cancel)
 
     def spawn(self, task: Callable[[Process], Awaitable[object]], then: Callable[[], None] = lambda: None) -> None:
-        """Run an application task in this process, which must be open. Call ``then`` however the task ends."""
+        """Run an application task in this process, whose cluster must be open.
+
+        ``then`` is called when the task ends, whether or not it succeeded.
+        """
 
         async def run() -> None:
             try:

@@ -36,13 +36,13 @@ class ReadLeaseInvariants:
     def __init__(self, world: World) -> None:
         self._world = world
         self._promises: dict[str, _Promise] = {}
-        # The terms of elections triggered by a leadership transfer, which are exempt from the promises.
+        # The terms of elections triggered by a leadership transfer. Followers may vote in these despite their promises.
         self._transfers: set[int] = set()
         self._transferring_terms: set[int] = set()
         self._checked: dict[str, tuple[float, int]] = {}
 
     def stepped(self, process: BaseProcess, driver: Driver, message: Message) -> None:
-        """Record the promise that a follower makes by answering a heartbeat."""
+        """Record that a follower, by answering a heartbeat, has promised not to vote for a while."""
         settings = driver.settings
         if settings.lease_reads and isinstance(message, Heartbeat) and message.term == driver.node.raft.term:
             lasts_s = (settings.election_ticks - 1) * settings.heartbeat_interval_s / process.host.rate
@@ -54,7 +54,10 @@ class ReadLeaseInvariants:
         return promise is not None and self._world.now - promise.since < 0.9 * promise.lasts_s
 
     def sending(self, message: Message) -> None:
-        """Check a vote or vote request against its sender's promise, before the message is delayed by a disk write."""
+        """Check that a node does not vote or request votes while it has promised not to.
+
+        This runs when the message is created, because a disk write may delay sending it.
+        """
         if isinstance(message, RequestVote) and message.transfer:
             self._transfers.add(message.term)
         elif isinstance(message, TimeoutNow):
@@ -91,7 +94,7 @@ class ReadLeaseInvariants:
                 "read leases are backed", f"the lease clock on {raft.id} did not advance while its host was suspended"
             )
         left_s = (raft.lease.expires * tick_s - clock_s) / process.host.rate
-        share = 1.0 if self._world.options.drift else 0.9  # the remainder is the margin for clock drift
+        share = 1.0 if self._world.options.drift else 0.9  # the last 10% is the safety margin for clock drift
         bound = [
             name for name, one in self._promises.items() if one.since + share * one.lasts_s + _SLACK_S >= now + left_s
         ]

@@ -33,7 +33,7 @@ from replikv.testing.simulator.world import EPOCH, Script, violated
 __all__ = ["Recoveries", "check_recovery"]
 
 _LEASE_TTL_S: Final = 120.0
-"""A TTL that is longer than any wait for a quorum recovery."""
+"""A lease TTL that is longer than the waiting period before any quorum recovery."""
 
 
 def check_recovery(site: Site, node: ObservedNode) -> None:
@@ -45,8 +45,8 @@ def check_recovery(site: Site, node: ObservedNode) -> None:
     newest = max((node, *running), key=lambda one: one.raft.membership_index).raft.membership
     present = {name for name, record in newest.members.items() if record.incarnation in alive}
     quorum = all(2 * len(half & present) > len(half) for half in (newest.voters, newest.outgoing) if half)
-    # Recovering despite a quorum is allowed with an empty log, since the initial members may be stuck waiting for the
-    # member that should restore the backup.
+    # A node with an empty log may start a recovery even if a quorum is alive. The initial members may be stuck waiting
+    # for the member that was supposed to restore the backup.
     if quorum and node.raft.log.last_index():
         violated(
             "recovery is the last resort",
@@ -217,7 +217,7 @@ class Recoveries(Disasters):
                 self._fail_leaders_backups()
             world.advance(random.choice((0.3, 0.3, 3.5)) if again else 4.5)
             if not (again or stepping_in) and options.start == "expect" and options.backup_bytes_per_s > 1000:
-                if idle := random.random() < 0.6:  # while this cluster is idle, the staging cluster can write a backup
+                if idle := random.random() < 0.6:  # a second cluster can write a backup while this one is idle
                     stop_writing()
                     world.advance(2.5)
                 self._start_staging()
@@ -239,7 +239,7 @@ class Recoveries(Disasters):
         return True
 
     def _delete_first_initial_member(self) -> None:
-        """Delete the initial member that is responsible for restoring the backup, before it can do so.
+        """Delete the initial member that is supposed to restore the backup, before the restore happens.
 
         The remaining members must not start the cluster without the backup's data.
         """
@@ -359,7 +359,7 @@ class Recoveries(Disasters):
         return {key for key, (at, _) in self._acknowledged.items() if self._options.backup and at < now - lag_s}
 
     def _check_data(self, site: Site, kept: set[str], *, renumbered: bool) -> None:
-        """Check that the keys in ``kept`` survived, in every process that has had a write acknowledged."""
+        """Check that the keys in ``kept`` survived. Only processes that have completed a write are checked."""
         issued = max((revision for _, revision in self._acknowledged.values()), default=0)
         for process in (process for process in site.processes() if self._written.get(process)):
             keyspace = process.node.replica.keyspace
@@ -376,7 +376,7 @@ class Recoveries(Disasters):
                     f"{process.name} resumed at revision {keyspace.revision}, which is not far enough above the last"
                     f" issued revision {issued}",
                 )
-            held = keyspace.get("held")  # a grant that was waiting for a leader may succeed after the recovery
+            held = keyspace.get("held")  # a lease request that was waiting for a leader may succeed after the recovery
             if renumbered and held is not None and mod_revision_of(held) < issued + 1_000_000:
                 violated("ended leases are over", f"{process.name} still has a key whose lease predates the recovery")
 

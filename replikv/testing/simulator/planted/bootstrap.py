@@ -31,7 +31,7 @@ def found_without_a_missing_member(patch: Patch) -> None:
 
 @bug(SMALL, start="expect", peers=2, spares=1, disaster="majority", chaos_s=1)
 def found_while_an_address_is_silent(patch: Patch) -> None:
-    """Bug: with ``expect=``, enough processes bootstrap a cluster even though a listed address has not responded."""
+    """Bug: with ``expect=``, bootstrap proceeds once enough processes respond, even if a listed address is silent."""
     original: Original = patch.set(
         ExpectBootstrap, "_try_bootstrap", lambda self, hellos, silent: original(self, hellos, [])
     )

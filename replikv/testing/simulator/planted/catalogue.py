@@ -57,7 +57,7 @@ _TUNED_BASE: Final = {
     "users": 0,
     "calm_s": 25,
 }
-"""The simulator options that apply to any bug that specifies options of its own, unless the bug overrides them.
+"""The base simulator options for bugs that specify options of their own. A bug's own options take precedence.
 
 Most such bugs are only detected in a cluster that has disks and is available most of the time.
 """

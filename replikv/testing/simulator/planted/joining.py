@@ -76,13 +76,13 @@ def run_on_after_a_removal(patch: Patch) -> None:
 
 @bug()
 def remove_members_with_disks_unasked(patch: Patch) -> None:
-    """Bug: an unresponsive member with a disk is removed even though the settings do not allow it."""
+    """Bug: a disk-backed member is removed for being unresponsive, even though the settings do not allow this."""
     patch.set(voters, "removal_after_s", lambda settings, volatile: 2 * settings.election_timeout_s)
 
 
 @bug()
 def remove_one_of_three_voters(patch: Patch) -> None:
-    """Bug: an unresponsive voter with a disk is removed even though that leaves only two voters."""
+    """Bug: a disk-backed voter is removed for being unresponsive, even though this leaves only two voters."""
     patch.set(voters, "VOTERS_MIN", 1)
 
 

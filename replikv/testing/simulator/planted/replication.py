@@ -174,7 +174,7 @@ def probe_the_same_place_again(original: Original, self: Progress, rejected: int
 @bug()
 @replaces(replication, "_send_snapshot")
 def send_what_is_left_of_a_purged_log(original: Original, raft: Raft, node_id: str, known: Progress) -> bool:
-    """Bug: a follower that needs compacted entries is sent what is left of the log instead of a snapshot (openraft)."""
+    """Bug: when a follower needs compacted entries, the leader sends the remaining log, not a snapshot (openraft)."""
     first = raft.log.first_index()
     known.next = first
     raft.send(

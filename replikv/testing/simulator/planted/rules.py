@@ -25,7 +25,7 @@ def insist_on_a_successor_that_hangs(original: Original, self: LeaderPlacement, 
 def bootstrap_on_a_stale_report(patch: Patch) -> None:
     """Bug: any member with no data can start the first election after hearing that the others have no data either.
 
-    The others vote for it, even though its information may be stale.
+    The other members vote for that candidate, even though what it heard may be out of date.
     """
     patch.set(StaticBootstrap, "first", property(lambda self: True))
     patch.set(StaticBootstrap, "accepts", lambda self, message, admitted_by: True)

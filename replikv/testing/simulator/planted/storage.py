@@ -92,7 +92,7 @@ def refuse_a_torn_tail(original: Original, *arguments: Any) -> Tail:
 @bug(SMALL, bit_flips=2, segment_bytes=16384, snapshot_log_entries=100000, think_s=0.2, seeds=30)
 @replaces(recovery, "classify_tail")
 def take_damage_for_a_torn_tail(original: Original, *arguments: Any) -> Tail:
-    """Bug: a synced but corrupt frame is mistaken for a torn one, and dropped with all later frames (pebble#453)."""
+    """Bug: corruption in a synced frame is mistaken for a torn write, so the log is truncated there (pebble#453)."""
     return Tail.CLEAN if classify_tail(*arguments) is Tail.CLEAN else Tail.TORN
 
 
@@ -162,7 +162,7 @@ def never_recover_from_a_full_disk(patch: Patch) -> None:
 
 @bug()
 def leave_a_torn_tail(patch: Patch) -> None:
-    """Bug: recovery does not erase a torn log frame, so part of it remains after a shorter new frame (amelie#17)."""
+    """Bug: recovery does not erase a torn log frame, so a shorter frame overwrites only part of it (amelie#17)."""
     patch.set(recovery, "wipe", lambda file, start, end: None)
 
 
