@@ -191,7 +191,10 @@ class MachineSuite(abc.ABC):
     # -- time and size -------------------------------------------------------------------------------------------------
 
     def test_no_step_takes_long(self) -> None:
-        """Each command and each chunk takes at most ``step_s_max``, using the best of several runs."""
+        """Applying a command or producing a snapshot chunk takes at most ``step_s_max``.
+
+        Each step is timed several times, and only the fastest run counts.
+        """
         commands = self.commands()
         applied: list[list[float]] = []
         made: list[list[float]] = []
@@ -223,9 +226,9 @@ class MachineSuite(abc.ABC):
         assert content(activated) == content(not_activated)
 
     def test_every_version_is_the_same_on_every_machine(self) -> None:
-        """Activating a version on a running state machine is equivalent to activating it on a new one and restoring.
+        """A version behaves the same whether it is activated on a running state machine or on a new one.
 
-        The new state machine is restored from a snapshot of the running one, and both must then behave identically.
+        After activation, the new state machine is restored from a snapshot of the running one.
         """
         commands = self.commands()
         middle = len(commands) // 2

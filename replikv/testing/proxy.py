@@ -115,7 +115,7 @@ class _Direction:
         self.dropped_bytes = 0
         self._changed = trio.Event()
         self._free_at = -math.inf
-        """The time at which all bytes so far will have been forwarded, given the current bandwidth limit."""
+        """The time by which all bytes received so far will have been forwarded at the current bandwidth limit."""
 
     def set(self, faults: Faults) -> None:
         """Apply these faults from now on, including to bytes that are already in transit."""
@@ -343,7 +343,7 @@ class TcpProxy:
             except OSError:
                 if self._reserved is None:
                     raise
-                # Only Linux allows binding a port while it is reserved.
+                # Except on Linux, the socket that reserves the port must be closed before the port can be bound.
                 self._reserved.close()
                 self._reserved = None
                 listening.bind(tuple(self._address))
@@ -433,7 +433,8 @@ class TcpProxy:
                 except trio.BrokenResourceError:
                     if not opposite.faults.drop:
                         raise
-                    pair.gap = True  # the receiver's reset is lost, because the opposite direction is dropping traffic
+                    # The receiver's RST cannot reach the sender, because traffic in that direction is being dropped.
+                    pair.gap = True
                 direction.passed_bytes += len(data)
         if pair.gap:  # the receiver must not notice anything until the fault is cleared
             await trio.sleep_forever()

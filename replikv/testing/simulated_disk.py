@@ -68,7 +68,7 @@ class SimulatedDisk(FileSystem):
         ``fdatasync``, ``fsync``, ``rename`` (with the new name), ``unlink``, ``list_directory``, ``make_directory``
         (once per missing directory) and ``sync_directory``. A test may clear the list at any time."""
         self.syncs_after_failure: list[Call] = []
-        """Syncs of a file for which an earlier sync had already failed in the same process. This must stay empty."""
+        """The calls in which a process synced a file again after a failed sync. This list must stay empty."""
         self.on_stop: Callable[[], None] = lambda: None
         """Called when a :meth:`stop` fault terminates the process, just before PowerCut is raised."""
         self._ignored = frozenset(ignored)
@@ -110,7 +110,7 @@ class SimulatedDisk(FileSystem):
     def crash(self) -> None:
         """Simulate a power failure and reboot. Synced data survives, along with a random subset of unsynced data."""
         self._end_process()
-        # Often keep everything or nothing, since independent per-sector choices would almost never produce those cases.
+        # Make it likely that all sectors survive or none do. Deciding per sector would almost never produce either.
         share = self.random.choice((0.0, 0.1, 0.5, 0.9, 1.0, self.random.random()))
         self._root.crash(self.random, share)
 
@@ -313,7 +313,7 @@ class SimulatedDisk(FileSystem):
         return sum(map(len, self.files().values()))
 
     def _room_for(self, growth: int) -> int:
-        """Return how many of ``growth`` additional bytes fit on the disk."""
+        """Return how many bytes a file can grow by, up to ``growth``, before the disk is full."""
         if self.capacity_bytes is None or growth <= 0:
             return growth
         return min(max(self.capacity_bytes - self._used_bytes(), 0), growth)

@@ -146,7 +146,7 @@ def _txn(operation: Operation, _key: str, known: bool) -> Sequence[Step]:
     request = _mapping(operation.value, operation)
     compares = tuple(_compare(each, operation) for each in request.get("compares", ()))
     then = Step(compares, _mapping(request.get("then", {}), operation))
-    otherwise = [  # at least one comparison failed, so add one step per comparison
+    otherwise = [  # this branch runs if any comparison fails, so it needs one step per comparison
         Step((Condition(each.key, "!=" if each.relation == "==" else "==", each.value),), writes)
         for writes in [_mapping(request.get("otherwise", {}), operation)]
         for each in compares

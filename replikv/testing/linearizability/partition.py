@@ -143,10 +143,11 @@ class Partition:
         self.unknown_moves: Final = [each for each, kept in zip(moves, seen, strict=True) if kept]
         self.unknown_called: Final = [modeled.operation.called for modeled in self.unknown]
         self.twins: Final = _twins(self.unknown_moves)
-        """For each operation with an unknown outcome, a bit mask that identifies its twin, or 0 if it has none.
+        """For each operation with an unknown outcome, a bit mask that identifies the previous equivalent operation.
 
-        The twin is the most recent earlier operation with an unknown outcome and the same possible effects. Either
-        operation can take effect at any time after its call, so the search can always use the earlier one first."""
+        The mask is 0 if there is none. Two operations with an unknown outcome are equivalent if they have the same
+        possible effects. Either can take effect at any time after its call, so the search can always use the earlier
+        one first."""
 
     def initial(self) -> State:
         """Return the state of the empty map."""
@@ -166,7 +167,7 @@ class _Observability:
                 self._among[position] |= numbers
 
     def is_observable(self, move: Move, values: _Values) -> bool:
-        """Return whether an operation with this move and an unknown outcome can affect the verdict.
+        """Return whether ``move``, a possible effect of an operation with an unknown outcome, can affect the verdict.
 
         An operation that cannot affect the verdict can be dropped from the history.
 
@@ -205,8 +206,9 @@ class _DistinctValues:
     strict: set[Hashable] = dataclasses.field(default_factory=set)
     loose: set[Hashable] = dataclasses.field(default_factory=set)
     equal: dict[Hashable, set[int]] = dataclasses.field(default_factory=lambda: defaultdict(set))
-    """Maps the :func:`loose_form` of a value to the value numbers of the key's possible values that equal it under
-    Python's ``==``. For example, 1, 1.0 and True share one entry."""
+    """Groups the key's possible values by Python's ``==``, so that 1, 1.0 and True share one entry, for example.
+
+    Each entry maps a :func:`loose_form` to the numbers that stand for the values in that group."""
 
 
 class _Values:
@@ -218,8 +220,9 @@ class _Values:
         self.ints: Final[dict[int, int]] = {}
         """Maps a value number to the integer that it represents."""
         self.added: Final[set[int]] = set()
-        """The indexes of the keys that an increment with an unknown outcome may change. Every integer that such a key
-        holds gets its own value number."""
+        """The indexes of the keys that may be changed by an increment whose outcome is unknown.
+
+        For these keys, the search distinguishes every integer value."""
         self._seen: dict[str, _DistinctValues] = defaultdict(_DistinctValues)
         steps = [step for modeled in group for step in modeled.steps]
         self.added.update(positions[step.adds[0]] for step in steps if step.adds)

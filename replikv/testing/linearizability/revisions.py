@@ -40,7 +40,10 @@ def find_revision_violation(history: Iterable[Operation], model: Model) -> Verdi
 
 
 def revision_predecessors(partition: Partition) -> list[int]:
-    """Return, for each successful operation, the index of the write with the next lower revision, or -1 if none."""
+    """Return a list that gives each successful operation's predecessor in revision order.
+
+    The predecessor is the index of the write with the next lower revision, or -1 if there is none.
+    """
     writes = [
         index
         for index, modeled in enumerate(partition.known)

@@ -69,14 +69,16 @@ class Placement:
     base: int
     """The index below which every successful operation has already been added to the order."""
     mask: int
-    """Bit i is set if successful operation ``base + i`` has been added to the order. Normalizing the configuration
-    advances ``base`` until bit 0 is clear."""
+    """A bit mask in which bit i is set if the successful operation at ``base + i`` has been added to the order.
+
+    When the search enters this node, it advances ``base`` until bit 0 is clear."""
     state: State
     used: int
     """A bit mask over the operations with an unknown outcome. Bit i is set if operation i has taken effect."""
     placed: list[tuple[bool, int, int]]
-    """The operations that this configuration adds to its parent's order. Each is a tuple of whether the operation's
-    outcome is known, the operation's index, and the index of the move that it made."""
+    """The operations that this search node appends to its parent's order.
+
+    Each item is a tuple: (whether the outcome is known, the operation's index, the index of the chosen effect)."""
     following: Iterator[Placement] = dataclasses.field(default_factory=lambda: iter(()))
 
     def count(self) -> int:
@@ -100,8 +102,9 @@ class Placement:
 class Search:
     """A search for a valid order of one partition's operations.
 
-    If ``before`` is given, ``before[i]`` is the index of the known operation that must precede known operation i, or
-    -1. ``check_time`` is called periodically and can abort the search by raising an exception.
+    If ``before`` is given, ``before[i]`` is the index of the successful operation that must precede successful
+    operation i, or -1 if there is none. ``check_time`` is called periodically and can abort the search by raising an
+    exception.
     """
 
     def __init__(
@@ -177,7 +180,7 @@ class Search:
     # -- search steps --------------------------------------------------------------------------------------------------
 
     def _enter(self, node: Placement) -> bool:
-        """Normalize a configuration and return whether it has not been visited before."""
+        """Add any eligible read-only operations to a search node. Return False if the node was already explored."""
         self._count_step()
         candidates = self._place_read_only(node)
         if node.count() > self.deepest.count():
@@ -191,7 +194,7 @@ class Search:
         return True
 
     def _place_read_only(self, node: Placement) -> list[int]:
-        """Add every read-only operation whose conditions hold to the order, and advance ``node.base``.
+        """Extend the order with every read-only operation whose conditions hold, and advance ``node.base``.
 
         Return the remaining operations that could come next.
         """
@@ -270,7 +273,7 @@ class Search:
                         queue.append((after, used | bit, longer))
 
     def _move_unknown(self, move: Move, state: State) -> State | None:
-        """Apply a move of an operation with an unknown outcome, and return the new state.
+        """Return the state after applying ``move``, a possible effect of an operation whose outcome is unknown.
 
         Return None if the move cannot be applied or changes nothing.
         """
@@ -334,7 +337,7 @@ class _EnablerIndex:
         """Maps each key's index to the unknown-outcome operations that involve only that key."""
         self._adders: dict[int, list[int]] = defaultdict(list)
         self._multi_key: dict[int, tuple[set[int], set[int]]] = {}
-        """Maps each unknown-outcome operation on several keys to the indexes of the keys it reads and writes."""
+        """Maps each multi-key operation with an unknown outcome to two sets of key indexes: (read, written)."""
         for index, moves in enumerate(partition.unknown_moves):
             read = set[int]().union(*(move.read() for move in moves))
             written = set[int]().union(*(move.written() for move in moves))
@@ -389,7 +392,7 @@ class _EnablerIndex:
 
 
 class _RequiredValues:
-    """Indexes, for each value, the successful operations that require it and the operations that can write it."""
+    """An index from each value to the successful operations that require it and the operations that can write it."""
 
     def __init__(self, partition: Partition) -> None:
         self._values = partition.values
@@ -400,7 +403,7 @@ class _RequiredValues:
         self._unknown_writers: dict[tuple[int, int], int] = defaultdict(int)
         """Maps (key index, value number) to a bit mask of the unknown-outcome operations that can write that value."""
         self.overwritten: Final = [set.intersection(*(move.written() for move in moves)) for moves in partition.moves]
-        """For each successful operation, the indexes of the keys that it writes no matter which move it makes."""
+        """For each successful operation, the indexes of the keys that all of its possible effects write."""
         for index, moves in enumerate(partition.moves):
             for write in {write for move in moves for write in move.writes}:
                 self._writers[write].append(index)

@@ -28,8 +28,9 @@ class Verdict:
     placed: tuple[Operation, ...] = ()
     """For a violation, the longest valid prefix of an order, including the unknown-outcome operations that it needs."""
     stuck: tuple[Operation, ...] = ()
-    """For a violation, the operations whose call and return times would allow them to follow ``placed``, but whose
-    responses are inconsistent with that order."""
+    """For a violation, the operations at which the search got stuck.
+
+    Judging by their call and return times, they could follow ``placed``, but their responses contradict that order."""
 
     def __str__(self) -> str:
         return f"{self.outcome}: {self.explanation}"

@@ -22,7 +22,7 @@ __all__ = ["changes_after", "check_refusals", "foreign_hello"]
 
 
 def foreign_hello(admission: Admission, node_id: str, incarnation: str) -> Hello:
-    """Return a hello from a member of a different cluster that was started with the same arguments."""
+    """Return a hello that appears to come from another cluster with the same startup arguments as this one."""
     return dataclasses.replace(
         admission.hello(), node_id=node_id, incarnation=incarnation, attributes={ORIGIN: "other"}
     )
@@ -101,7 +101,7 @@ def _check_admissions(admission: Admission, pending: set[str]) -> None:
 
 
 def _check_first_hellos(admission: Admission) -> None:
-    """Check that the peer admits only the first incarnation it hears from for each member.
+    """Check that once the peer has admitted one incarnation of a member, it refuses any other.
 
     This applies to members whose incarnation has not been recorded in the membership yet.
     """

@@ -81,7 +81,7 @@ class BaseProcess(trio.abc.Clock):
         self.exited = False
         self.stalled_until = 0.0
         self.interruption: Callable[[], None] | None = None
-        """A callback that runs once, partway through the next time slice, and cuts that time slice short."""
+        """A one-shot callback that runs partway through the process's next time slice and ends the slice early."""
         self._scope = trio.CancelScope()
         self._runner: Any = None
         # The callback that runs the next event loop iteration, or None once the run has finished.
@@ -131,7 +131,8 @@ class BaseProcess(trio.abc.Clock):
                 done_callback=lambda outcome: outcome.unwrap(),
                 run_sync_soon_threadsafe=later,
             )
-            sys.set_asyncgen_hooks(None, None)  # otherwise this run would finalize every other run's async generators
+            # Clear the hooks, or this trio run would finalize the async generators of all the other runs.
+            sys.set_asyncgen_hooks(None, None)
             self._runner = _TRIO.GLOBAL_RUN_CONTEXT.runner
 
         self.do(begin)

@@ -126,7 +126,8 @@ class Chaos:
         if self._begun and event in _STATE_CHANGES and self.random.random() < self.world.options.ambushes:
             self.world.after(self.random.choice((0.001, 0.02, 0.15)) * self.random.random(), self._ambush, host)
             if event == "rejoining cluster" and isinstance(host, Host) and self.random.random() < 0.4:
-                self.world.after(0.0, self._restart, host)  # restart before the peer has replaced its data
+                # Restart the peer before it has discarded its old data.
+                self.world.after(0.0, self._restart, host)
 
     def _ambush(self, target: BaseHost) -> None:
         host = next((host for host in self.site.hosts if host is target), self.site.hosts[0])
@@ -186,7 +187,7 @@ class Chaos:
         reconnect()
 
     def _start_twice(self, early: Host, late: Host) -> Script:
-        """Wipe and restart the initial member ``early`` before the initial member ``late`` has started.
+        """Wipe and restart one initial member (``early``) before another (``late``) has started.
 
         At that point, ``early`` has no data to lose.
         """
@@ -199,7 +200,10 @@ class Chaos:
         late.start()
 
     def _interrupt_join(self, host: Host, lagging: Host) -> Script:
-        """Kill a wiped peer as soon as its join is accepted, while the ``lagging`` member misses the whole exchange."""
+        """Kill a wiped peer as soon as its join request is accepted.
+
+        The member ``lagging`` is kept from learning about the join.
+        """
         rest = [other for other in self.site.hosts if other is not host]
         if len(self.site.oracle.membership.voters) > 3:  # with fewer voters, no quorum could accept the join
             self._partition_links(between([lagging], rest), 4.0, "lagging")
@@ -220,7 +224,7 @@ class Chaos:
         if self.world.faults_ended:
             return
         hosts = [host for host in self.site.hosts if host.processes]
-        # Prefer one partition at a time, because a fully isolated node cannot conflict with any other node.
+        # Prefer one partition at a time. Overlapping ones tend to isolate nodes, and isolated nodes cannot conflict.
         if hosts and (name not in _PARTITION_FAULTS or not self.network.cut or self.random.random() < 0.2):
             self.world.counts[name] += 1
             fault((self.random.random() < 0.4 and self._leader_host()) or self.random.choice(hosts))
@@ -237,7 +241,7 @@ class Chaos:
     def _can_lose_data(self, host: Host) -> bool:
         """Return whether a host's data may be destroyed.
 
-        The first host always keeps its data. Otherwise, the hosts might bootstrap a new cluster.
+        The first host always keeps its data, because the hosts might bootstrap a new cluster if all of them lost it.
         """
         return host is not self.site.hosts[0] and self.site.oracle.can_spare(host.node)
 
@@ -345,7 +349,7 @@ class Chaos:
         if options.lease_reads and not (
             options.holders or options.users or options.jobs or host.workers or options.disposable
         ):
-            # Simulate a host suspend, unless the run also uses ordinary leases, whose holders cannot detect one.
+            # Simulate suspending the host. Runs with ordinary leases skip this, as their holders cannot detect it.
             self.world.counts["hosts suspended"] += 1
             host.offset_s -= seconds * host.rate
             host.asleep_s += seconds * host.rate
@@ -420,7 +424,10 @@ class Chaos:
             self.world.play(self.mount_late(host, self._draw_duration_s()))
 
     def mount_late(self, host: Host, seconds: float) -> Script:
-        """Run a host on an empty directory for a while, as if its disk were mounted late, then on the real disk."""
+        """Simulate a disk that is mounted late.
+
+        The host runs with an empty data directory for a while, and then with its real disk.
+        """
         real, oracle = host.volume, self.site.oracle
         away = real.incarnations - oracle.lost
         host.lose_disk()
@@ -454,7 +461,7 @@ class Chaos:
                 self.world.after(self._draw_duration_s(), self._revert, host, node, copy, index)
 
     def _revert(self, host: Host, node: ObservedNode, copy: Volume, index: int) -> None:
-        """Roll a disk back to ``copy``, provided that the other voters hold all of the disk's log entries.
+        """Roll a disk back to ``copy``, but only if the other voters also have every log entry that is on it.
 
         This is the kind of rollback that docs/recovery.md covers.
         """

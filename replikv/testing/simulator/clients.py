@@ -66,7 +66,7 @@ class Client(Actor):
         self._number = 0
         self._operation: dict[str, Any] = {}
         self._decode: Decode = _nothing
-        # The token of the operation whose outcome is being queried, and the number of queries so far.
+        # While the client queries an operation's outcome: the token that identifies it, and the query count so far.
         self._token: tuple[int, int] | None = None
         self._outcome_queries = 0
 

@@ -56,7 +56,7 @@ class Deployer:
         self._busy = False
 
     def _restart(self) -> Script:
-        """Restart several hosts simultaneously, or just one if the cluster needs their votes for a quorum."""
+        """Restart several hosts at the same time, or only one if restarting several would break the quorum."""
         hosts = self._sample_hosts() if self._world.options.disposable else self._sample_hosts()[:1]
         if self.may_stop(hosts):
             self._world.counts["simultaneous restarts"] += len(hosts) > 1

@@ -28,7 +28,7 @@ __all__ = ["Disasters"]
 _OBSERVE_S: Final = 14.0
 """How long to observe a cluster that might never regain its quorum."""
 _SETTLED_S: Final = 6.0
-"""The time after which all delayed frames, pauses and slow connection attempts are over."""
+"""How long to wait for all delayed frames to arrive, and for all pauses and slow connection attempts to end."""
 
 
 class Disasters:
@@ -68,9 +68,9 @@ class Disasters:
         slow = 12 * (options.delay_s + options.jitter_s + options.turn_s) > site.settings.election_timeout_s
         if options.in_memory or slow or original.volume.flipped:
             return False
-        # wait until the original has its latest address on disk
+        # Wait until the original peer has saved its current address to disk.
         self._world.advance(2 * site.settings.election_timeout_s)
-        # While partitioned, a clone of the only voter would record its own address, as if that voter had moved.
+        # A partitioned clone of the only voter would assume that it had moved, and would record its new address.
         alone = any(process.node.raft.membership.voters == {original.node_id} for process in site.processes())
         if self._random.random() < 0.5 and not alone:  # isolate the clone, then let it reach only the original
             links = [link for host in site.hosts for link in (("n0", host.name), (host.name, "n0"))]
@@ -156,7 +156,7 @@ class Disasters:
         The surviving host may be partitioned from them at first.
         """
         if self._options.start == "members" or len(self._hosts) < 2:
-            return False  # with only members=, an empty majority is expected to bootstrap
+            return False  # with members= alone, a majority of wiped hosts is supposed to bootstrap a new cluster
         survivor = self._random.choice(self._hosts)
         if (
             survivor in self._site.initial_hosts or self._options.start == "expect"
@@ -285,7 +285,7 @@ class Disasters:
         return True
 
     def _waiting(self, hosts: list[Host]) -> list[Host]:
-        """Start a write in each process, and return the hosts on which some process has not yet succeeded."""
+        """Start a write in each process, and return the hosts that are still waiting for a write to succeed."""
         for host in hosts:
             for process in host.processes.values():
                 if process.is_open and process not in self._written:

@@ -55,7 +55,7 @@ class Volume:
         """The writes in progress, which may or may not have reached the disk."""
         self.flipped = False
         self.outdated_incarnation = ""
-        """The incarnation of the peer that found this disk to be rolled back, and marked it as outdated."""
+        """The incarnation of the peer that detected a rollback of this disk and marked the disk as outdated."""
         self.hangs_since = self.hangs_until = 0.0
         self.leases: dict[tuple[Path, str], dict[int, None]] = {}
 

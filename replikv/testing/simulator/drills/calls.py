@@ -39,7 +39,10 @@ class InFlightCalls:
         self._open -= 1
 
     def expect_answers(self, timeouts: float = 0.9) -> None:
-        """Check that all calls return now that there is a leader. They may fail only after ``request_timeout_s``."""
+        """Check that all calls return now that there is a leader.
+
+        A call is allowed to fail only if ``request_timeout_s`` has elapsed.
+        """
         cluster = self._cluster
         in_time = cluster.world.now + cluster.timeout_s < self._began + cluster.options.request_timeout_s
         cluster.expect(lambda: not self._open, "calls are still pending", timeouts * cluster.timeout_s)

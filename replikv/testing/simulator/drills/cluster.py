@@ -161,7 +161,7 @@ class DrillCluster:
         return host
 
     def resize(self) -> None:
-        """Add or remove hosts so that there are enough potential voters (at least three), and at most six hosts."""
+        """Add or remove hosts until there are at most six, and enough of them (at least three) can become voters."""
         self.begin("resize")
         while sum(not host.learner for host in self.up()) < max(3, self.options.peers + self.options.spares - 1):
             self.grow()

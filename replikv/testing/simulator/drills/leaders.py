@@ -20,7 +20,10 @@ __all__ = ["fail_transfer", "interrupt_snapshot", "load_leader", "lose_frames", 
 
 
 def lose_leader(cluster: DrillCluster) -> None:
-    """Check that a lost leader is replaced in time, and that calls made during the failover then return promptly."""
+    """Check that a new leader is elected in time after the leader is lost.
+
+    Calls that were made during the failover must return promptly once there is a new leader.
+    """
     world, random, site, timeout_s = cluster.world, cluster.random, cluster.site, cluster.timeout_s
     ways = ("stopped", "killed", "killed", "cut off", *(() if cluster.options.in_memory else ("hung", "full")))
     way, host = random.choice(ways), cluster.leader()
@@ -47,7 +50,7 @@ def lose_leader(cluster: DrillCluster) -> None:
         host.volume.disk.fail(errno.ENOSPC, "pwrite")
     calls = InFlightCalls(cluster, others, lease)
     prompt = way == "stopped" or (way == "killed" and not cluster.options.lease_reads)
-    # The extra time that a stopping leader may wait for a learner to take over its vote.
+    # While shutting down, a leader may wait this much longer for a learner to replace it as a voter.
     waits_s = timeout_s * (way == "stopped" and cluster.options.disposable)
     limit_s = waits_s + (0.75 if prompt else 8) * timeout_s
     cluster.expect(lambda: site.leader() not in (None, old), "no new leader has been elected", limit_s)
@@ -168,9 +171,10 @@ def split(cluster: DrillCluster) -> None:
 
 
 def load_leader(cluster: DrillCluster) -> None:
-    """Make every leader CPU-bound, and check that leadership moves away without returning to an earlier leader.
+    """Overload the CPU of whichever peer is the leader, and check that leadership moves to another peer.
 
-    Leadership must not move at all if the user chose the leader.
+    Leadership must never return to an earlier leader.
+    If the user chose the leader, leadership must not move at all.
     """
     world, first, voters = cluster.world, cluster.leader(), cluster.voters()
     pinned = cluster.random.random() < 0.25

@@ -45,7 +45,8 @@ def end_holder(cluster: DrillCluster) -> None:
         leader = cluster.site.leader()
         return leases if leader is None else leases & leader.replica.map.leases.table.keys()
 
-    for _ in range(3):  # like jobs, these run as peer tasks, which outlive the application's ``async with`` block
+    # Like jobs, these lease holders run as tasks of the peer, so they outlive the application's ``async with`` block.
+    for _ in range(3):
         process.do(process.cluster._open_peer().start_soon, partial(hold, process), "holder")
     process.spawn(hold)
     cluster.expect(lambda: len(leases) == 4, "not all leases have been granted")
@@ -74,7 +75,7 @@ def end_holder(cluster: DrillCluster) -> None:
 
 
 def move_two(cluster: DrillCluster) -> None:
-    """Restart two followers at new addresses with only their data directories.
+    """Restart two followers at new addresses, with no startup arguments other than their data directories.
 
     They must learn each other's new address from the remaining members.
     """

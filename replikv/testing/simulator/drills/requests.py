@@ -22,7 +22,7 @@ def risk_quorum(cluster: DrillCluster) -> None:
     host = random.choice([one for one in cluster.up(leader) if one not in voters] or voters)
     hangs = not cluster.options.in_memory and random.random() < 0.5
     if cluster.options.pods and not hangs and host in voters:
-        return  # the voter would be demoted automatically before the request timed out
+        return  # The voter would be demoted automatically before the request timed out.
     # Either promote the faulty learner, or remove every voter except the leader and the faulty one.
     promote, remove = (
         ([], [one.node_id for one in voters if one is not host]) if host in voters else ([host.node_id], [])
@@ -52,7 +52,7 @@ def risk_quorum(cluster: DrillCluster) -> None:
 
 
 def take_address(cluster: DrillCluster) -> None:
-    """Start a new host with a dead pod's address or a running member's node id.
+    """Start a new host that reuses either the address of a dead pod or the node id of a running member.
 
     In the first case, the dead pod must be removed. In the second, the new host must be rejected.
     """

@@ -94,7 +94,7 @@ class AbsenceDrill:
         elif self._change == "restart" and not options.in_memory:
             others = cluster.up(host)
             cluster.compact(others)
-            # A removed peer cannot recover if every address it knows is stale.
+            # Move the others only if the absent peer stays a member. A removed peer could not find them again.
             moves = self._removal == "none" and not options.remove_after_s and self._random.random() < 0.5
             for other in others:
                 other.kill()
@@ -141,7 +141,7 @@ class AbsenceDrill:
     def _expected_outcomes(self, away_s: float) -> set[str]:
         """Return the acceptable outcomes for the returning member.
 
-        There can be several, because members that have compacted their logs may have forgotten its removal.
+        More than one may be acceptable, because the other members may forget a removal when they compact their logs.
         """
         host, options, oracle = self._host, self._options, self._site.oracle
         replaces = host.start_mode == "usual" and options.start != "members" and not host.learner
@@ -167,7 +167,8 @@ class AbsenceDrill:
         self._world.counts["members that returned after their removal was forgotten"] += False in memories
         outcomes = {outcome(remembered=remembered) for remembered in memories}
         if self._alive and options.remove_after_s and away_s > options.remove_after_s - 5 * self._cluster.timeout_s:
-            outcomes.add("rejoins")  # the member may conclude from its own clock that it was removed as unresponsive
+            # The member may infer from the length of its absence that it was removed for being unresponsive.
+            outcomes.add("rejoins")
         return outcomes
 
     def _add(self, *, learner: bool) -> None:
