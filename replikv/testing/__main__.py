@@ -294,7 +294,10 @@ def _simulate(seeds: range, values: dict[str, str], options: argparse.Namespace)
 
 @contextlib.contextmanager
 def _interruptions() -> Iterator[list[int]]:
-    """Record Ctrl-C instead of raising KeyboardInterrupt, which could leave one of the process pool's locks held."""
+    """Record Ctrl-C instead of raising KeyboardInterrupt.
+
+    The exception could interrupt the process pool while it holds a lock, which would then never be released.
+    """
     signals: list[int] = []
     before = signal.signal(signal.SIGINT, lambda number, _: signals.append(number))
     try:
@@ -345,9 +348,9 @@ def _print_summary(
 
 
 def _grouped(counts: collections.Counter[str]) -> dict[str, list[str]]:
-    """Group counter names into client operations, faults, rules reached and other events, for the summary.
+    """Sort the counter names into the summary's sections: client operations, faults, rules and other events.
 
-    The rule counters, which count how often a run exercised each rule, are listed even if they are zero.
+    A rule counter records how often a run exercised that rule. These counters are listed even if they are zero.
     """
     operations = sorted(name for name in counts if name.startswith(_OPERATION))
     faults = sorted(name for name in counts if name in FAULTS)

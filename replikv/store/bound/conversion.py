@@ -45,7 +45,10 @@ def interpretations(value: Any) -> Iterator[Any]:
 
 
 def first_accepted(accept: Callable[[Any], Any], value: Any) -> Any:
-    """Return the result of ``accept`` for the first interpretation that it accepts, or raise InvalidValueError."""
+    """Call ``accept`` on each interpretation of the value, and return the first successful result.
+
+    Raises InvalidValueError if every call fails.
+    """
     refusal = None
     for effective in interpretations(value):
         try:

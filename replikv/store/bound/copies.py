@@ -1,8 +1,8 @@
-"""Saves the last valid value of a setting, for processes that start after it has been compacted from the history.
+"""Saves a copy of each setting's last valid value, so that new processes can still read it after compaction.
 
 A process that rejects a stored value copies the value that it is using to a separate key. A process that accepts a
-value deletes the copy only if the copy is older. Releases that disagree about a value therefore do not undo each
-other's writes.
+value deletes the copy only if the copy is older than that value. As a result, application releases that disagree on
+whether a value is valid do not undo each other's writes.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ __all__ = ["LastValidCopies"]
 
 
 class LastValidCopies:
-    """Maintains the copies of the last valid values during one run of the cluster."""
+    """Maintains the backup copy of each setting's last valid value while the cluster is open."""
 
     def __init__(self, replicator: Replicator, effective_values: Collection[EffectiveValues]) -> None:
         self._replicator = replicator
@@ -29,7 +29,7 @@ class LastValidCopies:
         self._writing = False
 
     def update(self) -> None:
-        """Start a task that writes or deletes copies, if any are out of date. Usually there is nothing to do."""
+        """Start a task to write or delete the copies that are out of date. Usually there are none."""
         if not self._writing and self._next_write() is not None:
             with contextlib.suppress(ReplikvError):  # the peer is shutting down
                 self._replicator.start_soon(self._write, "last right values")

@@ -63,7 +63,7 @@ class Field(NamedTuple):
     """False if the class omits the field from its ``repr``."""
 
     def nested_class(self, value: object) -> type | None:
-        """Return the class whose fields map to nested keys, given this field's current value, or None."""
+        """Return the class of the nested settings in this field, or None. ``value`` is the field's current value."""
         if library_of(type(value)):
             return type(value)
         classes = [each for each in alternatives(self.annotation) if library_of(each)]
@@ -71,7 +71,7 @@ class Field(NamedTuple):
 
 
 def library_of(kind: object) -> Literal["pydantic", "msgspec", "attrs", "dataclasses"] | None:
-    """Return the name of the library that defines a class with fields, or None for any other object."""
+    """Return the name of the library that a class was built with, or None if ``kind`` is not a supported class."""
     if not isinstance(kind, type) or type in kind.__mro__:
         return None
     if hasattr(kind, "__pydantic_root_model__"):

@@ -36,7 +36,7 @@ def set_field(settings: object, name: str, value: object) -> None:
 def update_in_place(settings: Any, new: Any, previous: Any) -> None:
     """Copy the attributes of ``new`` into ``settings``, atomically with respect to other threads.
 
-    ``previous`` is the object whose attributes ``settings`` currently has.
+    ``previous`` is the object that the current attributes of ``settings`` were copied from.
     """
     steps: list[Callable[[], object]] = []
     if hasattr(settings, "__dict__"):

@@ -1,8 +1,8 @@
 """Builds a copy of a settings object with some values changed, using its class's conversion and validation rules.
 
-The bound object's values have already been converted by its class, and not every conversion can be repeated: one that
-splits a string at commas fails on a list. These values are therefore kept as they are, while the validators for the
-whole object run on every change.
+The values in the original object have already been converted by its class, and converting them again is not always
+possible. For example, a converter that splits a string at commas fails when given the resulting list. Such values are
+therefore kept as they are. Validators that check the whole object still run on every change.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def template_of(settings: object) -> Template:
 
 
 class Template:
-    """The values that an object had when it was bound."""
+    """The original values of a settings object, from which modified copies are built."""
 
     def __init__(self, settings: Any) -> None:
         self.original = clone(settings)
@@ -40,11 +40,11 @@ class Template:
             again = self._make({})
         except Exception as exc:
             raise InvalidValueError.of(exc) from exc
-        # The fields whose values the class alters every time it builds an object.
+        # The fields that come out with a different value when the object is rebuilt from its own values.
         self._unstable = {name for name, value in self._values.items() if getattr(again, name) != value}
 
     def make(self, changes: dict[str, Any]) -> Any:
-        """Build an object with the given fields set from plain data, or raise InvalidValueError.
+        """Build a modified copy of the object, or raise InvalidValueError. ``changes`` maps field names to plain data.
 
         The changes to a nested object are given as a dict.
         """
@@ -158,7 +158,7 @@ class _Struct(Template):
 
 
 def _validators_with_info(schema: Any) -> Iterator[Callable[[Any, Any], Any]]:
-    """Yield the validators in a field's core schema that run after conversion and take an info argument, in order."""
+    """Yield a field's "after" validators that take an ``info`` argument, in order, from its pydantic core schema."""
     if schema["type"] in ("default", "nullable", "function-before", "function-wrap", "function-after"):
         yield from _validators_with_info(schema["schema"])
     if schema["type"] == "function-after" and schema["function"]["type"] == "with-info":
@@ -166,7 +166,9 @@ def _validators_with_info(schema: Any) -> Iterator[Callable[[Any, Any], Any]]:
 
 
 class _Model(Template):
-    """The template for a pydantic model. It runs the core schema with each field wrapped, and bypasses ``__init__``.
+    """The template for a pydantic model.
+
+    It bypasses ``__init__`` and validates with a copy of the model's core schema, in which each field is wrapped.
 
     Calling ``BaseSettings.__init__`` would read the environment, files and vaults again, inside the peer's event loop.
     """
@@ -178,9 +180,9 @@ class _Model(Template):
         self._definitions: dict[str, Any] = {}
         schema = self._adapted(type(settings).__pydantic_core_schema__)
         self._validator = self._core.SchemaValidator(schema, self._config)
-        # Whether each field's validators accept its original value unchanged. Determined on the first build.
+        # For each field, whether validating its original value again returns the same value. Set on the first build.
         self._repeatable: dict[str, bool] = {}
-        # For fields that are not repeatable, whether each individual validator is, keyed by field and position.
+        # The same for the individual validators of the fields that fail that test, keyed by (field, validator index).
         self._repeatable_checks: dict[tuple[str, int], bool] = {}
         self._changed: set[str] = set()
         self._made: Any = None
@@ -226,7 +228,7 @@ class _Model(Template):
             raise InvalidValueError.of(exc, name) from None
 
     def _check_kept(self, name: str, checks: list[Callable[[Any, Any], Any]], value: Any, info: Any) -> Any:
-        """For a value that is not converted again, run the validators that may compare it with other fields."""
+        """Run the cross-field validators of a field that keeps its original value and skips normal validation."""
         if name not in self._changed and not self._repeatable[name]:
             for position, check in enumerate(checks):
                 if (name, position) not in self._repeatable_checks:

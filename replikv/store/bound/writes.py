@@ -1,4 +1,7 @@
-"""Extracts the writes from a map command. Every write becomes a command, so none can bypass validation."""
+"""Extracts the writes from a map command so that they can be validated.
+
+All writes are submitted as commands, so no write can bypass validation.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,10 @@ __all__ = ["writes_of"]
 
 
 def writes_of(payload: bytes, keyspace: Keyspace, fields: Collection[str]) -> Iterator[Values]:
-    """Yield the writes that each branch of a command would make. Range deletions cover only keys in ``fields``."""
+    """Yield the writes that a command would make, separately for each of its branches.
+
+    For a range deletion, only the keys in ``fields`` are included.
+    """
     operation = payload[0]
     if operation in (Operation.PUT, Operation.SETDEFAULT, Operation.REPLACE, Operation.INCREMENT):
         header = commands.REPLACE if operation == Operation.REPLACE else commands.KEYED

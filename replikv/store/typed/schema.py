@@ -64,7 +64,7 @@ _STORABLE: Final = (
 
 
 class Schema(Generic[T]):
-    """One schema version of a typed map's class."""
+    """Describes how a typed map stores instances of its class, at one schema version."""
 
     def __init__(
         self,
@@ -124,7 +124,7 @@ class Schema(Generic[T]):
             )
         if version == self.version:
             return fields
-        fields = copy.deepcopy(fields)  # an upgrade may mutate its argument, and errors report the stored data
+        fields = copy.deepcopy(fields)  # upgrades may mutate their input, but error messages must show the original
         for step in range(version, self.version):
             upgrade = self._upgrade.get(step)
             if upgrade is None:

@@ -39,11 +39,14 @@ __all__ = [
 ]
 
 _SORT_BYTES_MAX: Final = 2**31
-"""Effectively no limit, because ``value_bytes_max`` already limits the whole value."""
+"""The size limit when encoding set elements for sorting. It is huge because ``value_bytes_max`` already applies."""
 
 
 class MismatchError(Exception):
-    """A value does not match its type. ``field`` is the path to the value, which each enclosing object extends."""
+    """A value does not match its type.
+
+    ``field`` is the path to the value. Each enclosing object prepends to it as the error propagates.
+    """
 
     def __init__(self, problem: str) -> None:
         super().__init__(problem)
@@ -74,7 +77,7 @@ def describe(found: object) -> str:
 
 
 class Shape(abc.ABC):
-    """The converter for one type. ``kinds`` holds the exact plain-data types that it can be stored as."""
+    """Converts one type to and from plain data. ``kinds`` is the set of exact types that the plain data can have."""
 
     kinds: frozenset[type]
     description: str
@@ -218,7 +221,7 @@ class LiteralShape(Shape):
 
 
 class UnionShape(Shape):
-    """A union of types whose stored types are all distinct."""
+    """A union in which each member is stored as a different plain-data type."""
 
     def __init__(self, shapes: Sequence[Shape], by_kind: Mapping[type, Shape]) -> None:
         self._shapes = shapes

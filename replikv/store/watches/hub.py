@@ -16,11 +16,16 @@ from replikv.store.watches.watch import Watch, WatchOptions
 __all__ = ["WatchHub"]
 
 SPARE_STEPS: Final = 256
-"""The number of changes that all watch readers combined may take without yielding after each sweep (about 2 ms)."""
+"""The number of changes that readers may take without yielding to other tasks (about 2 ms of work).
+
+All readers share this budget. It is reset whenever the hub distributes new changes.
+"""
 
 
 class WatchHub:
-    """Delivers applied changes to the live watches, in one sweep per driver iteration.
+    """Delivers applied changes to the live watches, which are those that have caught up with the history.
+
+    Changes are distributed in a single pass (a *sweep*) once per driver iteration.
 
     The cost of a change depends on the number of watches that match it, not on the total number of watches (see
     ``store/watches/index.py``). Watches on the same keys share one list of changes.
@@ -33,15 +38,17 @@ class WatchHub:
         self.check_thread = replicator.check_thread
         self._closed = False
         self._open = 0
-        """The number of open watches, whether live or not."""
+        """The number of open watches, including those that are still catching up."""
         self._live = WatchIndex()
         self._pin: mvcc.Pin | None = None
-        """A pin on the last revision published to the live watches. Without it, a command could compact changes before
-        the next sweep distributes them. None if and only if there are no live watches."""
+        """Prevents compaction of the changes that the live watches have not received yet.
+
+        It pins the last revision that was distributed. It is None if and only if there are no live watches.
+        """
         self._keyspace: Keyspace | None = None
-        """The keyspace that the pin belongs to. Installing a snapshot replaces the replica's keyspace."""
+        """The keyspace that ``_pin`` refers to. The replica switches to a new keyspace when it installs a snapshot."""
         self.spare_steps = 0
-        """The number of changes that readers may still take without yielding before the next sweep."""
+        """How many more changes readers may take without yielding to other tasks. Reset when new changes arrive."""
         replicator.add_listener(self._publish)
 
     @property
@@ -140,7 +147,7 @@ class WatchHub:
         after = done.revision
         self.spare_steps = SPARE_STEPS
         for group, batch in batches.items():
-            for watch in list(group):  # iterate over a copy, because a lagging watch is removed
+            for watch in list(group):  # iterate over a copy, because a watch that falls behind leaves the group
                 watch._offer(after, batch)
 
     def _follow(self, keyspace: Keyspace) -> bool:

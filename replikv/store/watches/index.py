@@ -24,10 +24,10 @@ __all__ = ["Intervals", "WatchGroup", "WatchIndex"]
 
 
 class WatchGroup(dict["Watch", None]):
-    """The live watches on the same keys, in insertion order. They share their lists of changes.
+    """A group of live watches that select the same keys, in insertion order. They share each batch of changes.
 
-    This subclasses dict so that removing a watch is O(1), but it compares by identity. Wrapping a dict instead would
-    cost an extra cache miss on every access.
+    This class subclasses dict so that removing a watch is O(1). Unlike a dict, it compares by identity. Wrapping a dict
+    instead of subclassing it would cost an extra cache miss on every access.
     """
 
     __slots__ = ()
@@ -142,15 +142,15 @@ class _Node(Generic[T]):
         self.end = end
         self.item = item
         self.priority = priority
-        # Invariants: by (start, end), the left subtree sorts before this node and the right subtree after it. No child
-        # has a higher priority. ``highest`` is the highest end in this node's subtree.
+        # Invariants: nodes are ordered by (start, end), with smaller ones on the left and larger ones on the right. No
+        # child has a higher priority than its parent. ``highest`` is the largest ``end`` in this node's subtree.
         self.left: _Node[T] | None = None
         self.right: _Node[T] | None = None
         self.highest = end
 
 
 class Intervals(Generic[T]):
-    """An interval tree of items with distinct half-open intervals [start, stop). A ``stop`` of None is unbounded."""
+    """An interval tree that maps half-open intervals [start, stop) to items. ``stop=None`` means no upper bound."""
 
     def __init__(self) -> None:
         self._root: _Node[T] | None = None
@@ -160,7 +160,7 @@ class Intervals(Generic[T]):
         return self._root is not None
 
     def add(self, start: str, stop: str | None, item: T) -> None:
-        """Add an item under an interval that is not in the tree yet. O(log n)."""
+        """Add an interval and its item in O(log n). The interval must not already be in the tree."""
         end = _end(stop)
         before, behind = _split(self._root, (start, end))
         self._root = _merge(_merge(before, _Node(start, end, item, self._random.random())), behind)

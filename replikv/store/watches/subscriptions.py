@@ -22,12 +22,15 @@ from replikv.store.watches.watch import Watch
 __all__ = ["Relay", "Subscription", "as_failure", "log_exit"]
 
 BATCH_MAX: Final = 128
-"""The maximum number of changes in one Relay batch. Decoding that many takes about a millisecond."""
+"""The maximum number of changes passed to a :class:`Relay` at a time. Decoding them takes about a millisecond."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Relay:
-    """A callback that runs in another thread or event loop, where the handoff costs more than most calls do."""
+    """A callback that runs in another thread or event loop.
+
+    Switching to that thread or loop usually costs more than the call itself, so calls are batched.
+    """
 
     each: Callable[[Iterator[Any]], Awaitable[None]]
     """Calls the callback with each argument in turn. It may stop early, and always stops at the first exception."""
@@ -120,7 +123,7 @@ class Subscription(ProcessLocal):
         try:
             async for change in self._watch:
                 if self._cancelled:
-                    await trio.sleep_forever()  # until the cancellation from another thread arrives
+                    await trio.sleep_forever()  # another thread called cancel(); wait for it to take effect
                 if isinstance(self._callback, Relay):
                     await self._relay(self._callback, change)
                     continue
@@ -136,7 +139,7 @@ class Subscription(ProcessLocal):
             await self._call_on_error(exc)
 
     async def _relay(self, relay: Relay, change: Change) -> None:
-        """Pass a change to the relay, batched with the changes buffered behind it."""
+        """Pass a change to the relay, in one batch with the changes that follow it in the buffer."""
         batch = deque([change])
         with contextlib.suppress(trio.WouldBlock):
             while len(batch) < BATCH_MAX:
@@ -175,7 +178,10 @@ def log_exit(error: BaseException) -> None:
 
 
 def as_failure(error: BaseException) -> Exception:
-    """Return the error to report for a callback that cannot exit the program, such as one running in a thread."""
+    """Convert a callback's exception, such as SystemExit, to an ordinary Exception that can be reported.
+
+    This is for callbacks that cannot exit the program, such as those running in a thread.
+    """
     if isinstance(error, Exception):
         return error
     failure = RuntimeError(

@@ -41,7 +41,10 @@ SLICE_CHANGES: Final = 1024
 """The number of historical changes read between checkpoints (about 0.2 ms of work)."""
 
 RUN_S: Final = 0.001
-"""How long a reader may run without yielding, including its own work, while the hub has spare steps."""
+"""How long a reader may run without yielding to other tasks, including the time spent handling the changes.
+
+This applies only while the hub's ``spare_steps`` is positive.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -67,9 +70,9 @@ class Watch(ProcessLocal):
     delivered to exactly one of them. A cancelled ``__anext__`` does not consume a change.
 
     Each iteration is a checkpoint. However, if a change is already buffered, the reader may continue for up to a
-    millisecond without yielding to other tasks. The total number of such iterations is limited across all of a peer's
-    readers. Without them, a reader would receive only one change per event loop iteration, and would fall behind a peer
-    that applies dozens of commands in that time.
+    millisecond without yielding to other tasks. All of a peer's readers share a limit on how many changes they can take
+    this way. If a reader always yielded, it would receive only one change per event loop iteration, and would fall
+    behind a peer that applies dozens of commands in that time.
     """
 
     __slots__ = (
@@ -100,14 +103,15 @@ class Watch(ProcessLocal):
         self._hub = hub
         self._check_thread = hub.check_thread
         self._options = options
-        # Copies of the three options that every change needs. With many watches, each indirection is a cache miss.
+        # These three options are read for every change, so they are copied here. With many watches, looking them up
+        # through ``_options`` would cause cache misses.
         self._kinds = options.selection.kinds
         self._scope_length = len(options.scope)
         self._progress = options.progress
-        # Every matching change up to this revision has been delivered or is in _ready. This is not updated while the
-        # watch is live, because any later change that the hub offers is new.
+        # Every matching change up to this revision has been delivered or is in _ready. There is no need to update this
+        # while the watch is live, because the hub never passes it the same change twice.
         self._position = since
-        # All changes have a greater revision than this. The initial state, if any, is reported at this revision.
+        # The watch reports only changes after this revision. The initial state, if any, is reported at this revision.
         self._since = since
         # The buffered changes. Allocated lazily, because most readers keep up and never need a buffer.
         self._ready: deque[mvcc.Change] | Coalesced | None = None
@@ -117,18 +121,18 @@ class Watch(ProcessLocal):
         self._error: Exception | None = None
         # The tasks waiting for a change, in FIFO order. Empty unless the watch is live.
         self._sleepers: list[trio.lowlevel.Task] = []
-        # The task that last went to sleep, and its abort function. The function is cached to avoid creating another
-        # object for the garbage collector on every change.
+        # The task that most recently waited for a change, and its trio abort function. Caching the function avoids
+        # allocating a new object on every change, which would add work for the garbage collector.
         self._sleeper: trio.lowlevel.Task | None = None
         self._abort: Callable[[object], trio.lowlevel.Abort] = _unused
         # The time at which the reader must yield to other tasks, even if changes are buffered.
         self._pause_at = 0.0
-        # The revision of the last change or progress notification, the revision of the last notification, and whether
-        # another notification is due once the buffer is empty.
+        # In order: the revision of the last change or progress notification delivered, the revision of the last
+        # progress notification, and whether to deliver another one once the buffer is empty.
         self._delivered = since
         self._progress_revision = -1
         self._progress_due = False
-        # Whether a progress notification was requested before the watch went live. It becomes due at that point.
+        # Whether a progress notification was requested before the watch caught up. It is sent once the watch is live.
         self._progress_requested = False
 
     @property
@@ -174,7 +178,11 @@ class Watch(ProcessLocal):
         return self._convert(*self._ready.popleft())
 
     async def _yield_control(self) -> None:
-        """Execute a checkpoint before delivering a buffered change. Yield to other tasks unless spare steps remain."""
+        """Check for cancellation before delivering a buffered change, and yield to other tasks if necessary.
+
+        The reader yields once it has run for ``RUN_S``, or once all readers together have taken ``SPARE_STEPS`` changes
+        without yielding.
+        """
         hub = self._hub
         if hub.spare_steps > 0 and trio.current_time() < self._pause_at:
             hub.spare_steps -= 1
@@ -220,7 +228,7 @@ class Watch(ProcessLocal):
         )
 
     def _revision_of(self, record: Record) -> int:
-        """Return the revision to report for a record. Records in the initial state report that state's revision."""
+        """Return the revision to report for a record. For records in the initial state, this is ``_since``."""
         return max(mod_revision_of(record), self._since)
 
     def _is_complete(self, revision: int) -> bool:
@@ -233,11 +241,12 @@ class Watch(ProcessLocal):
         return isinstance(ready, deque) and self._revision_of(ready[0][1]) != revision
 
     def _progress_change(self) -> Change | None:
-        """Return the progress notification that is due.
+        """Return the pending progress notification, or None if it should not be delivered.
 
-        The buffer is empty, so all matching changes up to the notification's revision have been delivered. Return None
-        if the notification would repeat the previous one, or while the replica is behind ``since``, because a watch
-        that resumed from such a revision would repeat changes.
+        The buffer is empty, so all matching changes up to the notification's revision have been delivered.
+
+        A notification that would repeat the previous one is skipped. No notification is delivered while the replica
+        is behind ``since`` either, because a watch that resumed from such a revision would repeat changes.
         """
         revision = self._hub.published if self._live else self._position
         if revision < self._position:
@@ -282,7 +291,9 @@ class Watch(ProcessLocal):
     # -- the state and the history -------------------------------------------------------------------------------------
 
     def _start(self, state: Iterator[tuple[str, Record]] | None) -> None:
-        """Start with ``state`` (as of ``_position``) if given. Otherwise replay later history, or go live immediately.
+        """Start the watch. ``state``, if given, is the initial state at revision ``_position``, and is delivered first.
+
+        Otherwise, the watch replays the history after that revision, or goes live immediately if there is none.
 
         No change made after this call is missed.
         """
@@ -291,7 +302,10 @@ class Watch(ProcessLocal):
             self._go_live()
 
     def _read(self) -> None:
-        """Fill ``_ready`` with the next slice of whole revisions, and go live at the end of the history."""
+        """Read the next batch into ``_ready``. At the end of the history, switch to receiving live changes.
+
+        A batch from the history never ends partway through a revision.
+        """
         try:
             self._hub.check_open()
             if self._state is not None:
@@ -302,7 +316,7 @@ class Watch(ProcessLocal):
             self._error = exc
 
     def _read_state(self, state: Iterator[tuple[str, Record]]) -> None:
-        """Read the next slice of the initial state, which counts as a single revision."""
+        """Read the next batch of the initial state. The whole initial state counts as a single revision."""
         batch = [
             (key, record, None) for key, record in itertools.islice(state, min(self._options.buffer, SLICE_CHANGES))
         ]
@@ -334,7 +348,9 @@ class Watch(ProcessLocal):
     # -- called by the hub: no user code, no decoding, no exceptions ---------------------------------------------------
 
     def _offer(self, after: int, batch: Sequence[mvcc.Change]) -> None:
-        """Buffer one sweep's changes to the selected keys. ``batch`` holds whole revisions above ``after``, in order.
+        """Buffer a batch of changes to the selected keys.
+
+        ``batch`` holds complete revisions in ascending order, all of them greater than ``after``.
 
         If a revision does not fit in the buffer, the watch fails with LaggedError at the preceding revision.
         """
@@ -411,8 +427,8 @@ def _unused(_: object) -> trio.lowlevel.Abort:
 class Coalesced:
     """A buffer that keeps only the latest change to each key, in revision order.
 
-    A merged change keeps the previous value of the key's oldest buffered change. That is the last value that the reader
-    saw, rather than one that was skipped.
+    When changes to a key are merged, the previous value is taken from the oldest one. The reader therefore gets the
+    last value that it actually saw as the previous value, rather than one that was skipped.
     """
 
     __slots__ = ("_changes",)
@@ -444,6 +460,9 @@ class Coalesced:
         self._changes.clear()
 
     def growth(self, changes: Sequence[mvcc.Change]) -> int:
-        """Return how much the buffer would grow with these changes, which share a revision and have distinct keys."""
+        """Return the number of entries that these changes would add to the buffer.
+
+        The changes must belong to one revision and have distinct keys.
+        """
         waiting = self._changes
         return sum(key not in waiting for key, _, _ in changes)

@@ -104,7 +104,7 @@ class Disk:
         shutil.rmtree(self.data_dir, ignore_errors=True)
 
     def close(self) -> None:
-        """Remove the file system, keeping its contents as regular files."""
+        """Copy the file system's contents to a regular directory, then remove the file system."""
         self.resume()
         if self._descriptor is None:
             return

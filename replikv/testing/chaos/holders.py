@@ -1,4 +1,4 @@
-"""Tasks that hold locks and leases in one process, and record how long they were certain of holding them.
+"""The tasks in one process that acquire locks and leases. Each records the period in which it was sure it held one.
 
 The recorded timestamp is taken *before* the holder checks that its lease is still valid. A delay between the two steps
 therefore cannot cause a false positive: every reported violation is real.
@@ -27,7 +27,7 @@ __all__ = ["FENCED", "HELD", "LEASED", "LOCKS", "Holders"]
 LOCKS: Final = 2
 """The number of locks that all processes compete for."""
 FENCED: Final = "fenced/"
-"""The prefix of the keys to which lock holders write their fencing tokens, using fenced writes."""
+"""The key prefix for fenced writes. Each lock holder writes its own fencing token as the value."""
 LEASED: Final = "leased/"
 """The prefix of the keys that are attached to leases."""
 HELD: Final = (LEADING, LEASED)

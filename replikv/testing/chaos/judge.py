@@ -104,7 +104,7 @@ def judge_effects(operations: Iterable[Operation], changes: Iterable[HistoryChan
 
 
 def _values(operation: Operation) -> list[tuple[str, str]]:
-    """Return the keys and values that the operation puts if it takes effect."""
+    """Return the (key, value) pairs that the operation would write if it took effect."""
     match operation.op:
         case "put" | "cas" | "setdefault":
             return [(str(operation.key), operation.value)]

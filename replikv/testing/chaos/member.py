@@ -86,7 +86,7 @@ class Member:
         }
 
     async def do_stop(self) -> None:
-        """Stop the clients and holders and wait for them to finish."""
+        """Stop the clients and the lock and lease holders, and wait for them to finish."""
         self.clients.stop()
         self.holders.stop()
         for working in self._working.values():

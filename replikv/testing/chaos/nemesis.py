@@ -269,7 +269,7 @@ class Nemesis:
         return [node for node in self._nodes.of("running", "stopped", "down") if not node.leaving]
 
     async def _call(self, fault: str, node: Node, do: str, **arguments: Any) -> str | None:
-        """Send a command to a node and return the error name, None on success, or "" if there was no response."""
+        """Send a command to a node. Return None on success, the error name on failure, or "" if there is no reply."""
         error: str | None = ""
         try:
             with trio.move_on_after(_COMMAND_TIMEOUT_S):

@@ -15,7 +15,7 @@ from replikv.testing.proxy import Faults, TcpProxy, Welcome
 __all__ = ["Network"]
 
 ADDRESSES_PER_NODE: Final = 2
-"""The number of addresses per node. A node uses one address at a time, and nothing listens on the other."""
+"""The number of addresses per node. A node listens on only one of them at a time."""
 
 
 class Network:
@@ -83,7 +83,7 @@ class Network:
     # -- faults --------------------------------------------------------------------------------------------------------
 
     def inject(self, pairs: Iterable[tuple[str, str]], faults: Faults) -> None:
-        """Apply faults to the messages from the first node of each pair to the second."""
+        """For each (sender, receiver) pair, apply faults to the messages sent in that direction."""
         for one, other in pairs:
             self._faults[one, other] = faults
         self._apply()
@@ -94,7 +94,7 @@ class Network:
         self.inject([pair for a in one for b in others for pair in ((a, b), (b, a)) if a != b], Faults(drop=True))
 
     def welcome(self, pairs: Iterable[tuple[str, str]], welcome: Welcome) -> None:
-        """Reset the connections that the first node of each pair dialed to the second, and set how to handle new ones.
+        """For each (client, server) pair of nodes, reset the existing connections and set how new ones are handled.
 
         ``welcome`` determines whether new connections are served, held without a response, or refused.
         """

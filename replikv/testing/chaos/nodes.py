@@ -112,7 +112,7 @@ class Node:
             raise CommandError("ended", f"{self.node_id} is not running")
         self._commands += 1
         number = self._commands
-        with contextlib.suppress(BrokenPipeError):  # the line fits in the pipe buffer even if nothing reads it
+        with contextlib.suppress(BrokenPipeError):  # this never blocks, because the line fits in the pipe buffer
             self.process.stdin.write(json.dumps({"id": number, "do": do, **arguments}).encode() + b"\n")
             self.process.stdin.flush()
         while number not in self._answers:
@@ -159,12 +159,12 @@ class Nodes:
         self.failures: list[str] = []
         """Descriptions of unexpected process exits."""
         self.ends: list[dict[str, str]] = []
-        """Every process exit for which the process reported a reason."""
+        """The exit reasons that processes have reported, with one entry per exit."""
         self._nursery: trio.Nursery | None = None
         self._changed = trio.Event()
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
-        """Run the network until cancelled. Then kill every process and remove every disk."""
+        """Run the network until cancelled, then kill all processes and remove all disks."""
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
@@ -195,7 +195,7 @@ class Nodes:
 
     # -- processes -----------------------------------------------------------------------------------------------------
 
-    @trio.lowlevel.enable_ki_protection  # otherwise Ctrl-C could leave an unregistered process behind
+    @trio.lowlevel.enable_ki_protection  # otherwise Ctrl-C could leak a process that was started but not yet recorded
     async def start(self, node: Node, *, via: Iterable[str] = ()) -> None:
         """Start a node's process. A new node joins through the members in ``via``; initial members can omit it."""
         options = self._options

@@ -8,7 +8,7 @@ options.json               the run's options
 faults.jsonl               the injected faults, with timestamps
 NODE.log                   the log output of a node's processes
 NODE.START.calls           operations: one line before each call, and one with its response
-NODE.START.holds           how long holders were certain of holding their locks and leases
+NODE.START.holds           the periods in which holders were sure that they held a lock or lease
 NODE.START.gone            when watchers saw the deletion of lock and lease keys
 NODE.START.watches         watch streams (``replikv.testing.watch_validation``)
 final.json                 the final state of the peers
@@ -120,7 +120,7 @@ class Hold(NamedTuple):
     who: str
     entered: float
     believed: float
-    """The last time, on the holder's own clock, at which it was certain of holding the lock or lease."""
+    """The last time at which the holder was sure that it held the lock or lease, according to its own clock."""
 
 
 class Deletion(NamedTuple):

@@ -116,7 +116,7 @@ async def _settle(nodes: Nodes, options: Options) -> dict[str, Any]:
         node.disk.resume()
         nodes.resume(node)
     for node in nodes.of("down"):
-        await node.ended.wait()  # the nemesis may have been cancelled after a kill but before the process exited
+        await node.ended.wait()  # fault injection may have stopped before a killed process finished exiting
         await nodes.start(node)
     await _wait_healthy(nodes, options.calm_s)
     await _finish_removals(nodes, options.calm_s)
@@ -203,7 +203,7 @@ async def _finish_removals(nodes: Nodes, within_s: float) -> None:
 
 
 async def _wait_leases_expired(running: list[Node], within_s: float) -> dict[str, Any]:
-    """Wait until the leases of dead holders expire and all lock and lease keys are gone. Return each node's items."""
+    """Wait until all lock and lease keys are gone, including those of killed processes. Return each node's items."""
     left: list[str] = []
     with trio.move_on_after(within_s):
         while True:

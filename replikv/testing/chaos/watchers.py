@@ -62,7 +62,7 @@ class Watchers:
             await self._progress.wait()
 
     def _bookmark(self) -> int:
-        """Return the last revision that an earlier process of this node received in full."""
+        """Return the last revision that was fully received before this node's latest restart."""
         found = 0
         for start in range(self._start):
             path = self._directory / f"{self._node_id}.{start}.watches"

@@ -13,7 +13,7 @@ from replikv.testing.linearizability.history import read_history
 __all__ = ["main"]
 
 _EXIT_CODES: Final = {"ok": 0, "violation": 1, "unknown": 2}
-"""An unreadable file also results in exit code 2, which argparse uses for invalid arguments."""
+"""Maps each outcome to its exit code. An unreadable file also gives 2, argparse's code for invalid arguments."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

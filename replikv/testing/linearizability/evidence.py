@@ -14,8 +14,10 @@ from replikv.testing.linearizability.verdict import Verdict
 __all__ = ["describe"]
 
 _SHOWN_MAX: Final = 10
-"""How many operations to show from the end of the longest valid sequence that the search found. The cause of a
-violation is rarely further back, and the verdict contains the full list."""
+"""The number of operations to show. They are the last ones in the longest valid order that the search found.
+
+The cause of a violation is rarely further back, and the verdict contains the full list.
+"""
 
 
 def describe(partition: Partition, search: Search) -> Verdict:
