@@ -57,9 +57,9 @@ class Settings:
     request_timeout_s: float = 10.0
     """How long an operation waits for the cluster before it raises UnavailableError or OutcomeUnknownError."""
     founding_timeout_s: float = 9.0
-    """How long bootstrap waits for initial members that do not respond. After that, a majority bootstraps the cluster
-    without them, unless ``join=`` is also given. The timeout is halved if the member whose name sorts first responds.
-    """
+    """How long to wait for unresponsive initial members when bootstrapping a cluster. After this time, a majority
+    bootstraps the cluster without them, unless ``join=`` is also given. The wait is halved if the first member in name
+    order has responded."""
     shutdown_timeout_s: float = 2.0
     """The time limit for a graceful shutdown, which revokes leases, transfers leadership and flushes to disk."""
 
@@ -75,14 +75,15 @@ class Settings:
     learners, which support the same reads, puts and watches. Five voters survive the loss of two, and with more voters
     each put waits for more disks. dqlite defaults to 3 voters."""
     move_busy_leader: bool = True
-    """Whether to transfer leadership from a process with a CPU-bound application to a less busy voter. A leader chosen
-    with ``transfer_leadership`` is not moved."""
+    """Whether a leader whose application is CPU-bound transfers leadership to a less busy voter. This does not apply to
+    a leader that was chosen with ``transfer_leadership``."""
     voter_replace_after_s: float = 30.0
     """How long a voter can be unreachable before a caught-up learner is promoted to replace it. The default allows
     enough time for a restart or a deployment."""
     ephemeral_voter_replace_after_s: float = 3.0
-    """Like ``voter_replace_after_s``, but for ephemeral voters, which are more likely to be gone than restarting. The
-    default is shorter than the interval at which a rollout deletes pods."""
+    """Like ``voter_replace_after_s``, but for ephemeral voters. An unreachable ephemeral voter is more likely to be
+    gone for good than to be restarting. The default is shorter than the time between pod deletions in a rolling
+    update."""
     recover_quorum: bool = True
     """Whether an ephemeral cluster with ``expect=`` recovers from the newest surviving replica once a majority of its
     voters is permanently lost. Recovery may lose recent writes, and does not happen if any surviving peer has this set
@@ -96,8 +97,8 @@ class Settings:
 
     # -- size limits for proposals: value < command < entry < frame ----------------------------------------------------
     value_bytes_max: int = 1 * MIB
-    """The maximum size of an encoded value. etcd allows 1.5 MiB per request. replikv defaults to 1 MiB because a value
-    is processed in one uninterrupted step."""
+    """The maximum size of an encoded value. etcd allows 1.5 MiB per request. replikv defaults to 1 MiB because it
+    processes each value without yielding to other tasks."""
     key_bytes_max: int = 4 * KIB
     """The maximum size of a key, encoded as UTF-8."""
     command_bytes_max: int = 2 * MIB
@@ -148,13 +149,14 @@ class Settings:
     wal_segment_bytes: int = 16 * MIB
     """The size of a write-ahead log segment, which is zero-filled and synced before use. etcd uses 64 MB."""
     snapshot_log_bytes: int = 64 * MIB
-    """The log growth in bytes that triggers a snapshot. The growth must also exceed the size of the last snapshot."""
+    """How many bytes the log must grow by to trigger a snapshot. If the last snapshot was larger than this, its size is
+    used as the threshold instead."""
     snapshot_log_entries: int = 50_000
     """The number of new log entries that triggers a snapshot. etcd 3.6 uses 10,000, with one command per entry, whereas
     a replikv entry can hold hundreds of commands."""
     trailing_entries: int = 5_000
-    """The number of entries to retain before a snapshot's index, so that a follower that was briefly offline can catch
-    up without a snapshot. etcd also uses 5,000."""
+    """The number of entries to keep in the log even though a snapshot covers them. They let a follower that was briefly
+    offline catch up without being sent a snapshot. etcd also uses 5,000."""
     trailing_bytes: int = 16 * MIB
     """The maximum total size of the entries retained by ``trailing_entries``."""
     snapshot_chunk_bytes: int = 64 * KIB
@@ -277,11 +279,11 @@ class Settings:
 
     @property
     def request_budget_s(self) -> float:
-        """The time from a call to its deadline.
+        """The time between the start of a call and its deadline.
 
-        Deadlines are checked once per tick, so this is one tick less than ``request_timeout_s``, which ensures that the
-        caller gets its error within that timeout.
+        This is one tick less than ``request_timeout_s``. Deadlines are checked only once per tick, so the margin
+        ensures that the caller gets its error within that timeout.
         """
         return self.request_timeout_s - self.heartbeat_interval_s
 
-    patience_s = request_budget_s  # the released name
+    patience_s = request_budget_s  # an alias, because earlier releases used this name

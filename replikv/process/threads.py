@@ -37,7 +37,10 @@ THREAD_RETRY_S: Final = 0.05
 
 PAUSE_EVERY_S: Final = 0.001
 PAUSE_S: Final = 0.00005
-"""How often and for how long a busy event loop sleeps to let threads run. This costs less than 10% of its time."""
+"""The interval and duration of the pauses that let threads run while the event loop is busy.
+
+The pauses take less than 10% of the loop's time.
+"""
 
 _limiter: Final = trio.lowlevel.RunVar[trio.CapacityLimiter]("replikv's threads")
 
@@ -118,9 +121,9 @@ async def try_in_thread(
     abandon_on_cancel: bool = False,
     has_work: Callable[[], bool] = lambda: True,
 ) -> T:
-    """Run a potentially long call like :func:`run_in_thread`, but raise NoThreadError if no thread can be started.
+    """Like :func:`run_in_thread`, but for a potentially slow call. Raise NoThreadError if no thread can be started.
 
-    For a call that mostly waits, ``has_work`` reports whether the thread currently has work to do.
+    If the call spends most of its time waiting, pass a ``has_work`` callback that returns whether it has work to do.
     """
     deadline = trio.current_time() + THREAD_WAIT_S
     while True:

@@ -45,10 +45,16 @@ from replikv.raft.stable import StableStorage
 __all__ = ["Config", "ProposalDroppedError", "Raft"]
 
 TERMS_AHEAD_MAX = 1 << 32
-"""The largest accepted term jump, enough for one election per second for 136 years. Larger jumps mean corrupt data."""
+"""The largest term increase that a node accepts from a message. A larger one indicates corrupt data.
+
+At one election per second, the term would take 136 years to grow by this much.
+"""
 
 READ_HOPS_MAX = 3
-"""The hop limit for a forwarded read. Requester to old leader to new leader is two hops; more indicates a loop."""
+"""The maximum number of hops for a forwarded read.
+
+A read that goes from the requester to an old leader and then to the new leader takes two. More hops indicate a loop.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,7 +63,10 @@ class Config:
 
     node_id: str
     election_ticks: int = 10
-    """The minimum election timeout, which is randomized up to twice this value. Leaders send heartbeats every tick."""
+    """The minimum election timeout. The actual timeout is random, between one and two times this value.
+
+    Leaders send heartbeats every tick.
+    """
     pre_vote: bool = False
     """Whether to hold a pre-vote before campaigning, so that an isolated node does not bump its term (thesis 9.6)."""
     check_quorum: bool = False
@@ -73,9 +82,9 @@ class Config:
     ReadIndex if the time is unknown or the leader holds no lease."""
     message_bytes_max: int | None = None
     entry_bytes_max: int | None = None
-    """The maximum size of an already applied entry that is sent to followers.
+    """The size limit for sending a follower an entry that this node has already applied.
 
-    A follower that needs a larger entry is sent a snapshot instead.
+    If a follower needs an applied entry that is larger than this, it is sent a snapshot instead.
     """
     uncommitted_bytes_max: int | None = None
     piggyback_commit: bool = False
@@ -138,8 +147,9 @@ class Raft:
         # A commit index that takes effect only once it is on disk. See replication.maybe_commit.
         self.commit_to_save = 0
 
-        # Set by the runtime while a backup may still need restoring, to stop this node from campaigning with an empty
-        # log. Cleared by a vote request from a candidate with an empty log, which shows there is nothing to restore.
+        # Whether this node must not campaign while its log is empty. The runtime sets this while the cluster may still
+        # have to be restored from a backup. It is cleared when a candidate with an empty log requests a vote, because
+        # that shows that there is nothing to restore.
         self.awaits_log = False
 
         self.role = Role.FOLLOWER
@@ -151,12 +161,14 @@ class Raft:
         # Ticks since this node last replied to any leader. That leader may hold a read lease based on the reply, so a
         # new term does not reset the counter. After a restart, the node assumes that it has only just replied.
         self.leader_contact_elapsed = 0
-        # Fast failover state (see failover.py): the current term's leader if its process appears to have exited, the
-        # ticks since that was reported, and the last pre-vote request ignored during this tick.
+        # State for fast failover (see failover.py):
+        # - the current term's leader, if its process appears to have exited
+        # - the number of ticks since that exit was reported
+        # - the last pre-vote request that this node ignored during the current tick
         self.suspected_leader = NO_NODE
         self.suspected_ticks = 0
         self.ignored_request: RequestVote | None = None
-        # The (term, index) up to which this node has acknowledged entries since the last tick.
+        # The (term, index) of the latest acknowledgement that this node has sent since the last tick.
         self.acknowledged = (0, 0)
         # The time of the current input, in ticks of the runtime's clock, or None if unknown.
         self.now: float | None = None
@@ -186,7 +198,7 @@ class Raft:
         self.lease = ReadLease(config.election_ticks)
         # Whether the latest commit index still has to be sent to the followers.
         self.commit_unsent = False
-        # If some member cannot use the latest snapshot, the minimum index that a new snapshot must have. Otherwise 0.
+        # The minimum index for a new snapshot, if a member cannot use the latest one. 0 if no new snapshot is needed.
         self.snapshot_wanted_index = 0
 
         self.become_follower(self.term, NO_NODE)
@@ -223,7 +235,10 @@ class Raft:
         self.vote = self.id
 
     def become_leader(self) -> None:
-        """Become leader and append a no-op, since older entries commit only via a current-term entry (paper 5.4.2)."""
+        """Become leader and append a no-op entry.
+
+        Entries from earlier terms cannot be committed until an entry from the current term is (paper 5.4.2).
+        """
         self._enter(Role.LEADER, self.term)
         self.leader = self.id
         progress = self.tracker.progress[self.id]
@@ -306,7 +321,7 @@ class Raft:
             return
         self.log.commit_to(index)
         if self.role is Role.LEADER:
-            replication.maybe_commit(self)  # for acknowledgements that arrived during the write
+            replication.maybe_commit(self)  # more acknowledgements may have arrived during the write
             leader.on_commit_advanced(self)
 
     # -- messages ------------------------------------------------------------------------------------------------------
@@ -341,8 +356,8 @@ class Raft:
         if message.term > self.term:
             return self._handle_newer_term(message)
         if isinstance(message, AppendEntries | Heartbeat | InstallSnapshot):
-            # Messages from a stale leader are ignored, but the reply informs that leader of the newer term. Without it,
-            # a node whose term is higher than its leader's could neither follow nor become leader.
+            # Ignore a message from a stale leader, but reply so that it learns of the newer term. Otherwise, a node
+            # whose term is higher than the leader's could neither follow that leader nor be elected itself.
             if self.config.check_quorum or self.config.pre_vote:
                 self.send(AppendEntriesResponse(to=message.sender))
         elif isinstance(message, RequestVote) and message.pre_vote:
@@ -401,9 +416,9 @@ class Raft:
     def _handle_append(self, message: AppendEntries) -> None:
         response = AppendEntriesResponse(to=message.sender)
         if message.previous_index < self.log.committed:
-            # Committed entries must match the leader's, so reply with a match up to the commit index. A mismatch means
-            # that a member voted or acknowledged after losing its state. The logs have then diverged, and this node
-            # cannot tell which one is correct.
+            # Committed entries must match the leader's, so reply that the logs match up to the commit index. If they
+            # differ, some member must have voted or acknowledged entries after losing its state. In that case the logs
+            # have diverged, and this node cannot tell which one is correct.
             self._check_committed(message)
             response.index = self.log.committed
         else:
@@ -411,8 +426,8 @@ class Raft:
             if last is not None:
                 response.index = last
             else:
-                # Give the leader a hint: the last possible match is this log's highest index whose term is at most
-                # previous_term, because the leader's entries up to previous_index have no higher term.
+                # Tell the leader the last index at which the logs could match. None of the leader's entries up to
+                # previous_index has a term above previous_term, so skip the local entries that do.
                 hint = min(message.previous_index, self.log.last_index())
                 response.index, response.reject = message.previous_index, True
                 response.hint_index, response.hint_term = self.log.find_conflict_by_term(hint, message.previous_term)
@@ -478,7 +493,10 @@ class Raft:
         return self.forward_read(ReadIndex(to=self.leader, sender=self.id, context=context))
 
     def forward_read(self, message: ReadIndex) -> bool:
-        """Forward a read to the leader, keeping its sender. Return False if there is no leader or too many hops."""
+        """Forward a read to the leader, preserving the original sender.
+
+        Return False if no leader is known, or if the read has reached the hop limit.
+        """
         if self.leader == NO_NODE or message.hops >= READ_HOPS_MAX:
             return False
         self.send(ReadIndex(to=self.leader, sender=message.sender, context=message.context, hops=message.hops + 1))

@@ -27,7 +27,10 @@ def promotable(raft: Raft) -> bool:
 
 
 def lacks_log(raft: Raft) -> bool:
-    """Return whether the node's empty log prevents it from campaigning. See ``Raft.awaits_log``."""
+    """Return whether the node must not campaign because its log is empty and a backup may still have to be restored.
+
+    See ``Raft.awaits_log``.
+    """
     return raft.awaits_log and raft.log.last_index() == 0
 
 
@@ -136,16 +139,19 @@ def handle_request(raft: Raft, message: RequestVote) -> None:
 def _learn_commit(raft: Raft, message: RequestVote | RequestVoteResponse) -> bool:
     """Adopt a candidate's or voter's commit index if the log has that entry. Return whether the commit index advanced.
 
-    The members that an entry removes or demotes may be the only ones that know the entry is committed. They do not
+    When an entry removes or demotes members, those members may be the only ones that know it is committed. They do not
     campaign, and they may reject every candidate because their own logs are longer. Other removed members may have shut
-    down. The commit index in vote messages tells the remaining voters that the change is committed, so that they no
-    longer need those members' votes. raft-rs calls this "commit by vote".
+    down. Vote messages therefore carry the commit index. It tells the remaining voters that the change is committed, so
+    that they no longer need those members' votes. raft-rs calls this "commit by vote".
     """
     return raft.role is not Role.LEADER and raft.log.maybe_commit(message.commit, message.commit_term)
 
 
 def report_commit(raft: Raft, index: int, term: int) -> None:
-    """Like :func:`_learn_commit`, for a commit index from a former member that no longer answers vote requests."""
+    """Adopt a commit index reported by a former member that no longer answers vote requests.
+
+    See :func:`_learn_commit` for the reason.
+    """
     if raft.role is not Role.LEADER and raft.log.maybe_commit(index, term) and raft.role is not Role.FOLLOWER:
         raft.become_follower(raft.term, NO_NODE)  # an unapplied change may alter the set of voters
 

@@ -71,5 +71,5 @@ def tick(raft: Raft) -> None:
 
 
 def _campaign_rank(raft: Raft, node_id: str) -> int:
-    """Return the number of voters that campaign before ``node_id``."""
+    """Return the number of voters that are ahead of ``node_id`` in the order in which they campaign."""
     return len([voter for voter in raft.tracker.voters() if voter < node_id and voter != raft.suspected_leader])

@@ -96,11 +96,13 @@ class Invariants:
         self._committed_index = 0
         # Maps a pending read's (node id, context) to the highest commit index when the read started.
         self._reads: dict[tuple[str, int], int] = {}
-        # Maps (leader, follower) to the term, match index and follower observation from the last successful check.
+        # Maps (leader, follower) to the inputs of the last successful check: the term, the match index and the
+        # follower's observed state.
         self._verified_matches: dict[tuple[str, str], tuple[int, int, _Observation]] = {}
         # Maps (leader, member) to the member's progress and its highest match index so far.
         self._matches: dict[tuple[str, str], tuple[Progress, int]] = {}
-        # Maps the index of each change, and of the first snapshot, to the membership from that index on.
+        # Maps a log index to the membership that takes effect there. There is one item for each membership change, and
+        # one for the first snapshot.
         self._memberships: dict[int, Membership] = {}
         # Maps each node id to the index of the first entry that records the node's address.
         self._address_indexes: dict[str, int] = {}
@@ -237,7 +239,7 @@ class Invariants:
         if raft.term < self._sent_term.get(raft.id, 0):
             _violated(
                 "durable before sent",
-                f"{raft.id} starts in term {raft.term}, but has sent term {self._sent_term[raft.id]}",
+                f"{raft.id} starts in term {raft.term}, but earlier sent a message in term {self._sent_term[raft.id]}",
             )
         recorded_vote = self._votes.get((raft.id, raft.term))
         if recorded_vote is not None and recorded_vote != raft.vote:
@@ -299,7 +301,8 @@ class Invariants:
         if seen is not None and seen.first < first:
             del known[: first - seen.first]
         del known[last + 1 - first :]
-        # Go back to the last unchanged entry. Everything before it was checked (by induction over log matching).
+        # Go back to the last unchanged entry. By the Log Matching property, the entries before it are also unchanged,
+        # so they have already been checked.
         while known and log.term(first + len(known) - 1) != known[-1]:
             known.pop()
         index = first + len(known)
@@ -310,12 +313,13 @@ class Invariants:
             if other != mine:
                 _violated(
                     "log matching",
-                    f"{raft.id} has an entry {entry.index} of term {entry.term} after one of term {previous_term}; in"
-                    f" another log the entry differs, or follows one of term {other[0]}",
+                    f"on {raft.id}, entry {entry.index} (term {entry.term}) follows an entry from term {previous_term};"
+                    f" in another log, that entry either differs or follows an entry from term {other[0]}",
                 )
             if entry.term < previous_term or entry.term > raft.term:
                 _violated(
-                    "log matching", f"{raft.id}, in term {raft.term}, has term {entry.term} after {previous_term}"
+                    "log matching",
+                    f"{raft.id} is in term {raft.term}, and its log has term {entry.term} after term {previous_term}",
                 )
             if entry.kind == EntryKind.MEMBERSHIP and raft.role is Role.LEADER and entry.term == raft.term:
                 _check_one_change_at_a_time(raft, entry.index)
@@ -358,7 +362,7 @@ class Invariants:
                 )
 
     def _check_progress(self, raft: Raft) -> None:
-        """Check the progress that the leader tracks for each member in the same term."""
+        """Check the leader's record of each member's progress, comparing it with members that are in the same term."""
         leader, term, seen, verified = raft.id, raft.term, self._seen, self._verified_matches
         for node_id, progress in raft.tracker.progress.items():
             match = progress.match
@@ -405,7 +409,7 @@ class Invariants:
         before = max((known for known in self._memberships if known <= index), default=None)
         if before is None:
             self._memberships[index] = membership
-        elif not self.is_membership_at(index, membership):  # a snapshot repeats the last change's membership
+        elif not self.is_membership_at(index, membership):  # a snapshot has the same membership as the last change
             if before == index or max(self._memberships) > index:
                 _violated(
                     "one configuration", f"{raft.id} has {membership} as of entry {index}, but other nodes disagree"

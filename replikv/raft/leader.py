@@ -115,7 +115,10 @@ def propose(raft: Raft, data: bytes, kind: EntryKind) -> int:
 
 
 def reduce_uncommitted(raft: Raft, entries: Sequence[Entry]) -> None:
-    """Subtract applied entries from the uncommitted bytes. Entries from before the election were never counted."""
+    """Subtract the size of newly applied entries from ``uncommitted_bytes``.
+
+    Entries from before this leader's election are skipped, because they were never added to that total.
+    """
     applied = sum([len(entry.data) for entry in entries if entry.index > raft.election_index])
     raft.uncommitted_bytes = max(0, raft.uncommitted_bytes - applied)
 
@@ -124,8 +127,8 @@ def reduce_uncommitted(raft: Raft, entries: Sequence[Entry]) -> None:
 
 
 def _handle_reject(raft: Raft, progress: Progress, message: AppendEntriesResponse) -> None:
-    # The logs cannot match above hint_index, or at any entry of the leader's whose term is higher than hint_term.
-    # Skipping those entries means at most one probe for each term in which the logs differ (paper, end of 5.3).
+    # The logs cannot match above hint_index, or wherever the leader's entry has a term above hint_term. By skipping
+    # those entries, the leader needs at most one probe for each term in which the logs differ (paper, end of 5.3).
     next_probe = message.hint_index
     if message.hint_term > 0:
         next_probe, _ = raft.log.find_conflict_by_term(message.hint_index, message.hint_term)
@@ -163,7 +166,8 @@ def _handle_acknowledgement(raft: Raft, progress: Progress, message: AppendEntri
         progress.become_replicate()
     elif progress.state is ProgressState.REPLICATE:
         progress.inflights.free_le(message.index)
-    # Acknowledging entries that are already committed, as the slowest follower does, cannot advance the commit index.
+    # The slowest follower usually acknowledges entries that are already committed. That cannot advance the commit
+    # index, so skip the quorum calculation.
     committed = message.index > raft.log.committed and replication.maybe_commit(raft)
     if committed:
         on_commit_advanced(raft)

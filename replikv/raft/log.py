@@ -77,7 +77,7 @@ class RaftLog:
         """
         unstable = self.unstable
         if index < unstable.offset and unstable.snapshot is None:
-            return self.storage.term(index)  # it raises the same errors
+            return self.storage.term(index)  # the storage raises the same errors as this method
         term = unstable.term(index)
         if term is not None:
             return term
@@ -231,7 +231,9 @@ class RaftLog:
         return [] if low > last_index else self.slice(low, last_index + 1, bytes_max)
 
     def slice(self, low: int, high: int, bytes_max: int | None = None) -> list[Entry]:
-        """Return the entries in [low, high), limited to a total ``size`` of ``bytes_max`` but always at least one.
+        """Return the entries in [low, high), stopping before their total ``size`` exceeds ``bytes_max``.
+
+        The first entry is returned even if it exceeds the limit.
 
         Raises CompactedIndexError for ``low < first_index()``, InternalError for invalid bounds.
         """
@@ -262,7 +264,10 @@ class RaftLog:
             low += len(page)
 
     def changes_membership(self, low: int, high: int) -> bool:
-        """Return whether [low, high] contains a membership change. Compacted entries, already applied, are skipped."""
+        """Return whether the entries in [low, high) include a membership change.
+
+        Compacted entries are skipped, because they have already been applied.
+        """
         found = False
 
         def visit(entries: list[Entry]) -> bool:

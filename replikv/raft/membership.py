@@ -131,7 +131,7 @@ class Transition(enum.StrEnum):
     """How a change takes effect (etcd's ConfChangeV2)."""
 
     AUTO = "auto"
-    """A simple change if at most one voter changes, and otherwise the same as JOINT_IMPLICIT."""
+    """Use a simple change if at most one voter changes. Otherwise, behave like JOINT_IMPLICIT."""
     JOINT_IMPLICIT = "joint-implicit"
     """A joint configuration that the leader leaves automatically."""
     JOINT_EXPLICIT = "joint-explicit"
@@ -189,7 +189,10 @@ class MembershipChange:
         )
 
     def updated(self, membership: Membership, index: int) -> Membership:
-        """Return the membership with this entry's UPDATE changes applied at ``index``, skipping removed members."""
+        """Return ``membership`` with this entry's UPDATE changes applied. ``index`` is the entry's log index.
+
+        Updates to members that have been removed are ignored.
+        """
         records: dict[str, MemberRecord] = {}
         for change in self.changes:
             record = records.get(change.node_id, membership.members.get(change.node_id))

@@ -90,7 +90,7 @@ class RequestVoteResponse(Message):
 
 @dataclasses.dataclass(slots=True, kw_only=True)
 class Heartbeat(Message):
-    """An AppendEntries without entries and without a log position, so that it never conflicts.
+    """A heartbeat. Unlike AppendEntries, it has no entries or log position, so it cannot conflict with the log.
 
     ``commit`` never exceeds the index at which the logs are known to match. ``read_position`` is the latest position in
     the leader's read queue when the heartbeat was sent (thesis 6.4).
@@ -102,7 +102,7 @@ class Heartbeat(Message):
 
 @dataclasses.dataclass(slots=True, kw_only=True)
 class HeartbeatResponse(Message):
-    """Confirmation that the sender still follows the leader. It covers every read up to ``read_position``."""
+    """Confirmation that the sender still follows the leader. It confirms all queued reads up to ``read_position``."""
 
     read_position: int = 0
 

@@ -112,7 +112,10 @@ class RawNode:
         return self.raft.transfer_leadership(to)
 
     def successor(self, unreachable: Collection[str] = ()) -> str:
-        """Return the best voter to transfer leadership to, or NO_NODE if there is none or this is not the leader."""
+        """Return the best voter to transfer leadership to.
+
+        Return NO_NODE if there is no such voter, or if this node is not the leader.
+        """
         return transfer.successor(self.raft, unreachable) if self.raft.role is Role.LEADER else NO_NODE
 
     def set_time(self, now: float) -> None:
@@ -131,7 +134,7 @@ class RawNode:
         return self.raft.read_index(context)
 
     def commit_as_sole_voter(self) -> None:
-        """Commit the durable log without waiting to be elected, if this node is the only voter."""
+        """If this node is the only voter, commit its durable entries without waiting for an election."""
         self.raft.commit_as_sole_voter()
 
     def save_commit(self) -> None:
@@ -160,7 +163,7 @@ class RawNode:
         failover.report_down(self.raft, node_id)
 
     def report_commit(self, index: int, term: int) -> None:
-        """Report that, according to a peer in this cluster, the entry with this index and term is committed."""
+        """Tell the core that another peer in this cluster reports the entry at (index, term) as committed."""
         elections.report_commit(self.raft, index, term)
 
     def report_snapshot(self, node_id: str, *, failed: bool) -> None:

@@ -17,7 +17,7 @@ class ProgressState(enum.Enum):
     """How entries are sent to a member."""
 
     PROBE = "probe"
-    """The match point is unknown. Send one message, then wait for a response to it or to a heartbeat."""
+    """It is not known where the logs match. Send one message, then wait for its response or a heartbeat response."""
     REPLICATE = "replicate"
     """The logs match. Pipeline messages without waiting for responses, up to the window size (thesis 10.2.1)."""
     SNAPSHOT = "snapshot"
@@ -130,7 +130,9 @@ class Progress:
         return True
 
     def maybe_decrease_to(self, rejected: int, hint: int) -> bool:
-        """Handle a rejection at ``rejected``, with a possible match at ``hint``. Return whether ``next`` was updated.
+        """Handle a rejected AppendEntries, and return whether ``next`` was updated.
+
+        ``rejected`` is the index at which the logs do not match, and ``hint`` is an index at which they might.
 
         A rejection that contradicts more recent information is stale, and is ignored.
         """

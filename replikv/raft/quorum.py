@@ -21,7 +21,10 @@ __all__ = [
 ]
 
 UNCONSTRAINED_INDEX: Final = 2**63 - 1
-"""The acknowledged index for an empty set of voters, chosen so as not to limit the other half of a joint quorum."""
+"""The index that an empty set of voters is considered to have acknowledged.
+
+It is so large that the other half of a joint configuration always determines the result.
+"""
 
 
 class VoteResult(enum.Enum):
@@ -37,7 +40,8 @@ def committed_index(voters: Collection[str], match: Mapping[str, int]) -> int:
     if not voters:
         return UNCONSTRAINED_INDEX
     acknowledged = sorted([match.get(voter, 0) for voter in voters])
-    # The len // 2 + 1 highest indexes form a majority, and each of those voters has acknowledged the lowest of them.
+    # The len // 2 + 1 voters with the highest indexes form a majority. All of them have acknowledged the lowest index
+    # in that group.
     return acknowledged[(len(acknowledged) - 1) // 2]
 
 

@@ -73,22 +73,22 @@ class ReadQueue:
         # The (requester, context) of reads that arrived before the leader committed an entry in its term, oldest first.
         # Until then, its commit index may be behind what an earlier leader acknowledged (thesis 6.4, step 1).
         self.postponed: deque[tuple[str, int]] = deque()
-        # Maps each node id to the highest position that the node has acknowledged. Values never decrease.
+        # Maps each node id to the highest queue position that the node has acknowledged. Values never decrease.
         self.acknowledged: dict[str, int] = {}
 
     def add(self, commit: int, requester: str, context: int) -> int:
-        """Queue a read at the given commit index and return its position."""
+        """Queue a read, to be served at the given commit index, and return its position in the queue."""
         self.position += 1
         self.pending.append(PendingRead(self.position, commit, requester, context))
         return self.position
 
     def acknowledge(self, node_id: str, position: int) -> None:
-        """Record that the node responded to a heartbeat that carried this position."""
+        """Record that the node responded to a heartbeat that carried the given read queue position."""
         if position > self.acknowledged.get(node_id, 0):
             self.acknowledged[node_id] = position
 
     def confirmed(self, position: int) -> list[PendingRead]:
-        """Remove and return the reads up to ``position``, which a majority has confirmed."""
+        """Remove and return the reads that a majority has confirmed, which are those up to queue ``position``."""
         ready = []
         while self.pending and self.pending[0].position <= position:
             ready.append(self.pending.popleft())
@@ -120,16 +120,16 @@ class ReadLease:
         self._rounds: deque[tuple[int, float]] = deque(maxlen=ROUNDS_MAX)
         self.expires = -math.inf
         """The time until which no other leader can be elected. Only :meth:`revoke` moves it backwards."""
-        # Whether the leader has sent TimeoutNow. The recipient's campaign overrides the other members' promises, and
-        # the leader cannot tell when that campaign will start.
+        # Whether the leader has sent TimeoutNow. Members vote for its recipient even if they have promised not to vote,
+        # and the leader cannot tell when that election will start.
         self._disabled = False
 
     def sent(self, position: int, now: float) -> None:
-        """Record a heartbeat round that is sent no earlier than ``now``."""
+        """Record that a round of heartbeats is being sent. ``now`` must not be later than the actual send time."""
         self._rounds.append((position, now))
 
     def confirm(self, position: int) -> None:
-        """Extend the lease, now that a majority has responded to the round at this position."""
+        """Extend the lease, now that a majority has responded to the heartbeat round identified by ``position``."""
         while self._rounds and self._rounds[0][0] <= position:
             _, sent = self._rounds.popleft()
             self.expires = max(self.expires, sent + self._ticks)
@@ -192,7 +192,7 @@ def quorum_changed(raft: Raft) -> None:
 
 
 def acknowledge(raft: Raft, node_id: str, position: int) -> None:
-    """Handle a follower's response to a heartbeat from this leader that carried ``position``."""
+    """Handle a follower's heartbeat response. ``position`` is the read queue position that this leader had sent."""
     raft.reads.acknowledge(node_id, position)
     if raft.config.read_lease:
         raft.lease.confirm(_confirmed_position(raft))

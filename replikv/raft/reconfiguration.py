@@ -77,7 +77,7 @@ def apply(raft: Raft, entry: Entry) -> Membership:
 
 
 def _on_members_changed(raft: Raft) -> None:
-    """Commit whatever the new quorum allows, and send entries to new members without waiting for the next proposal."""
+    """Commit any entries that now have a quorum, and send entries to new members without waiting for a proposal."""
     if replication.maybe_commit(raft):
         replication.broadcast_append(raft)
     else:

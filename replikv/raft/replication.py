@@ -186,7 +186,7 @@ def _send_snapshot(raft: Raft, node_id: str, progress: Progress) -> bool:
     if snapshot.index == 0:
         raise InternalError(f"{node_id} needs entry {progress.next}, which was compacted without a snapshot")
     if node_id not in snapshot.membership.ids:
-        # The snapshot predates the node's membership, so the node would reject it. Request a new snapshot.
+        # The snapshot was taken before the node joined, so the node would reject it. Request a new snapshot.
         raft.snapshot_wanted_index = max(raft.membership_index, snapshot.index + 1)
         return False
     progress.become_snapshot(snapshot.index)

@@ -63,7 +63,10 @@ TRANSITIONS: Final[Mapping[Role, Mapping[Role, str]]] = MappingProxyType(
         },
     }
 )
-"""The condition for each transition, keyed by old and then new role. A test renders it in ``docs/architecture.md``."""
+"""The condition for each role transition, as ``TRANSITIONS[old_role][new_role]``.
+
+A test renders this table for ``docs/architecture.md``.
+"""
 
 
 def check_transition(before: Role, after: Role) -> None:

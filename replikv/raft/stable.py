@@ -19,11 +19,11 @@ __all__ = ["CompactedIndexError", "MemoryStorage", "StableStorage", "Unavailable
 
 
 class CompactedIndexError(Exception):
-    """The index is before the first one in storage. Internal to the core and its storage."""
+    """The requested index precedes the first index in storage. Only the core and its storage see this exception."""
 
 
 class UnavailableIndexError(Exception):
-    """The index is after the last one in storage. Internal to the core and its storage."""
+    """The requested index is past the last index in storage. Only the core and its storage see this exception."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -58,7 +58,9 @@ class StableStorage(Protocol):
         ...
 
     def entries(self, low: int, high: int, bytes_max: int | None = None) -> list[Entry]:
-        """Return the entries in [low, high), limited to a total ``size`` of ``bytes_max`` but always at least one.
+        """Return the entries in [low, high), stopping before their total ``size`` exceeds ``bytes_max``.
+
+        The first entry is returned even if it exceeds the limit.
 
         Raises CompactedIndexError for ``low < first_index()``, UnavailableIndexError for ``high > last_index() + 1``.
         """
@@ -139,7 +141,7 @@ class MemoryStorage:
             raise UnavailableIndexError(high)
         start, stop = low - self._base_index - 1, high - self._base_index - 1
         if bytes_max is not None:
-            # Avoid limit_size, which would mean copying a slow follower's entire backlog for every page.
+            # Using limit_size here would copy a slow follower's entire backlog for every batch of entries.
             total = 0
             for position in range(start, stop):
                 total += self._entries[position].size

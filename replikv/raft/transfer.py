@@ -46,7 +46,8 @@ def send_timeout_now(raft: Raft) -> bool:
     progress = raft.tracker.progress.get(raft.transferee)
     if progress is None or progress.match != raft.log.last_index():
         return False
-    # As soon as this message arrives, votes for the successor can break the promises that the lease relies on.
+    # The lease relies on the members' promise not to vote. Once TimeoutNow arrives, they may vote for the successor
+    # despite that promise.
     raft.lease.disable()
     raft.send(TimeoutNow(to=raft.transferee))
     return True

@@ -28,8 +28,8 @@ class Unstable:
         self.snapshot_in_progress = False
         # entries[i] has index offset + i.
         self.entries: list[Entry] = []
-        # The index after the last durable entry, or after the snapshot if there is one. If it is at or below the last
-        # index in storage, these entries replace the stored ones from offset on.
+        # The index that follows the last durable entry, or that follows the snapshot if there is one. If storage
+        # already has entries at or after this index, self.entries replaces them.
         self.offset = offset
         # The first index not yet passed to the writer: offset <= offset_in_progress <= offset + len(entries).
         self.offset_in_progress = offset
