@@ -136,7 +136,7 @@ class StorageSuite(abc.ABC):
         assert storage.image.hard_state == HardState()
 
     def test_a_write_of_nothing_is_taken(self, storage: Storage) -> None:
-        """An empty write is valid, because a peer may submit one purely for ordering."""
+        """An empty write is valid, because a peer may submit one just to keep its operations in order."""
         write(storage, Write(), Write())
         assert held(storage) == []
 
@@ -162,7 +162,7 @@ class StorageSuite(abc.ABC):
             assert tuple(content) == chunks
 
     def test_newest_snapshot_is_opened(self, storage: Storage) -> None:
-        """``open_snapshot`` returns the newest snapshot, even if an older one is recent enough.
+        """``open_snapshot`` returns the newest snapshot, even if an older one also covers the requested index.
 
         Requesting an index beyond the newest snapshot is an error.
         """
@@ -292,7 +292,10 @@ class DurableStorageSuite(StorageSuite):
             assert held(again) == expected
 
     def test_log_goes_on_behind_a_snapshot(self, storage: Storage, tmp_path: Path) -> None:
-        """After a restart, the log starts after the newest snapshot, and the commit index covers that snapshot."""
+        """After a restart, the log begins where the newest snapshot ends.
+
+        The commit index is at least the index of that snapshot.
+        """
         write(storage, Write(entries=entries(1, 6), hard_state=HardState(1, "a", 2)))
         take_snapshot(storage, SnapshotMetadata(4, 1, MEMBERSHIP), b"state")
         storage.release(4)

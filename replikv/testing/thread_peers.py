@@ -91,11 +91,11 @@ class _WrappedPeers(Mapping[str, ClusterT], Generic[ClusterT, ContextT]):
 
     @abc.abstractmethod
     def _wrap_cluster(self, cluster: replikv.Cluster) -> ClusterT:
-        """Wrap a trio Cluster in this class's API."""
+        """Wrap a trio Cluster for the API (blocking or asyncio) that this class exposes."""
 
     @abc.abstractmethod
     def _wrap_context(self, manager: Callable[[], AbstractAsyncContextManager[None]]) -> ContextT:
-        """Wrap a trio context manager in this class's API."""
+        """Wrap a trio context manager for the API (blocking or asyncio) that this class exposes."""
 
 
 class ThreadPeers(_WrappedPeers[blocking.Cluster, AbstractContextManager[None]]):

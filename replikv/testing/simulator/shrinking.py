@@ -1,4 +1,7 @@
-"""Shrink a failing run to fewer faults, fewer clients and less time, while the same invariant is still violated."""
+"""Simplifies a failing run by reducing its faults, clients and duration.
+
+The simplified run must still violate the same invariant.
+"""
 
 from __future__ import annotations
 
@@ -10,13 +13,16 @@ from replikv.testing.simulator.simulation import Report, run
 __all__ = ["shrink"]
 
 RUNS_MAX = 150
-"""The maximum number of runs per call to ``shrink``. Candidates count toward it whether or not they fail."""
+"""The maximum number of simulation runs per call to ``shrink``, counting both passing and failing runs."""
 
 
 def shrink(
     report: Report, *, runs_max: int = RUNS_MAX, report_progress: Callable[[Options], None] | None = None
 ) -> Report:
-    """Return the report of the simplest run that a greedy, deterministic search finds to violate the same invariant."""
+    """Search for the simplest run that violates the same invariant as ``report``, and return that run's report.
+
+    The search is greedy and deterministic.
+    """
     runs = 0
     smaller = True
     while smaller and runs < runs_max:

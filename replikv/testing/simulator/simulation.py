@@ -50,7 +50,10 @@ from replikv.testing.watch_validation import WatchStream, validate
 __all__ = ["EVERYTHING", "Report", "Simulation", "run"]
 
 EVERYTHING: Final = "everything"
-"""The name of the reference stream of all changes to all keys, which is produced by the oracle instead of a process."""
+"""The name of the reference stream, which contains every change to every key.
+
+The simulator's oracle produces this stream, not a simulated process.
+"""
 
 _CHECK_S: Final = 60.0
 """The wall-clock time limit for each linearizability check. Nothing else in a run depends on the wall clock."""
@@ -59,9 +62,9 @@ _QUIET_S: Final = 1.5
 _PENDING_EVENTS_MAX: Final = 200_000
 """The maximum number of pending events.
 
-If frames multiplied without bound, simulated time would barely advance and the run would never finish. A correct leader
-can reach 256 * 256 frames per follower, because when frames are reordered, each response to a full window may trigger
-another full window.
+Without this limit, a bug that multiplies frames would keep simulated time from advancing, and the run would never
+finish. The limit is high because even a correct leader can have 256 * 256 frames in flight per follower: when frames
+are reordered, each response to a full window of frames may trigger another full window.
 """
 
 
@@ -89,7 +92,10 @@ class Report:
     effects.
     """
     streams: list[WatchStream]
-    """Every watcher's streams, plus the reference stream EVERYTHING with the changes that all replicas agree on."""
+    """The event streams of all watchers, plus a reference stream named EVERYTHING.
+
+    The reference stream contains the changes that all replicas agree on.
+    """
 
     @property
     def kind(self) -> str | None:
@@ -141,7 +147,7 @@ class Simulation(World):
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        """Context manager within which simulated processes can run. Their log output goes to the transcript."""
+        """Allow simulated processes to run inside the ``with`` block, and send their log output to the transcript."""
 
         def write(_: Logger, level: str, event: str, fields: dict[str, object], error: BaseException | None) -> None:
             if BaseProcess.current is None or BaseProcess.current.exited or level == "debug":
@@ -197,7 +203,10 @@ class Simulation(World):
         self.counts["majorities lost permanently"] += 1
 
     def _replace_wall_clock(self, patch: Patch) -> None:
-        """Derive the wall clock, and the random names used by backups and jobs, from the seed."""
+        """Make the wall clock deterministic, along with the random names that backups and jobs use.
+
+        Both are derived from the seed.
+        """
         random = self.random("names")
 
         def time_of_day() -> float:
@@ -222,10 +231,11 @@ class Simulation(World):
         began, options = self.now, self.options
         answered = {client.name: client.answered for client in self.clients}
         reason: str | None = "no client has made a request yet"
-        # The term, and the time since which everything except leases has been healthy in that term. The deadline for
-        # lease expiry counts from that time.
+        # (term, start time) of the current period in which the cluster has been healthy, ignoring leases. The deadline
+        # for lease expiry is measured from that start time.
         healthy_since: tuple[int, float] = (-1, 0.0)
-        # The longest TTL, plus time for recipe clients to finish, and for the leader to detect and commit the expiry.
+        # The longest TTL plus a margin. The margin lets recipe clients (such as lock holders) finish, and lets the
+        # leader detect and commit the expiry.
         lease_bound_s = 1.5 * options.lease_ttl_s + 2 * self.site.settings.election_timeout_s + 4.0
         self.advance(min(_QUIET_S, options.calm_s))
         while self.now < began + options.calm_s:
@@ -252,7 +262,10 @@ class Simulation(World):
         return violated("liveness", f"{self.now - began:.1f} s after the last fault: {reason}")
 
     def _abandoned_leases(self, node: ObservedNode) -> set[int]:
-        """Return a replica's leases, except those held by jobs. All other holders stop when fault injection stops."""
+        """Return the leases on a replica that should expire, which is all of them except those held by jobs.
+
+        Jobs are the only lease holders that keep running after fault injection stops.
+        """
         leases = node.replica.map.leases.table.keys()
         keys = (key for key, _ in node.replica.keyspace.scan() if key.startswith(candidates("job j")[:-1]))
         held = {

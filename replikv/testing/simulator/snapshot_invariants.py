@@ -1,4 +1,7 @@
-"""Checks that snapshots are faithful copies of a replica. They also cover moments when a peer rarely takes one."""
+"""Checks that snapshots are faithful copies of a replica.
+
+The checks take their own snapshots, so they also cover states in which a peer would rarely take one.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ __all__ = ["SnapshotInvariants"]
 
 
 class SnapshotInvariants:
-    """Snapshot checks that delay reading a snapshot while its replica keeps changing, as happens with a slow disk."""
+    """Checks that take a snapshot and read it later, after the replica has changed, as happens with a slow disk."""
 
     def __init__(self) -> None:
         self._held: tuple[Replica, Keyspace, list[bytes], Iterator[bytes]] | None = None

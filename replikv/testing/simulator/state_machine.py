@@ -80,7 +80,8 @@ class CheckedStateMachine(StateMachine):
         self._machine = machine
         self._name = type(machine).__qualname__
         vars(self)["version"] = machine.version
-        # The state at the last snapshot, its unread chunks, and the number of commands left before they are verified.
+        # Describes the last snapshot: (state when it was taken, its unread chunks, number of commands still to apply
+        # before the chunks are verified).
         self._pinned: tuple[bytes, Iterator[bytes], int] | None = None
 
     def __deepcopy__(self, memo: object) -> CheckedStateMachine:
@@ -180,7 +181,10 @@ def _forbidden(function: Any) -> str | None:
 
 
 def _caller(frame: FrameType | None) -> str | None:
-    """Return the application's file and line that led to ``frame``, or None if the call came from a logger."""
+    """Return the file and line of the nearest application code in the call stack, starting at ``frame``.
+
+    Return None if the call came from a logger.
+    """
     while frame is not None:
         module = frame.f_globals.get("__name__", "").partition(".")[0]
         if module in _LOGGERS:

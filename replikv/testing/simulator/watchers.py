@@ -46,7 +46,10 @@ class Watcher(Actor):
         self._buffer = self.world.options.watch_buffer
         self._slow = random.choice((0.0, 0.0, 0.1, 0.4))
         self._bookmark: int | None = None
-        """The revision up to which all events have been received, or None initially and after a CompactedError."""
+        """The revision up to which all events have been received.
+
+        This is None at the start, and is reset to None after a CompactedError.
+        """
         self._process: Process | None = None
         self._watch: Watch | None = None
         self._stream: WatchStream | None = None

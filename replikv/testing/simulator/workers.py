@@ -18,7 +18,10 @@ __all__ = ["init_worker", "run_seed"]
 
 
 def init_worker() -> None:
-    """Set up a worker so that it leaves Ctrl-C to the parent, and garbage collection skips the imported modules."""
+    """Set up a worker process.
+
+    The worker ignores Ctrl-C, which the parent handles, and excludes the imported modules from garbage collection.
+    """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     gc.freeze()
     gc.set_threshold(20_000)

@@ -1,4 +1,4 @@
-"""Simulated time, which advances from one event to the next in the order of a single priority queue."""
+"""Simulated time, which jumps from one event to the next. A single priority queue orders all events."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class World:
             self.after(seconds, self.play, script)
 
     def until(self, condition: Callable[[], object], limit_s: float, step_s: float = 0.02) -> Script:
-        """Return a script that waits until ``condition`` holds, for at most ``limit_s``."""
+        """Return a generator that waits until ``condition`` is true or ``limit_s`` seconds have passed."""
         deadline = self.now + limit_s
         while not condition() and self.now < deadline:
             yield step_s

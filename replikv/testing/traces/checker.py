@@ -32,7 +32,7 @@ from replikv.testing.traces.invariants import FIRST_TERM, NO_NODE, Entry, Log, N
 __all__ = ["Verdict", "check_trace"]
 
 _BEGINNING: Final = frozenset({"InitState", "BecomeFollower", "ApplyConfChange"})
-"""The events that can make up a node's startup sequence. The last event in the sequence defines its initial state."""
+"""The events that can make up a node's startup sequence. The last of them defines the node's initial state."""
 
 _Key = tuple[object, ...]
 
@@ -44,7 +44,10 @@ class Verdict:
     lines: int
     """The number of lines in the trace."""
     line: int | None = None
-    """The first rejected line (1-based), 0 if the trace as a whole is invalid, or None if it is accepted."""
+    """The number of the first rejected line, starting at 1.
+
+    This is 0 if the trace as a whole is invalid, and None if the trace is accepted.
+    """
     reason: str | None = None
 
     @property
@@ -88,7 +91,10 @@ class _Checker:
         """Maps each sender to the messages that are waiting for its next ``Ready``."""
         self._messages: collections.Counter[_Key] = collections.Counter()
         self._entries: dict[_Key, list[Entry]] = {}
-        """Maps each AppendEntries message to its entries, which are determined by the message's other fields."""
+        """Maps each AppendEntries message to its entries.
+
+        The entries need not be part of the key, because the message's other fields determine them.
+        """
         self._last: dict[str, int] = {}
         """Maps each node to the number of its most recent line."""
         self._beginning = self._begin()
@@ -115,7 +121,7 @@ class _Checker:
     # -- initial state -------------------------------------------------------------------------------------------------
 
     def _begin(self) -> set[int]:
-        """Create the nodes in their initial state, and return the numbers of the lines that define that state."""
+        """Create the nodes in their initial state, and return the line numbers of the events that define that state."""
         beginning: dict[str, list[int]] = {}
         begun: set[str] = set()
         added: dict[str, int] = {}
@@ -163,8 +169,8 @@ class _Checker:
 
     def _become_follower(self, node: Node, event: Mapping[str, Any]) -> None:
         if self._follows_a_receipt(node, event):
-            # The previous line's step already processed the whole message. This event was logged midway through that
-            # step.
+            # This event was logged while the node was handling a message. The checker already processed that whole
+            # message at the previous line.
             _same(node, event, "term", "role", "conf")
             self._check_intermediate_state(node, event)
             return

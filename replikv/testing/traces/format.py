@@ -21,7 +21,10 @@ from replikv.raft.messages import (
 __all__ = ["FIRST", "KINDS", "NodeNumbers", "describe", "identity", "is_traced", "sets", "single_change"]
 
 FIRST: Final = 1
-"""The number of log entries that hold the initial membership in a trace. All replikv indexes are offset by this."""
+"""The number of entries at the start of a traced log that hold the initial membership.
+
+This offset is added to every replikv log index in a trace.
+"""
 _FIRST_TERM: Final = 1
 """The term of the entries that hold the initial membership."""
 

@@ -39,7 +39,8 @@ class TraceError(Exception):
 class Log:
     """A log's entries, starting at index 1.
 
-    All logs in a trace share ``numbers``, which maps (previous prefix number, entry) to a prefix number.
+    Each distinct log prefix is identified by a number. All logs in a trace share the ``numbers`` dict, which maps
+    (number of a prefix, next entry) to the number of the extended prefix.
     """
 
     def __init__(self, numbers: dict[tuple[int, Entry], int]) -> None:
@@ -105,7 +106,7 @@ class Log:
         return index if index and self._terms[index - 1] == term else 0
 
     def last_before_term(self, term: int, limit: int) -> int:
-        """Return the index of the last entry up to ``limit`` whose term is below ``term``."""
+        """Return the highest index, at most ``limit``, whose entry has a term lower than ``term``."""
         return bisect.bisect_left(self._terms, term, 0, min(limit, len(self)))
 
     def same_term_up_to(self, other: Log) -> int:
@@ -188,7 +189,7 @@ def _check_pair(node: Node, other: Node) -> None:
         raise TraceError(f"{node} and {other} have committed different entries up to {committed}")
     index = log.same_term_up_to(other_log)
     if log.prefix(index) != other_log.prefix(index):
-        raise TraceError(f"entry {index} of {node} and {other} has the same term, but the entries before it differ")
+        raise TraceError(f"{node} and {other} have the same term at index {index}, but the entries before it differ")
     if tuple(reversed(log.last())) >= tuple(reversed(other_log.last())):
         _has_committed(node, other, other.commit)
     if node.role != Roles.LEADER:

@@ -106,8 +106,10 @@ class _View:
     """The index of the last membership change that this core proposed. It is reset to 0 if the core applies that
     change while it is the leader."""
     deferred_change: dict[str, Any] | None = None
-    """When several membership changes are committed together, the event for the first of them. It is written only when
-    the last change is applied, because the specification applies them all in a single step."""
+    """The event for the first of several membership changes that were committed together.
+
+    It is not written until the last change is applied, because the specification applies them all in a single step.
+    """
 
 
 class Tracer:
@@ -122,7 +124,7 @@ class Tracer:
         self._first: Membership | None = None
         self._started: set[str] = set()
         self._removed: set[str] = set()
-        # Maps each message to a list with one item per time it was sent: the message in trace format, or None if that
+        # Maps each message to its transmissions, in order. Each item is the message in trace format, or None if that
         # transmission was not traced.
         self._sent: dict[tuple[object, ...], deque[dict[str, Any] | None]] = {}
 
@@ -133,7 +135,7 @@ class Tracer:
             self.ended = reason
 
     def complete(self) -> None:
-        """Write an InitState event for each initial member that has none, as the specification needs every member."""
+        """Write any missing InitState events, because the specification needs one for every initial member."""
         if self.ended is not None or self._first is None:
             return
         voters = self._numbers.several(self._first.voters)
@@ -274,7 +276,7 @@ class Tracer:
         elif change[0] not in self._started:
             self.end(f"{change[0]} is added before its first event")
         elif view.pending_index:
-            self.end(f"{raft.id} was deposed before its last change took effect, and proposes another")
+            self.end(f"{raft.id} was deposed before its last change took effect, and now proposes a second one")
         else:
             view.pending_index = raft.log.last_index() + 1
             changes = [{"nid": self._numbers.one(change[0]), "action": change[1]}]
@@ -295,10 +297,10 @@ class Tracer:
             self.flush(raft)
 
     def _outvoted(self, raft: Raft) -> bool:
-        """Return whether a majority of the node's current voters lack entries that the node knows are committed.
+        """Return whether some entries that this node knows are committed are missing on a majority of its voters.
 
-        If two or more changes are committed but not yet applied, those voters can differ from the ones that committed
-        the entries.
+        This can happen when two or more membership changes are committed but not yet applied, because the node's
+        current voters may then differ from the voters that committed the entries.
         """
         committed, voters = raft.log.committed, raft.tracker.membership.voters
         if _changes_between(raft, raft.membership_index + 1, committed) < 2:
@@ -433,7 +435,7 @@ def _trace_logs(patch: Patch, tracer: Tracer) -> None:
         The event covers both the newly persisted entries and any entries that were acknowledged in the meantime.
         """
         if index > self.log.committed and self.role is not Role.LEADER and tracer.view(self) is not None:
-            tracer.end(f"{self.id} commits entries that it counted while it was still the leader")
+            tracer.end(f"{self.id} is no longer the leader, but a completed disk write commits entries")
         saved.append(self)
         right_saved(self, index)
         saved.clear()

@@ -17,7 +17,7 @@ from replikv.transport.base import Channel, Hello
 __all__ = ["ChannelSuite"]
 
 STRANGERS_MAX: Final = 1000
-"""A number of concurrent calls from non-members that is higher than any transport should accept."""
+"""An upper bound on concurrent calls from non-members. Every transport must reject calls before reaching it."""
 
 CALLER: Final = Hello(cluster_id="", node_id="newcomer", incarnation="incarnation of a newcomer", address="somewhere")
 """The hello of a joining process that does not know the cluster id yet."""
@@ -157,7 +157,10 @@ class ChannelSuite(TransportFixture):
 
     @in_trio
     async def test_a_channel_of_a_forgotten_peer_breaks(self) -> None:
-        """``set_peer(None)`` breaks both ends of any channel that the removed peer opened, and no other channels."""
+        """``set_peer(None)`` breaks the channels that the removed peer opened, at both ends.
+
+        Other channels are unaffected.
+        """
         async with self.running("a", "b", "c") as (a, b, c):
             broken: list[str] = []
 
@@ -246,7 +249,10 @@ class ChannelSuite(TransportFixture):
 
     @in_trio
     async def test_a_call_ends_when_its_server_is_done(self) -> None:
-        """The caller receives all sent frames, then EndOfChannel. A broken call does not affect later calls."""
+        """When the call handler returns, the caller receives every frame that was sent, and then EndOfChannel.
+
+        A call that breaks does not affect later calls.
+        """
         async with self.running("b") as (b,):
             transport = self.make_transport("a")
 

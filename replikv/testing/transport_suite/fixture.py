@@ -33,7 +33,10 @@ class RecordingReceiver:
         self.cluster_id = cluster_id
         self.frames: list[tuple[str, bytes]] = []
         self.events: list[tuple[str, ...]] = []
-        """``("connected", node_id)``, ``("disconnected", node_id)``, ``("refused", node_id, reason)``."""
+        """The recorded events, as tuples.
+
+        Examples are ``("connected", node_id)``, ``("disconnected", node_id)`` and ``("refused", node_id, reason)``.
+        """
         self.hellos: list[Hello] = []
         self.admit_with: Callable[[Hello], str | None] = lambda hello: None
         self.on_frame: Callable[[str, bytes], None] = lambda node_id, frame: None
@@ -102,7 +105,10 @@ class RecordingReceiver:
             await self._changed.wait()
 
     async def wait_event(self, *event: str, times: int = 1) -> None:
-        """Wait until at least ``times`` recorded events start with the given fields."""
+        """Wait until a matching event has been recorded at least ``times`` times.
+
+        A recorded event matches if its leading fields equal ``event``.
+        """
         await self.wait_until(lambda: sum(seen[: len(event)] == event for seen in self.events) >= times)
 
     async def wait_frames(self, count: int) -> list[bytes]:
@@ -222,7 +228,10 @@ class TransportFixture:
 
 @contextlib.contextmanager
 def raises(kind: type[BaseException] | tuple[type[BaseException], ...], text: str = "") -> Iterator[None]:
-    """Work like ``pytest.raises``, but without requiring pytest, and unwrap single-exception groups."""
+    """A replacement for ``pytest.raises`` that does not require pytest.
+
+    It also unwraps exception groups that contain a single exception.
+    """
     try:
         yield
     except BaseException as exc:

@@ -82,7 +82,7 @@ class TransportSuite(ChannelSuite):
         """Frames for an unknown or unconnected peer are dropped, and ``send`` returns False."""
         async with self.running("a") as (a,):
             assert not a.transport.send("b", b"frame")
-            a.transport.set_peer("b", a.address)  # a dials itself, which fails because its node id is not "b"
+            a.transport.set_peer("b", a.address)  # peer "a" dials itself, which fails because it is not "b"
             assert not a.transport.send("b", b"frame")
             with trio.move_on_after(0.2):
                 await a.receiver.wait_event("connected", "b")
@@ -150,7 +150,7 @@ class TransportSuite(ChannelSuite):
 
     @in_trio
     async def test_dialer_refuses(self) -> None:
-        """A dialer that rejects the responder sends it the reason and retries later."""
+        """If the dialing peer rejects the responding peer, it reports the reason to that peer and retries later."""
         async with self.running("a", "b") as (a, b):
             a.receiver.admit_with = lambda hello: f"{hello.node_id} is of another cluster"
             a.transport.set_peer("b", b.address)
@@ -191,7 +191,7 @@ class TransportSuite(ChannelSuite):
 
     @in_trio
     async def test_reconnects_to_a_restarted_peer(self) -> None:
-        """The receiver gets one event when a peer stops, and another when it restarts at the same address."""
+        """The receiver is notified when a peer stops, and again when that peer restarts at the same address."""
         async with trio.open_nursery() as nursery:
             a = await self.start(nursery, RecordingReceiver("a"))
             b = await self.start(nursery, RecordingReceiver("b"))

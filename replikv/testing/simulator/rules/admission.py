@@ -35,8 +35,8 @@ class AdmissionChecks(Checks):
 
     def install(self) -> None:
         """See :meth:`Checks.install`."""
-        # For each process that is discovering its peers, maps each address to the start time of the last discovery
-        # round in which that address responded.
+        # Holds one dict per process that is running peer discovery. The dict maps each address to the start time of the
+        # last discovery round in which that address responded.
         self._last_replies: dict[ExpectBootstrap, dict[str, float]] = {}
         self._round_began: dict[ExpectBootstrap, float] = {}
         self._before(ExpectBootstrap, "_call_all", self._record_round_start)
@@ -96,7 +96,7 @@ class AdmissionChecks(Checks):
     def _check_bootstrap(self, process: Process, runtime: Runtime, **_: object) -> None:
         """Check that with ``members=``, the first election waits until all initial members have started.
 
-        A majority of them is enough only after half of the bootstrap timeout has passed.
+        Once half of the bootstrap timeout has passed, a majority of them is enough.
         """
         bootstrap, first, oracle = runtime.bootstrap, host_of(process).site.initial_hosts, process.oracle
         if bootstrap is None or runtime.driver.bootstrapping or self._options.start == "expect":
@@ -156,7 +156,7 @@ class AdmissionChecks(Checks):
 
     @staticmethod
     def _is_one_of_two(node: ObservedNode, partner: str) -> bool:
-        """Return whether the node and ``partner`` are the only voters, and no entry in its log would change that."""
+        """Return whether ``node`` and ``partner`` are the only voters, and the node's log has no pending promotion."""
         membership, changes = node.driver.admission.membership, changes_after(node.image, node.driver.applier.index)
         voters = {membership.members[node_id].incarnation for node_id in membership.voters - {node.node_id}}
         promotes = any(one.kind is ChangeKind.ADD_VOTER for change in changes for one in change.changes)
@@ -181,7 +181,8 @@ class AdmissionChecks(Checks):
     def _check_frame(self, process: Process, driver: Driver, sender: str, _: bytes) -> None:
         """Check that a peer never accepts a frame from another cluster.
 
-        Clusters are told apart by their origin, an identifier that a new peer adopts from the first frame's sender.
+        Each cluster has an identifier, called its origin, that distinguishes it from other clusters. A new peer adopts
+        the origin of the first peer that sends it a frame.
         """
         admission = driver.admission
         if (hello := admission.hello_of(sender)) is None:

@@ -75,7 +75,7 @@ class Checks(abc.ABC):
 
 
 def node_of(driver: Driver) -> ObservedNode:
-    """Return the record that the simulator's oracle keeps for the node that ``driver`` runs."""
+    """Return the simulator's ground-truth record of the node that ``driver`` runs."""
     assert isinstance(driver._observer, ObservedNode)
     return driver._observer
 

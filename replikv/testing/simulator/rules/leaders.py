@@ -90,7 +90,10 @@ class LeaderChecks(Checks):
             )
 
     def _check_campaign(self, process: Process, raft: Raft) -> None:
-        """Check that a candidate has applied all membership changes known to be committed, and is past bootstrap."""
+        """Check that a node does not start an election too early.
+
+        It must have finished bootstrapping, and applied every membership change that it knows is committed.
+        """
         known = [index for index in process.oracle.memberships if raft.membership_index < index <= raft.log.committed]
         if known and raft.role is Role.FOLLOWER:
             violated(
@@ -103,7 +106,7 @@ class LeaderChecks(Checks):
     def _check_vote_commit(self, _: Process, raft: Raft, message: RequestVoteResponse, **__: object) -> None:
         """Check that a candidate learns the commit index from a vote response.
 
-        A voter may be the only node that knows that its own removal has been committed.
+        This matters because, when a voter is removed, it may be the only node that knows the removal was committed.
         """
         if raft.log.committed < message.commit and raft.log.matches(message.commit, message.commit_term):
             violated(

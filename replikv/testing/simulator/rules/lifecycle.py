@@ -29,10 +29,11 @@ class LifecycleChecks(Checks):
 
     def install(self) -> None:
         """See :meth:`Checks.install`."""
-        # Maps each peer that is shutting down to whether all other hosts were ready when its shutdown started.
+        # The keys are the peers that are shutting down. A value is True if all other hosts were ready when that peer
+        # began its shutdown.
         self._shutting_down: dict[ObservedNode, bool] = {}
-        # Maps each process to the last time the cluster responded to its application, counting only responses that
-        # arrived before the peer started to stop. Each such response restarts the shutdown timeout.
+        # For each process, the time when its application last received a response from the cluster. Each response
+        # restarts the shutdown timeout. Responses that arrive after the peer has begun to stop are not counted.
         self._answered_at: dict[Process, float] = {}
         self._before(ShutdownDeadline, "answered", self._record_response)
         self._after(Decisions, "caught_up", self._check_caught_up)
@@ -103,7 +104,7 @@ class LifecycleChecks(Checks):
     ) -> None:
         """Check that a heartbeat does not commit entries from earlier terms.
 
-        After a disk rollback, the follower's copies of those entries may be ones that have since been overwritten.
+        After a disk rollback, the follower may hold stale entries that the cluster has since overwritten.
         """
         raft = check._raft
         commits = type(message) is Heartbeat and message.term >= raft.term and message.commit > raft.log.committed
@@ -138,7 +139,7 @@ class LifecycleChecks(Checks):
             node.volume.outdated_incarnation = node.incarnation
 
     def _is_steady(self, process: Process) -> bool:
-        """Return whether the cluster is healthy apart from this process."""
+        """Return whether the rest of the cluster, excluding this process, is healthy."""
         host = host_of(process)
         others = [other for other in host.site.hosts if other is not host and (other.enabled or other.deleted)]
         return self._options.undisturbed and len(others) >= 2 and all(other.ready for other in others)

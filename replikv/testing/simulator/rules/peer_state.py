@@ -133,7 +133,7 @@ class PeerStateChecks(Checks):
                 violated("true records", f"{runtime.identity.node_id} would incorrectly apply {one} to {record}")
 
     def _check_shutdown(self, runtime: Runtime, membership: Membership) -> None:
-        """Check that a member would delay its shutdown until it has become a learner that cannot be promoted.
+        """Check that a member would not shut down until it has been demoted to a permanent (non-promotable) learner.
 
         This applies only while the member is connected to all voters.
         """
@@ -153,7 +153,10 @@ class PeerStateChecks(Checks):
             violated("graceful shutdown", f"the only voter, {own}, would stop before one of {candidates} is promoted")
 
     def _check_readiness(self, runtime: Runtime, membership: Membership) -> None:
-        """Check that, with voters down, ``wait_ready()`` would return only if one more voter could safely stop."""
+        """Check the behavior of ``wait_ready()`` when some voters are down.
+
+        It must return only if the cluster could lose one more voter and still have a quorum.
+        """
         own, voters = runtime.identity.node_id, sorted(membership.voters)
         for down in range(len(voters)) if own in voters and not membership.joint else ():
             spare = not down or 2 * (len(voters) - down - 1) > len(voters)
@@ -164,7 +167,7 @@ class PeerStateChecks(Checks):
                 )
 
     def _check_situation(self, process: Process, runtime: Runtime) -> None:
-        """Check the facts that a peer uses to decide whether to stay, rejoin or stop."""
+        """Check the inputs that a peer uses to decide whether to stay in the cluster, rejoin it or stop."""
         node, oracle, settings = node_of(runtime.driver), process.oracle, runtime.settings
         situation, timeout_s = runtime.decisions._situation(), settings.election_timeout_s
         running_s = self._world.now - node.began_at

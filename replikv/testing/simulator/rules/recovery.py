@@ -67,9 +67,9 @@ class RecoveryChecks(Checks):
         self._log_ends[runtime] = runtime.replica.position + commands
 
     def _check_chosen_state(self, process: Process, _: object, runtime: Runtime, result: Replica) -> None:
-        """Check that recovery keeps entries that are not known to be committed, since they may have been acknowledged.
+        """Check that quorum recovery keeps the whole log, including entries that are not known to be committed.
 
-        Only a backup can override them.
+        Those entries may already have been acknowledged. They may be dropped only in favor of a backup.
         """
         if not self._options.backup and result.position != self._log_ends[runtime]:
             violated("recovery keeps the newest data", f"{process.name} dropped the tail of its log during a recovery")
@@ -120,7 +120,7 @@ class RecoveryChecks(Checks):
             )
 
     def _check_backup_saved(self, process: Process, backup: ContinuousBackup, wanted: int, **_: object) -> None:
-        """Check that when a peer considers a backup complete, the backup location really is up to date."""
+        """Check that the stored backup really is up to date whenever a peer considers it complete."""
         origin, wanted = backup._runtime().admission.origin, min(wanted, backup._position())
         site = host_of(process).site
         if wanted and backup.location.files.volume is site.backups:  # type: ignore[attr-defined]

@@ -92,7 +92,10 @@ class VariationChecks(Checks):
             violated("one cluster", f"a peer in {it} would mishandle a peer from another cluster ({recognized=})")
 
     def _check_rollback(self, runtime: Runtime) -> None:
-        """Check that the peer would detect every sign of losing an acknowledged entry, with no false positives."""
+        """Check that the peer would notice if it had lost an entry that it acknowledged.
+
+        It must detect every message that reveals such a loss, with no false positives.
+        """
         raft = runtime.driver.node.raft
         last, last_term = raft.log.last_entry_id()
         own, term, check = raft.id, raft.term, RollbackCheck(raft)
@@ -119,7 +122,10 @@ class VariationChecks(Checks):
                 )
 
     def _check_first_votes(self, runtime: Runtime) -> None:
-        """Check that with ``join=``, a peer with no data votes and bootstraps as ``bootstrap/static.py`` describes."""
+        """Check how a peer that has no data and was started with ``join=`` votes and bootstraps.
+
+        It must follow the rules described in ``bootstrap/static.py``.
+        """
         random, own, membership = self._random, runtime.identity.node_id, runtime.admission.membership
         if own not in membership.voters:
             return

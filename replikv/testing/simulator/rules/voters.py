@@ -40,13 +40,13 @@ class VoterChecks(Checks):
         """See :meth:`Checks.install`."""
         # Maps each leader to its term and a list of its commit indexes, one for each recent tick.
         self._commits: dict[ObservedNode, tuple[int, collections.deque[int]]] = {}
-        # Maps each leader to the index of its last checked membership change.
+        # Maps each leader to the log index of the last membership change that was checked for it.
         self._checked: dict[ObservedNode, int] = {}
         # The peers that have asked to give up their votes because they are shutting down.
         self._demoted: set[ObservedNode] = set()
         # Maps each busy leader to the term and time of its last attempt to transfer leadership.
         self._moved: dict[ObservedNode, tuple[int, float]] = {}
-        # Maps each leader to its first tick in its current term.
+        # Maps each leader to its tick count at the start of its current term.
         self._first_ticks: dict[ObservedNode, int] = {}
         self._transferee = ""
         self._before(VoterManager, "tick", self._before_tick)
@@ -114,10 +114,10 @@ class VoterChecks(Checks):
                 )
 
     def _probe_shutdowns(self, leader: ObservedNode, manager: VoterManager) -> None:
-        """Check what the leader would do if any one voter shut down now.
+        """For each voter, check what the leader would do if that voter shut down now.
 
-        An eligible learner must replace that voter. In a cluster of pods, dead voters must also be demoted if the
-        cluster would otherwise lose its quorum.
+        An eligible learner must replace the voter. If the peers run as Kubernetes pods, dead voters must also be
+        demoted when the cluster would otherwise lose its quorum.
         """
         before, settings, progress = leader.raft.membership, leader.driver.settings, leader.raft.tracker.progress
         alive = {one for one in before.ids if _silent_s(leader, one) < settings.election_timeout_s / 2}
