@@ -53,8 +53,8 @@ def find_owner(
 ) -> Identity | None:
     """Return the identity of the peer that owns the directory, or None if the directory is empty.
 
-    ``drawn`` is the incarnation reserved for the next initialization. If the ``meta`` file was lost, the identity is
-    recovered from the log. Raises CorruptionError.
+    ``drawn`` is the id in the ``incarnation`` file, which is used when the directory is next initialized. If the
+    ``meta`` file was lost, the identity is recovered from the log. Raises CorruptionError.
     """
     if meta is not None:
         if replay is None:
@@ -98,14 +98,15 @@ def assemble(directory: Path, replay: Replay, newest: SnapshotMetadata | None) -
         )
     following = replay.entries[index + 1 - first_index :]
     if first_index == index + 1:
-        # Entry s was deleted, so its term is unknown. But entry s + 1 follows (s, t) if and only if its term is at
-        # least t, because S is committed (Leader Completeness, paper 5.4).
+        # The entry at the snapshot's index was deleted, so its term cannot be compared. However, the snapshot is
+        # committed, so the next entry is consistent with it if and only if that entry's term is at least the
+        # snapshot's term (Leader Completeness, paper 5.4).
         log_matches = not following or following[0].term >= term
     else:
         log_matches = replay.last_index >= index and replay.entries[index - first_index].term == term
     hard_state = replay.hard_state
     if term > hard_state.term:
-        # This peer cannot have voted in term t, because it only learned of that term from the snapshot.
+        # This peer cannot have voted in the snapshot's term, because it first learned of that term from the snapshot.
         hard_state = HardState(term, NO_NODE, hard_state.commit)
     hard_state = hard_state._replace(commit=max(hard_state.commit, index, marker.index))
     return RecoveredState(snapshot, following if log_matches else [], log_matches, hard_state)

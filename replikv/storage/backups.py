@@ -137,7 +137,10 @@ class BackupReader:
         self._file.close()
 
     def chunks(self) -> Iterator[bytes]:
-        """Yield the chunks of the replica's snapshot. Do not use the state until all chunks are read and verified."""
+        """Yield the chunks of the snapshot stored in the backup.
+
+        Do not use the restored state until every chunk has been read and verified.
+        """
         digest = _Digest()
         digest.add(self._file.body)
         for chunk in self._file.chunks():

@@ -67,17 +67,19 @@ class Storage(abc.ABC):
     image after ``write`` returns.
     """
     identity: Identity | None
-    """The owner's identity, or None until :meth:`initialize` is called on an empty storage."""
+    """The identity of the peer that owns this storage. For empty storage, it is None until :meth:`initialize` runs."""
     blocking: bool = True
     """Whether calls may block and must therefore run in a worker thread."""
 
     @abc.abstractmethod
     def draw_incarnation(self) -> str:
-        """Return the random incarnation to use for the next :meth:`initialize`.
+        """Return the incarnation to use for the next :meth:`initialize`.
 
-        Repeated calls return the same value, even across a crash, so a peer that crashes while waiting for the response
-        to a join request is recognized when it retries. A storage that already has an identity generates a new
-        incarnation, for use after :meth:`clear`. Raises StorageError.
+        An incarnation is a random id that distinguishes this peer from earlier peers with the same node id.
+
+        Repeated calls return the same value, even after a crash. If a peer crashes while waiting for the response to a
+        join request, the cluster therefore recognizes it when it retries. If the storage already has an identity, a new
+        incarnation is generated, for use after :meth:`clear`. Raises StorageError.
         """
 
     @abc.abstractmethod
@@ -89,27 +91,31 @@ class Storage(abc.ABC):
 
     @property
     def unused(self) -> bool:
-        """Whether this incarnation has never voted or acknowledged an entry, so that no other peer relies on it."""
+        """Whether the peer has neither voted nor acknowledged an entry since this storage was initialized.
+
+        If so, no other peer relies on the stored state.
+        """
         image = self.image
         return image.hard_state.term == 0 and image.last_index() == 0
 
     @property
     def abandoned(self) -> bool:
-        """Whether the stored identity was given up, by generating a new incarnation after :meth:`initialize`.
+        """Whether the peer has abandoned its stored identity.
 
-        If so, the peer clears the storage and rejoins the cluster.
+        This happens when :meth:`draw_incarnation` is called after :meth:`initialize`. The peer then clears the storage
+        and rejoins the cluster.
         """
         return False
 
     outdated: bool = False
-    """Whether this or an earlier process has called :meth:`mark_outdated` since the last :meth:`initialize`."""
+    """Whether :meth:`mark_outdated` has been called since the last :meth:`initialize`, even by an earlier process."""
 
     def mark_outdated(self) -> None:
         """Durably record that this storage has lost writes and that its peer must rejoin. Raises StorageError."""
         self.outdated = True
 
     def clear(self) -> None:
-        """Delete the identity and all other state. A crash partway through also leaves the storage empty.
+        """Delete the identity and all other state. The storage ends up empty even if the process crashes midway.
 
         ``image`` is replaced with a new, empty image. Raises StorageError.
         """
@@ -183,5 +189,5 @@ class Storage(abc.ABC):
 
 
 def random_id() -> str:
-    """Return a random id for a new incarnation or cluster."""
+    """Return a new random id, which identifies either a cluster or one incarnation of a peer."""
     return uuid.uuid4().hex

@@ -42,7 +42,7 @@ class ChunkFormat:
     advice: str
     """The advice that error messages give when a file is damaged."""
     extra_bytes: int = 0
-    """The length of the data that follows the counts in the trailer."""
+    """The number of extra bytes in the trailer, after the chunk count and total size."""
 
 
 class ChunkFileWriter:
@@ -124,7 +124,7 @@ class ChunkFileReader:
         self._path = path
         self._format = file_format
         self.extra = b""
-        """The data that follows the counts in the trailer. It is set once the last chunk has been read."""
+        """The trailer's extra bytes, after the chunk count and total size. Set once the last chunk has been read."""
         try:
             self.size = file.size()
             self.body = self._read_header()

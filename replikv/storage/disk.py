@@ -102,7 +102,7 @@ class DiskStorage(Storage):
             raise InternalError(f"{self._directory} already belongs to {self.identity.node_id}")
         self._expect_durable(snapshot)
         if snapshot.index > 0 and read_incarnation(self._filesystem, self._directory) is None:
-            # Without this file, a crash before ``meta`` is written would look as if ``meta`` had been lost.
+            # Without the incarnation file, a crash before ``meta`` is written would be mistaken for a lost ``meta``.
             write_incarnation(self._filesystem, self._directory, identity.incarnation)
         self._snapshots.remove_after(snapshot.index)
         hard_state = HardState(snapshot.term, NO_NODE, snapshot.index)
@@ -290,7 +290,7 @@ class DiskStorage(Storage):
         self.identity = identity
 
     def _log_for(self, writes: Sequence[Write]) -> Wal:
-        """Check that any snapshot in the writes is durable, and return the write-ahead log to append them to."""
+        """Return the write-ahead log, after checking that every snapshot that ``writes`` refers to is durable."""
         wal = self._initialized()
         for write in writes:
             if write.snapshot is not None:

@@ -95,7 +95,7 @@ class FileSystem(abc.ABC):
     """Opens, renames and removes files. Changes to directory entries are durable once the directory is synced."""
 
     open_files_are_pinned: bool = False
-    """Whether open files and their parent directories cannot be renamed or removed, as on Windows."""
+    """Whether the system forbids renaming or removing an open file or its parent directories, as Windows does."""
 
     @abc.abstractmethod
     def open(self, path: Path, *, create: bool = False) -> File:
@@ -107,7 +107,10 @@ class FileSystem(abc.ABC):
 
     @abc.abstractmethod
     def unlink(self, path: Path) -> None:
-        """Remove a file. An open file remains readable, except with ``open_files_are_pinned``, where the call fails."""
+        """Remove a file.
+
+        If the file is open, it remains readable. However, if ``open_files_are_pinned`` is true, the call fails instead.
+        """
 
     @abc.abstractmethod
     def list_directory(self, path: Path) -> list[str]:
@@ -283,7 +286,7 @@ class OsFileSystem(FileSystem):
         """Implement :meth:`FileSystem.make_directory`."""
         missing: list[Path] = []
         try:
-            while not path.is_dir() and path != path.parent:  # even the drive may not exist
+            while not path.is_dir() and path != path.parent:  # stop at the root, which may be a nonexistent drive
                 missing.append(path)
                 path = path.parent
             for path in reversed(missing):
@@ -341,7 +344,7 @@ def remove_temporaries(filesystem: FileSystem, directory: Path) -> None:
 def _wait_for_descriptor(call: Callable[[Path], T], path: Path) -> T:
     """Call a function that opens a directory, retrying while the process is out of file descriptors.
 
-    The caller may be partway through changing directory entries, which cannot be abandoned halfway.
+    Retrying is necessary because the caller may be in the middle of a directory update that it cannot abandon.
     """
     deadline = time.monotonic() + DESCRIPTOR_WAIT_S
     while True:

@@ -1,4 +1,4 @@
-"""Encodes write-ahead log frames, and tells torn frames from damaged ones.
+"""Encodes write-ahead log frames, and distinguishes torn frames from damaged ones.
 
 A torn frame is an incomplete final write that was never acknowledged, so it is truncated. A damaged frame was durable
 but has since changed, which is an error. Telling them apart relies on three rules:
@@ -30,7 +30,8 @@ from replikv.storage.filesystem import SECTOR_BYTES
 __all__ = ["FIRST_SEQUENCE", "Frame", "Tail", "classify_tail", "decode_frame", "encode_frame", "frame_bytes"]
 
 FIRST_SEQUENCE: Final = 1
-"""The sequence number of a log's first frame, whose previous-checksum field is 0."""
+"""The sequence number of a log's first frame. That frame has no predecessor, so it stores 0 as the previous frame's
+checksum."""
 
 # The two markers differ in every bit, so flipping fewer than eight bits cannot turn one into the other.
 _FIRST: Final = b"\xa5"
@@ -56,7 +57,7 @@ class Frame(NamedTuple):
 
 
 class Tail(enum.Enum):
-    """The classification of the data that follows a segment's last valid frame."""
+    """The kinds of data that can follow the last valid frame in a segment."""
 
     CLEAN = "clean"
     """Only zeros follow, so the log ends here."""
@@ -128,7 +129,7 @@ def classify_tail(data: bytes, offset: int, sequence: int, previous: int) -> Tai
         return Tail.TORN
     length = _payload_length(data, offset, sequence, previous)
     if length is None:
-        # Sector writes are atomic, so the header was once complete and has since changed.
+        # Sector writes are atomic, so an invalid header cannot be a torn write. It was corrupted after being written.
         return Tail.DAMAGED
     sectors = frame_bytes(length) // SECTOR_BYTES
     torn = len(written) < sectors and written[-1] < sectors
@@ -136,7 +137,10 @@ def classify_tail(data: bytes, offset: int, sequence: int, previous: int) -> Tai
 
 
 def _payload_length(data: bytes, offset: int, sequence: int, previous: int) -> int | None:
-    """Return the header's payload length, or None if the header is invalid or unexpected, or the frame is truncated."""
+    """Return the payload length stored in the frame's header.
+
+    Returns None if the header is invalid, does not match ``sequence`` and ``previous``, or the frame is truncated.
+    """
     if len(data) - offset < SECTOR_BYTES:
         return None
     header = data[offset : offset + HEADER_BYTES]

@@ -1,4 +1,7 @@
-"""File naming in a backup location. The names determine the newest backup, the owner, and which files are obsolete.
+"""The naming scheme for the files in a backup location (a directory or URL).
+
+The file names alone determine which backup is the newest, which cluster owns the location, and which files are
+obsolete.
 
 A location belongs to one cluster at a time, for one *epoch*. A cluster restored from the location starts the next epoch
 by writing an empty *claim* file. No file is ever overwritten, so peers can write concurrently without a lock.
@@ -14,7 +17,8 @@ from typing import Final, NamedTuple, Self
 __all__ = ["Generation", "first_epoch", "generations_in", "newest_backup", "obsolete"]
 
 EPOCHS_KEPT: Final = 3
-"""The number of earlier epochs whose backups are retained."""
+"""The number of earlier epochs whose backups are retained. An epoch is a period in which one cluster owns the backup
+location."""
 
 ABANDONED_AFTER: Final = timedelta(days=1)
 """The age at which an unfinished upload is deleted."""
@@ -25,7 +29,9 @@ _UNFINISHED: Final = re.compile(r"(.+)\.[0-9a-f]{8}\.tmp")
 
 
 class Generation(NamedTuple):
-    """The parsed name of a backup file, or of the empty claim file with which a cluster takes over a backup location.
+    """The parsed name of a backup file or a claim file.
+
+    A claim file is an empty file that a cluster writes to take over a backup location.
 
     The generation that sorts last is the newest, and the cluster that wrote it owns the location. The creation time is
     used only to break ties.
@@ -34,17 +40,17 @@ class Generation(NamedTuple):
     epoch: int
     origin: str
     position: int
-    """The replica's position (its count of applied commands) at the time of the backup, or 0 for a claim file."""
+    """The number of commands that the replica had applied at the time of the backup, or 0 for a claim file."""
     created: datetime
 
     @classmethod
     def now(cls, epoch: int, origin: str, position: int = 0) -> Self:
-        """Create a generation stamped with the current time."""
+        """Create a :class:`Generation` whose creation time is the current time."""
         return cls(epoch, origin, position, datetime.now(UTC).replace(microsecond=0))
 
     @property
     def name(self) -> str:
-        """The file name. File names sort in the same order as generations."""
+        """The file name. Sorting by file name gives the same order as sorting the :class:`Generation` tuples."""
         kind = "backup" if self.position else "claim"
         return f"{self.epoch:06}-{self.origin}-{self.position:020}-{self.created:{_TIME}}.{kind}"
 
@@ -61,19 +67,19 @@ def _parse(name: str) -> Generation | None:
 
 
 def generations_in(names: Iterable[str]) -> list[Generation]:
-    """Parse the file names into generations, oldest first, ignoring unrelated files."""
+    """Parse the names of backup and claim files, and return the results oldest first. Other names are ignored."""
     return sorted(filter(None, map(_parse, names)))
 
 
 def newest_backup(generations: Iterable[Generation]) -> Generation | None:
-    """Return the generation to restore from, or None if there is no backup."""
+    """Return the newest backup, which is the one to restore from, or None if there is no backup."""
     return max((each for each in generations if each.position), default=None)
 
 
 def first_epoch(generations: Iterable[Generation], origin: str) -> int:
-    """Return the first epoch in which the cluster identified by ``origin`` wrote to the backup location.
+    """Return the first epoch in which a cluster wrote to the backup location.
 
-    At least one of the generations must belong to that cluster.
+    ``origin`` is the cluster's unique id. At least one item in ``generations`` must belong to that cluster.
     """
     return min(each.epoch for each in generations if each.origin == origin)
 
@@ -81,8 +87,8 @@ def first_epoch(generations: Iterable[Generation], origin: str) -> int:
 def obsolete(names: Sequence[str], written: Generation, kept: int) -> list[str]:
     """Return the files that a cluster should delete after writing a backup.
 
-    The cluster thins out the backups of its own epoch. Backups from another epoch are all kept until ``EPOCHS_KEPT``
-    later epochs exist.
+    An epoch is a period in which one cluster owns the backup location. The cluster prunes the backups from its own
+    epoch, but keeps all the backups from an earlier epoch until ``EPOCHS_KEPT`` later epochs exist.
     """
     older = [each for each in generations_in(names) if each < written]
     own = [written, *(each for each in reversed(older) if each.position and each[:2] == written[:2])]

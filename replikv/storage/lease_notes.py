@@ -12,9 +12,9 @@ lock file's device and inode and the host's boot id. A running process keeps the
 cannot be reused. A process that locks the same inode during the same boot is thus the only one using the directory. In
 a cloned directory, on another host or after a reboot, the hash differs and the records are ignored.
 
-The records must not be used in a different cluster either, because it grants the same lease ids. For a peer with its
-own directory, the hash includes the incarnation. A worker gets a new incarnation at every startup, so the ``origin``
-file identifies its cluster instead.
+The records must not be used in a different cluster either, because different clusters use the same lease ids. For a
+peer with its own directory, the hash includes the peer's incarnation, a random id that changes if the directory is
+reinitialized. A worker gets a new incarnation at every startup, so the ``origin`` file identifies its cluster instead.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ __all__ = ["NAME", "LeaseNotes"]
 NAME: Final = "leases"
 ORIGIN_NAME: Final = "origin"
 PRUNE_THRESHOLD: Final = 64
-"""The minimum number of lease records to accumulate before pruning the records of leases that no longer exist."""
+"""The minimum number of records that must accumulate before stale ones are pruned. A record is stale if its lease no
+longer exists."""
 _FINGERPRINT_BYTES: Final = 16
 _LEASE: Final = struct.Struct(">Q")
 
@@ -40,8 +41,8 @@ _LEASE: Final = struct.Struct(">Q")
 class LeaseNotes:
     """The leases recorded by this process and by its predecessor. Use this only while the directory is locked.
 
-    All methods except ``discard`` block, so they run in a thread, one at a time. They never raise OSError. Records that
-    cannot be written are skipped.
+    Every method except ``discard`` does blocking I/O, so calls are made in a thread, one at a time. The methods never
+    raise OSError. Records that cannot be written are skipped.
     """
 
     def __init__(self, directory: Path, incarnation: str) -> None:
@@ -57,7 +58,7 @@ class LeaseNotes:
         self._write()
 
     def claim(self, origin: str, *, trust_unnamed: bool) -> None:
-        """Record which cluster the leases belong to, and drop earlier records from a different cluster.
+        """Record which cluster the leases belong to. If the existing records belong to a different cluster, drop them.
 
         Files written by earlier releases do not identify their cluster. Their records are kept only if
         ``trust_unnamed`` is true.
@@ -78,7 +79,7 @@ class LeaseNotes:
             path.write_bytes(origin.encode())
 
     def pass_to(self, incarnation: str) -> None:
-        """Carry the records over to the new incarnation of a peer that has rejoined its cluster."""
+        """Keep the lease records valid after the peer rejoins its cluster with a new incarnation id."""
         self.incarnation = incarnation
         with contextlib.suppress(OSError):
             self._fingerprint = _fingerprint(self._path.with_name("lock"), incarnation)
@@ -147,7 +148,7 @@ def _fingerprint(lock: Path, incarnation: str) -> bytes:
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text("ascii")
     except OSError:
-        boot = platform.node()  # without a boot id, the host name at least detects a copy on another host
+        boot = platform.node()  # no boot id, but the host name still reveals a directory copied to another host
     status = lock.stat()
     facts = f"{boot.strip()} {status.st_dev} {status.st_ino} {incarnation}"
     return hashlib.blake2b(facts.encode(), digest_size=_FINGERPRINT_BYTES).digest()

@@ -37,7 +37,7 @@ class BackupLocation:
             """The location as shown in messages, without credentials."""
             self._remote = _remote(text, self.name)
             self.path = Path(self.name)
-        elif re.match(r"[a-z][a-z0-9]+:/", text):  # a URL whose double slash pathlib has collapsed
+        elif re.match(r"[a-z][a-z0-9]+:/", text):  # a URL in which pathlib has collapsed "//" to "/"
             raise ConfigurationError(f"backup={text!r} looks like a URL with a slash missing: pass a URL as a str")
         else:
             self.path = Path(os.path.expanduser(text)).absolute()
@@ -53,7 +53,7 @@ class BackupLocation:
         if self._remote is not None:
             return self._remote.list_directory(self.path)
         try:
-            # Do not create missing parents, which more likely indicate a typo or an unmounted volume.
+            # Do not create parent directories. A missing parent probably indicates a typo or an unmounted volume.
             self.path.mkdir(exist_ok=True)
             return os.listdir(self.path)
         except OSError as exc:

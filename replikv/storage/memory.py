@@ -15,7 +15,7 @@ __all__ = ["VolatileStorage"]
 
 
 class VolatileStorage(Storage):
-    """Storage that keeps the log only in ``image``, and the newest snapshot as a tuple of chunks. It never blocks."""
+    """In-memory storage that never blocks. The log exists only in ``image``; the snapshot is a tuple of chunks."""
 
     blocking = False
 
@@ -40,7 +40,7 @@ class VolatileStorage(Storage):
         self._snapshot = None
 
     def initialize(self, identity: Identity, snapshot: SnapshotMetadata) -> None:
-        """Implement :meth:`Storage.initialize`. If the snapshot's index is above 0, it must be committed first."""
+        """Implement :meth:`Storage.initialize`. A snapshot with a nonzero index must already be committed."""
         if self.identity is not None:
             raise InternalError(f"this storage already belongs to {self.identity.node_id}")
         self._expect_covered(snapshot.index)
@@ -55,7 +55,10 @@ class VolatileStorage(Storage):
         self.identity = dataclasses.replace(self.identity, address=address, listen=listen)
 
     def write(self, writes: Sequence[Write]) -> None:
-        """Implement :meth:`Storage.write`. The writes are only validated, as the caller applies them to the image."""
+        """Implement :meth:`Storage.write`.
+
+        This only validates the writes, because the caller applies them to ``image``.
+        """
         if self.identity is None:
             raise InternalError("this storage was written to before it was initialized")
         for write in writes:
@@ -80,7 +83,7 @@ class VolatileStorage(Storage):
         return 0 if self._snapshot is None else sum(map(len, self._snapshot[1]))
 
     def release(self, index: int) -> None:
-        """Implement :meth:`Storage.release`. The index is only validated, as the caller compacts the image."""
+        """Implement :meth:`Storage.release`. This only validates the index, because the caller compacts ``image``."""
         self._expect_covered(index)
 
     def close(self) -> None:

@@ -33,10 +33,10 @@ __all__ = [
 
 META_NAME: Final = "meta"
 INCARNATION_NAME: Final = "incarnation"
-"""The name of the file that holds the incarnation of a joining peer that has no ``meta`` file yet."""
+"""The name of the file in which a joining peer keeps its incarnation (a random id) until ``meta`` is written."""
 OUTDATED_NAME: Final = "outdated"
-"""The name of the file that marks the peer's incarnation as outdated, because its disk was rolled back and lost writes.
-The file is kept until the peer rejoins."""
+"""The name of the file that marks the peer's state as outdated because a disk rollback has lost some writes. The file
+is kept until the peer rejoins the cluster."""
 FORMAT: Final = 1
 """The format version of the whole directory. In every version, ``meta`` is a JSON line followed by a checksum line."""
 
@@ -67,7 +67,10 @@ def write_meta(filesystem: FileSystem, directory: Path, identity: Identity) -> N
 
 
 def read_incarnation(filesystem: FileSystem, directory: Path) -> str | None:
-    """Return the incarnation reserved for the next initialization, or None. Raises CorruptionError."""
+    """Return the id stored in the ``incarnation`` file, or None if there is no such file.
+
+    The id is used when the directory is next initialized. Raises CorruptionError.
+    """
     if INCARNATION_NAME not in filesystem.list_directory(directory):
         return None
     return _read(filesystem, directory, INCARNATION_NAME).decode(errors="replace")
@@ -79,14 +82,17 @@ def write_incarnation(filesystem: FileSystem, directory: Path, incarnation: str)
 
 
 def remove_incarnation(filesystem: FileSystem, directory: Path) -> None:
-    """Delete the ``incarnation`` file, which ``meta`` supersedes. On a full disk, this is left to the next startup."""
+    """Delete the ``incarnation`` file, which is no longer needed once ``meta`` exists.
+
+    If the disk is full, the deletion is postponed until the next startup.
+    """
     if INCARNATION_NAME in filesystem.list_directory(directory):
         with contextlib.suppress(StorageFullError):
             filesystem.unlink(directory / INCARNATION_NAME)
 
 
 def read_outdated(filesystem: FileSystem, directory: Path) -> str | None:
-    """Return the incarnation that was marked as outdated, or None. Raises CorruptionError."""
+    """Return the incarnation id in the ``outdated`` file, or None if there is no such file. Raises CorruptionError."""
     if OUTDATED_NAME not in filesystem.list_directory(directory):
         return None
     return _read(filesystem, directory, OUTDATED_NAME).decode(errors="replace")
@@ -98,7 +104,10 @@ def write_outdated(filesystem: FileSystem, directory: Path, incarnation: str) ->
 
 
 def remove_outdated(filesystem: FileSystem, directory: Path) -> None:
-    """Delete the ``outdated`` file. A leftover file is harmless, because ``meta`` now has a different incarnation."""
+    """Delete the ``outdated`` file.
+
+    A failure to delete it is harmless, because the incarnation id in the file no longer matches the one in ``meta``.
+    """
     if OUTDATED_NAME in filesystem.list_directory(directory):
         with contextlib.suppress(StorageFullError):
             filesystem.unlink(directory / OUTDATED_NAME)
@@ -120,7 +129,8 @@ def _read(filesystem: FileSystem, directory: Path, name: str) -> bytes:
 
 def _write(filesystem: FileSystem, directory: Path, name: str, line: bytes) -> None:
     temporary = directory / f"{name}{TEMPORARY_SUFFIX}"
-    # Do not reuse a file left by a failed attempt. It may be longer, and syncing it a second time would prove nothing.
+    # Do not reuse a file left by a failed attempt. It may be longer than the new contents, and after a failed sync, a
+    # successful one does not guarantee durability.
     if temporary.name in filesystem.list_directory(directory):
         filesystem.unlink(temporary)
     file = filesystem.open(temporary, create=True)

@@ -15,10 +15,10 @@ __all__ = ["preserve_ownership"]
 
 @contextlib.contextmanager
 def preserve_ownership(directory: Path) -> Iterator[None]:
-    """When running as root, transfer all files in the directory to the directory's owner as the ``with`` block exits.
+    """Make the directory's owner the owner of every file in it when the ``with`` block exits.
 
-    This lets the peer, which runs as that user, open the files. If the block creates the directory, the owner of the
-    nearest existing parent is used. Does nothing for users other than root. Raises StorageError.
+    This applies only when running as root, and ensures that the peer, which runs as the directory's owner, can open the
+    files. If the block creates the directory, the owner of the nearest existing parent is used. Raises StorageError.
     """
     if user_id() != 0:
         yield
@@ -41,7 +41,7 @@ def _change_owner(directory: Path, user: int, group: int) -> None:
     """
     try:
         for _, names, files, handle in os.fwalk(directory, follow_symlinks=False):
-            if "lost+found" in names:  # belongs to the file system, if the directory is a mount point
+            if "lost+found" in names:  # the file system creates this if the directory is a mount point
                 names.remove("lost+found")
             os.chown(handle, user, group)
             for name in (*names, *files):

@@ -25,7 +25,7 @@ __all__ = [
 _RECORD: Final = struct.Struct(">BI")  # kind, body length
 _ENTRY: Final = struct.Struct(">QQB")  # index, term, kind; the data follows
 _ENTRY_RECORD: Final = struct.Struct(">BIQQB")  # both of the above in one struct, for the hot path
-_HARD_STATE: Final = struct.Struct(">QQ")  # term, commit; the vote follows in UTF-8
+_HARD_STATE: Final = struct.Struct(">QQ")  # term and commit index, followed by the vote as a UTF-8 node id
 _SNAPSHOT: Final = struct.Struct(">QQ")  # index, term; then Membership.encode()
 
 
@@ -45,7 +45,7 @@ class RecordKind(enum.IntEnum):
 
 
 class Marker(SnapshotMetadata):
-    """The contents of a ``MARKER`` record. The subclass distinguishes it from a ``SNAPSHOT`` record."""
+    """The contents of a ``MARKER`` record. It has its own class so that it is not mistaken for a ``SNAPSHOT``."""
 
     __slots__ = ()
 

@@ -28,8 +28,8 @@ BLOCK_BYTES: Final = 8 * 1024 * 1024
 """The size of one upload or download request. S3 needs at least 5 MiB."""
 
 RECONNECT_AFTER_S: Final = 15.0
-"""When a call fails, the fsspec client is replaced if it is older than this, so that new credentials are picked up.
-Creating a client takes a few tenths of a second of CPU time, which is too expensive to do on every retry."""
+"""The minimum age at which the fsspec client is replaced after a failed call. Replacing it picks up new credentials,
+but takes a few tenths of a second of CPU time, which is too expensive to do on every retry."""
 
 
 class _Connection(NamedTuple):
@@ -46,7 +46,7 @@ garbage-collected."""
 
 
 class RemoteFileSystem(FileSystem):
-    """A file system for the files directly under a URL.
+    """A flat file system (no subdirectories) rooted at a URL.
 
     Only the last component of each path is used, and error messages show ``name`` instead of the URL. Raises
     ConfigurationError if fsspec does not support the protocol.
@@ -85,15 +85,15 @@ class RemoteFileSystem(FileSystem):
         if self._protocol in ("s3", "s3a"):
             _close_only_when_collected(client)
             if "AWS_RETRY_MODE" not in os.environ:
-                # The default mode retries for up to 15 s, so the caller would time out without seeing the underlying
-                # error.
+                # The default retry mode keeps trying for up to 15 s, so the caller would time out without seeing the
+                # underlying error.
                 client.config_kwargs = {"retries": {"mode": "standard"}, **client.config_kwargs}
         return _Connection(os.getpid(), time.monotonic(), client, root.rstrip("/"))
 
     def open(self, path: Path, *, create: bool = False) -> File:
         """Implement :meth:`FileSystem.open`. The file is write-only with ``create``, and read-only otherwise."""
         with self.connected("write to" if create else "read from") as (client, root):
-            if create and not client.async_impl:  # in an object store, this would create a bucket
+            if create and not client.async_impl:  # skipped for object stores, where makedirs would create a bucket
                 client.makedirs(root, exist_ok=True)
             name = f"{root}/{path.name}"
             size = 0 if create else client.size(name)

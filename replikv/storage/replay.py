@@ -36,9 +36,9 @@ class Replay:
         """The snapshot at index 0, if the log still refers to it. This snapshot has no file."""
         self.entries: list[Entry] = []
         """The log entries, whose indexes are always contiguous."""
-        # The log's last index while it has no entries. If a SNAPSHOT record set this value, it is exact, and the first
-        # entry must follow it directly. If it came from the first segment's header, the first entry may have a lower
-        # index, because it can replace entries in earlier segments that have been deleted.
+        # The value of last_index while the log has no entries. If it came from a SNAPSHOT record, it is exact, and the
+        # first entry must have the next index. If it came from the first segment's header, the first entry may have a
+        # lower index, because that entry may have overwritten entries in earlier segments that have since been deleted.
         self._floor = 0
         self._exact = False
 
@@ -48,7 +48,10 @@ class Replay:
         return self.entries[-1].index if self.entries else self._floor
 
     def begin(self, last_index: int) -> None:
-        """Set the replay's starting point, which is the log's last index when its oldest segment was created."""
+        """Set the index at which the replay starts.
+
+        ``last_index`` is the last index that the log had when its oldest remaining segment was created.
+        """
         self._floor = last_index
 
     def add(self, record: Record) -> None:
@@ -100,9 +103,9 @@ class LogScan:
     offset: int = FRAMES_START
     """The offset just past the last valid frame in the last segment."""
     last_frame: bytes = b""
-    """The bytes of the last segment's last valid frame, or empty if that segment has no frames."""
+    """The raw bytes of the last valid frame in the last segment. Empty if that segment has no frames."""
     tail: Tail = Tail.CLEAN
-    """The classification of the last segment's data after ``offset``."""
+    """Whether the last segment's data after ``offset`` is all zeros, a torn write, or damaged."""
     sequence: int = FIRST_SEQUENCE
     """The sequence number of the next frame."""
     previous: int = 0

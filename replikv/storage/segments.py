@@ -40,7 +40,7 @@ class SegmentHeader(NamedTuple):
     sequence: int
     """The segment number. Segments are numbered consecutively from 1."""
     first_index: int
-    """The index of the next log entry when the segment was created. This index is part of the file name."""
+    """The index of the next entry to be appended, as of the segment's creation. It is part of the file name."""
     length: int
     """The file size in bytes."""
     frame_sequence: int
@@ -118,10 +118,13 @@ class SegmentAllocator:
         self._closing = threading.Event()
 
     def prepare(self) -> None:
-        """Start preallocating the next segment, unless that has already started. :meth:`allocate` reports errors."""
+        """Start preallocating the next segment, unless preallocation has already started.
+
+        Any error is reported later, by :meth:`allocate`.
+        """
         if self._ahead and self._thread is None:
             thread = threading.Thread(target=self._prepare, name="replikv-wal-segment", daemon=True)
-            with contextlib.suppress(RuntimeError):  # if no thread can start, allocate() fills the segment
+            with contextlib.suppress(RuntimeError):  # without a thread, allocate() zero-fills the segment itself
                 thread.start()
                 self._thread = thread
 
@@ -164,7 +167,7 @@ class SegmentAllocator:
         return prepared
 
     def _prepare(self) -> None:
-        # If this fails, allocate() fills a segment itself and reports any error.
+        # If preallocation fails, allocate() zero-fills a segment itself and reports any error.
         with contextlib.suppress(StorageError):
             self._prepared = self._fill(self._bytes, paced=True)
 
@@ -198,7 +201,7 @@ class SegmentAllocator:
 
 
 def segment_names(names: list[str]) -> list[tuple[int, str]]:
-    """Return the number and name of each segment among the file names, in order."""
+    """Pick out the segment files from ``names``, and return them as sorted (segment number, file name) pairs."""
     matches = ((_NAME.fullmatch(name), name) for name in names)
     return sorted((int(match[1], 16), name) for match, name in matches if match is not None)
 

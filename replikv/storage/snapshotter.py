@@ -43,7 +43,7 @@ class Snapshotter:
         self._numbers = itertools.count(1)
         # Held while files are renamed, deleted or looked up, so that no snapshot is deleted between lookup and open.
         self._lock = threading.Lock()
-        filesystem.sync_directory(directory)  # after a crash, a visible entry may not be durable yet
+        filesystem.sync_directory(directory)  # after a crash, a directory entry may be visible but not yet durable
         remove_temporaries(filesystem, directory)
         self._newest: SnapshotMetadata | None = None
         self.newest_bytes = 0
@@ -77,7 +77,7 @@ class Snapshotter:
     def missing(self) -> list[Path]:
         """Return a list containing the newest snapshot's path if that file has disappeared, or else an empty list."""
         if not self._lock.acquire(blocking=False):
-            return []  # another thread is renaming or deleting files, so leave it to the next check
+            return []  # another thread is renaming or deleting files, so skip this check
         try:
             paths = [] if self._newest is None else [self._directory / _name(self._newest)]
             return [path for path in paths if not self._filesystem.exists(path)]
@@ -163,7 +163,7 @@ class SnapshotReader:
 
 
 def snapshot_names(names: list[str]) -> list[str]:
-    """Return the file names that belong to snapshots, oldest first."""
+    """Return the snapshot file names in ``names``, oldest first."""
     return sorted((name for name in names if _NAME.fullmatch(name)), key=_index)
 
 

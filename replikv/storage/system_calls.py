@@ -33,12 +33,12 @@ BINARY: Final[int] = getattr(os, "O_BINARY", 0)
 """The flag to pass to every ``os.open`` call so that Windows does not translate line endings."""
 
 OPEN_FILES_ARE_PINNED: Final = fcntl is None
-"""Whether open files and their parent directories cannot be renamed or removed. This is true on Windows, the only
-platform without ``fcntl``."""
+"""Whether the system forbids renaming or removing an open file or its parent directories. This is true on Windows, the
+only platform without ``fcntl``."""
 
 _LOCKED_BYTE: Final = 1 << 30
-"""The offset of the byte to lock on Windows. Other processes cannot read a locked byte, so it is far past the end of
-the file."""
+"""The offset of the byte to lock on Windows. The offset is far past the end of the file, because other processes cannot
+read a locked byte."""
 
 _NOT_SUPPORTED: Final = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL})
 

@@ -38,12 +38,13 @@ _IORING_OP_FSYNC: Final = 3
 _IORING_FSYNC_DATASYNC: Final = 1
 _IOSQE_IO_LINK: Final = 1 << 2
 _IOSQE_ASYNC: Final = 1 << 4
-# With this flag, the write posts a completion only if it fails, in which case the linked sync posts no completion.
+# With this flag, a successful write posts no completion event. A failed write does post one, but then the sync that is
+# linked to it does not.
 _IOSQE_CQE_SKIP_SUCCESS: Final = 1 << 6
 _IORING_FEAT_CQE_SKIP: Final = 1 << 11
 
 _busy: Final[set[IoUring]] = set()
-"""The rings with a write in progress. This keeps their buffers alive for as long as the kernel is reading them."""
+"""The rings that have a write in progress. Holding them here keeps their buffers alive while the kernel reads them."""
 
 
 class IoUring:

@@ -70,7 +70,7 @@ class Verification:
     meta_lost: bool = False
     """Whether the identity was recovered from the log. If so, the next startup recreates ``meta``."""
     incarnation: str | None = None
-    """The incarnation reserved for the next initialization, if any."""
+    """The id in the ``incarnation`` file, if any. It is used when the directory is next initialized."""
     segments: list[SegmentReport] = dataclasses.field(default_factory=list)
     snapshots: list[SnapshotReport] = dataclasses.field(default_factory=list)
     """One report per snapshot, oldest first."""
@@ -145,7 +145,7 @@ def _recording_damage(report: Verification) -> Iterator[None]:
 
 
 def _read_log(filesystem: FileSystem, directory: Path, report: Verification, *, exists: bool) -> LogScan:
-    """Read every log segment, and return the scan of the last unbroken sequence of undamaged segments."""
+    """Read every log segment, and return the scan results for the last run of consecutive undamaged segments."""
     scan = LogScan()
     names = filesystem.list_directory(directory) if exists else []
     report.unfinished += [directory / name for name in names if name.endswith(TEMPORARY_SUFFIX)]

@@ -2,7 +2,7 @@
 
 Segments are zero-filled and synced in advance, so a sync does not have to write file metadata.
 
-The ``records`` module encodes frame contents. ``frames`` encodes the frames and tells torn frames from damaged ones.
+The ``records`` module encodes frame contents. ``frames`` encodes the frames and detects torn and damaged ones.
 ``segments`` creates the files, and ``replay`` reads the log at startup.
 """
 
@@ -33,7 +33,7 @@ class Wal:
     """A log that is open for appending. Use :meth:`create` or :meth:`open` to get one."""
 
     marker: SnapshotMetadata
-    """The newest snapshot, which is recorded at the start of the next segment. The log's owner keeps it up to date."""
+    """The newest snapshot's metadata, which is written at the start of each new segment. The caller must update it."""
 
     def __init__(
         self,
@@ -62,7 +62,8 @@ class Wal:
         self._offset = 0
         self._sequence = FIRST_SEQUENCE
         self._previous = 0
-        # A write that failed on a full disk may leave stray bytes after _offset. This is their end offset, or 0.
+        # A write that fails because the disk is full may leave stray bytes after _offset. This is the offset where
+        # those bytes end, or 0 if there are none.
         self._leftover_end = 0
         # The background write in progress, which finish() completes: (ring, frame length, frame checksum, writes,
         # last log index).
@@ -113,7 +114,7 @@ class Wal:
         A torn final frame is durably truncated. Any other deviation from what was written raises CorruptionError with
         the file and offset.
         """
-        filesystem.sync_directory(directory)  # after a crash, a visible entry may not be durable yet
+        filesystem.sync_directory(directory)  # after a crash, a file may be listed but not yet durable
         remove_temporaries(filesystem, directory)
         scan = scan_log(filesystem, directory)
         replay = scan.replay
@@ -135,7 +136,10 @@ class Wal:
 
     @property
     def frames_written(self) -> int:
-        """The total number of frames ever written to this log, including the first, which has only header records."""
+        """The total number of frames ever written to this log, including the first.
+
+        The first frame contains only header records.
+        """
         return self._sequence - FIRST_SEQUENCE
 
     # -- writing -------------------------------------------------------------------------------------------------------
@@ -279,7 +283,7 @@ class Wal:
             self._allocator.prepare()
 
     def _cut(self, fragments: list[bytes], writes: Sequence[Write]) -> None:
-        """Start a new segment with room for the fragments."""
+        """Start a new segment that is large enough for a frame containing ``fragments``."""
         header = SegmentHeader(
             sequence=self._segments[-1].header.sequence + 1 if self._segments else 1,
             first_index=next((write.entries[0].index for write in writes if write.entries), self._last_index + 1),
@@ -297,7 +301,10 @@ class Wal:
         return encode_header_records(self._identity, self.marker, self._hard_state)
 
     def _wipe_leftover(self) -> None:
-        """Zero out the remains of a failed write, which could otherwise make a later torn frame look damaged."""
+        """Zero out the bytes left by a failed write.
+
+        Otherwise, they could cause a later torn write to be mistaken for corruption.
+        """
         assert self._file is not None
         wipe(self._file, self._offset, self._leftover_end)
         sync(self._file)

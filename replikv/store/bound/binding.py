@@ -1,4 +1,7 @@
-"""Binds a settings object to its keys, validates their values, and decides which apply when some are invalid."""
+"""Binds a settings object to its keys and validates their values.
+
+If some of the stored values are invalid, this module also decides which values take effect.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,8 @@ HIDDEN: Final = "**********"
 """The placeholder displayed instead of a secret, as in pydantic."""
 
 LAST_VALID_PREFIX: Final = "_replikv/last-right/"
-"""The prefix under which the last valid value of a key is saved while its value is invalid (see ``copies.py``)."""
+"""The key prefix for saved copies. While a key holds an invalid value, a copy of its last valid value is kept under
+this prefix (see ``copies.py``)."""
 
 VERSIONS_MAX: Final = 32
 """The number of recent versions of a key that are searched for its last valid value."""
@@ -34,11 +38,14 @@ VERSIONS_MAX: Final = 32
 REASON_CHARACTERS_MAX: Final = 300
 
 SHORT_CHARACTERS_MAX: Final = 3
-"""Secrets up to this length are likely to appear inside other words and numbers by chance."""
+"""The maximum length of a "short" secret. Such secrets are likely to appear inside other words or numbers by chance."""
 
 
 class Binding:
-    """A settings object bound to a key prefix. The constructor raises ConfigurationError if either is invalid."""
+    """A settings object bound to a key prefix.
+
+    The constructor raises ConfigurationError if the object or the prefix is invalid.
+    """
 
     def __init__(self, prefix: str, settings: object) -> None:
         if not issubclass(type(prefix), str) or not prefix or prefix[-1].isalnum():
@@ -57,7 +64,8 @@ class Binding:
         self.secrets: dict[str, object] = {}
         """Maps the key of each secret field to its original value."""
         self.spellings: dict[str, str] = {}
-        """Maps keys spelled like environment variables, in lower case, to the key of the corresponding field."""
+        """Maps alternative spellings of each field's key to the real key. The alternatives are lowercase versions of
+        environment variable names."""
         self._add_fields(type(settings), settings, (), (), hidden=False)
         try:
             self._template = template_of(settings)
@@ -85,16 +93,19 @@ class Binding:
                 self._add_fields(nested, value, path, (*within, kind), hidden=hidden or not field.shown)
 
     def make(self, values: Values, changes: Values) -> Any:
-        """Build an object from ``values`` overlaid with ``changes``, or raise a SchemaError naming a changed key."""
+        """Build a settings object from ``values``, with ``changes`` applied on top.
+
+        If validation fails, raises a SchemaError that names one of the changed keys.
+        """
         merged = {**values, **changes}
         plain: dict[str, Any] = {}
         try:
             plain = {key: decode_value(data) for key in self.paths if (data := merged.get(key)) is not None}
             return self._template.make(self._tree(plain)) if plain else self._template.original
-        except (Exception, SystemExit) as exc:  # a validator written for program startup may call sys.exit
+        except (Exception, SystemExit) as exc:  # a validator may call sys.exit if it expects to run only at startup
             wrong = InvalidValueError.of(exc)
             path, reason = wrong.path, self._without_secrets(wrong.reason, plain)
-        # Find the changed keys that are ancestors or descendants of the invalid field, or the field itself.
+        # Find the changed keys that refer to the invalid field, to one of its ancestors, or to one of its descendants.
         keys = [key for key in changes if all(a == b for a, b in zip(self.paths[key], path, strict=False))]
         keys = keys or list(changes)
         field = ".".join(path)
@@ -104,7 +115,10 @@ class Binding:
         raise SchemaError(f"{', '.join(keys)}: {reason}", key, field, HIDDEN if key in self.secrets else plain.get(key))
 
     def _tree(self, plain: dict[str, Any]) -> dict[str, Any]:
-        """Arrange the values in nested dicts. A deeper key overrides the same field in a dict stored at its parent."""
+        """Arrange the values in nested dicts.
+
+        If a field is set both by its own key and by a dict stored under its parent's key, its own key takes precedence.
+        """
         tree: dict[str, Any] = {}
         for key, value in plain.items():
             *above, name = self.paths[key]
@@ -121,7 +135,7 @@ class Binding:
         return tree
 
     def _without_secrets(self, reason: str, plain: dict[str, Any]) -> str:
-        """Return a validator's message, or a generic message if it quotes a secret."""
+        """Return the validator's error message, or a generic message if the original contains a secret."""
         secrets = [*self.secrets.values(), *(plain.get(key) for key in self.secrets)]
         with contextlib.suppress(RecursionError):
             if not any(_quotes(reason, text) for text in _texts(secrets)):
@@ -153,7 +167,7 @@ def _texts(value: Any) -> Iterator[str]:
     elif isinstance(value, bytes):
         yield repr(value)[2:-1]
     elif isinstance(value, str | int | float):
-        with contextlib.suppress(ValueError):  # an int with thousands of digits
+        with contextlib.suppress(ValueError):  # str() rejects an int with thousands of digits
             yield str(value)
 
 
@@ -172,7 +186,7 @@ class EffectiveValues:
         self.made = binding.make({}, {})
         """A settings object that holds the effective values."""
         self.refused: dict[str, str] = {}
-        """Maps each key whose stored value or deletion is not in effect to the reason."""
+        """The keys whose latest write or deletion did not take effect, each mapped to the reason."""
 
     def read(self, keyspace: Keyspace) -> None:
         """Load the replica's values, skipping any that are invalid."""
@@ -189,13 +203,13 @@ class EffectiveValues:
         self.refused = {key: str(error) for key, error in errors.items() if error is not None}
 
     def used(self, key: str) -> bytes | None:
-        """Return the key's effective value, or None if that value does not come from the map."""
+        """Return the value in effect for the key, or None if the field is not using a value from the replicated map."""
         return self._used.get(key)
 
     def check(self, changes: Values) -> None:
         """Raise SchemaError unless these changes would take effect."""
         if self.refused:
-            with contextlib.suppress(SchemaError):  # the changes may make the rejected values valid
+            with contextlib.suppress(SchemaError):  # previously rejected values may be valid after these changes
                 self.binding.make(self._stored, changes)
                 return
         self.binding.make(self._used, changes)
@@ -220,9 +234,9 @@ class EffectiveValues:
             del differences[error.key]
 
     def _history(self, keyspace: Keyspace) -> list[Values]:
-        """Return the retained changes made after the effective values, grouped by revision.
+        """Return the changes in the key history that are newer than the values now in effect, grouped by revision.
 
-        Saved copies of the last valid values stand in for changes that are no longer retained.
+        If a key's history does not go back far enough, the saved copy of its last valid value is used as well.
         """
         revisions: dict[int, dict[str, bytes | None]] = {}
         for key in self.binding.paths:

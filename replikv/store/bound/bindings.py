@@ -1,4 +1,4 @@
-"""A cluster's settings bindings, which persist across restarts of the cluster, and their link to the current replica.
+"""Keeps a cluster's bound settings objects in sync with the current replica. Bindings survive a cluster restart.
 
 A bound object is updated in the same driver iteration that applies the change, before any task runs. It is therefore
 already up to date when ``put`` returns, and when a watch or callback receives the change. As a consequence, the class's
@@ -25,10 +25,11 @@ from replikv.store.replicator import Propose, Replicator
 __all__ = ["Bindings"]
 
 UNKNOWN_MAX: Final = 10
-"""The maximum number of keys per prefix that are reported for not matching any field."""
+"""The maximum number of unknown keys to report per prefix. A key is unknown if it does not match any field."""
 
 RESERVED: Final = "_replikv/"
-"""The marker for replikv's internal keys. An etcd gateway stores such keys under its own prefix, which may be bound."""
+"""The substring that identifies replikv's internal keys. Such keys can appear under a bound prefix, because an etcd
+gateway stores them under its own prefix."""
 
 GATEWAY_TEXTS: Final = RESERVED + "json/"
 """The prefix under which the etcd gateway may store a second copy of a key's value (see ``etcd/values.py``)."""
@@ -37,8 +38,8 @@ GATEWAY_TEXTS: Final = RESERVED + "json/"
 class Bindings:
     """The settings objects bound to a Cluster.
 
-    If ``of`` is given, this shares the bindings of another Cluster in the same process. Puts are validated against
-    those bindings, but only the other Cluster updates the objects.
+    If ``of`` is given, this instance shares the bindings of another Cluster in the same process. Puts are validated
+    against those bindings, but only the other Cluster updates the objects.
     """
 
     def __init__(self, of: Bindings | None = None) -> None:
@@ -67,11 +68,15 @@ class Bindings:
             raise ConfigurationError(f"this object is already bound to {bound.prefix!r}: bind another {bound.name}")
         replicator, thread = self._replicator, self._thread
         if replicator is not None and thread is not None:
-            with contextlib.suppress(ClusterClosedError):  # closed or forked; the next run fills the object
+            # If the cluster is closed or the process has forked, the object is populated when the cluster next starts.
+            with contextlib.suppress(ClusterClosedError):
                 thread.call(self._read, replicator.settings.request_timeout_s)
 
     def attach(self, replicator: Replicator) -> Propose:
-        """Start tracking a new run's replica, and return a ``propose`` function that validates each command first."""
+        """Start tracking the replica. This is called each time the cluster starts.
+
+        Returns a ``propose`` function that validates each command before proposing it.
+        """
         self._copies = LastValidCopies(replicator, self._effective_values.values())
         self._thread, self._replicator, self._keyspace = LoopThread(), replicator, None
         if self._changes_objects:
@@ -91,11 +96,14 @@ class Bindings:
         return checked
 
     def may_concern(self, payload: bytes) -> bool:
-        """Return whether a bound prefix occurs anywhere in the command. This is cheaper than decoding it."""
+        """Return whether the command's bytes contain any bound prefix. This is cheaper than decoding the command."""
         return bool(self._all) and any(binding.prefix.encode() in payload for binding in self._all)
 
     def check(self, writes: Values) -> None:
-        """Raise SchemaError if any of the values would not take effect. Writes that only delete are always allowed."""
+        """Raise SchemaError if any of the values would not take effect.
+
+        A write that consists only of deletions is always allowed.
+        """
         self._read()
         for key, data in writes.items():
             if data is not None and (reason := self._unknown(key)):
@@ -120,7 +128,7 @@ class Bindings:
         ]
 
     def problems(self) -> list[str]:
-        """Return a message for each key that is not in effect. Thread-safe."""
+        """Return a message for each key whose value did not take effect. This method is thread-safe."""
         return [problem for problems in list(self._problems.values()) for problem in problems]
 
     def _read(self) -> None:
