@@ -228,7 +228,7 @@ class Observations:
     disk_free_bytes: int | None = None
     """The free disk space, or None if it is unknown or the peer has no disk."""
     disk_needed_bytes: int = 0
-    """The disk space needed for the next log segment and the next snapshot."""
+    """The disk space needed for two more log segments and the next snapshot."""
     snapshot_failure: str = ""
     """Why this peer's last snapshot failed. Cleared once a snapshot succeeds."""
     receiving_failure: str = ""
