@@ -190,7 +190,7 @@ class LeaseBase(Wrapper[replikv.Lease]):
                     await store.put("workers/a", "stopped")
 
         After ``settings.shutdown_timeout_s``, the cleanup code is cancelled and the ``with`` block exits without an
-        error. Blocks that exit one after another share that time budget.
+        error. If several leases are released in a row, they share that timeout.
         """
         self._caller.check()
         try:

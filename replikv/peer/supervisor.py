@@ -76,7 +76,8 @@ __all__ = ["Supervisor", "own_identity"]
 
 
 HOLDERS_SHARE: Final = 0.75
-"""The fraction of ``shutdown_timeout_s`` that lease holders get. The rest is for leadership transfer and the disk."""
+"""The fraction of ``shutdown_timeout_s`` that lease holders get. The rest is reserved for transferring leadership and
+flushing pending writes."""
 SUCCESSOR_SHARE: Final = 0.5
 """The fraction of ``shutdown_timeout_s`` that an ephemeral voter waits for a learner to be promoted in its place."""
 TRANSFER_SHARE: Final = 0.875

@@ -1,12 +1,12 @@
 """Scheduled jobs, each of which runs in only one of the cluster's processes.
 
-1. Each job elects its own leader with ``cluster.leading()``. Only the holder of that leadership checks the clock.
+1. Each job elects its own leader with ``cluster.leading()``. Only the job's leader checks the clock.
 2. Before a run starts, a single transaction advances the next run time and creates the ``running`` key with the
    holder's lease. The transaction compares the revision of the job's state, so a due run is claimed only once, even if
    several processes believe they are the holder. The next run time moves backwards only if clocks differ by more than
    ``SKEW_S``.
 3. No run is claimed while the ``running`` key exists. The key is deleted when the run finishes or the lease expires.
-4. If a process claims a run but cannot call the function, it records that, and the run is claimed again.
+4. If a process claims a run but cannot call the function, it records the failure and the run is claimed again.
 """
 
 from __future__ import annotations

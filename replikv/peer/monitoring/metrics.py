@@ -29,7 +29,7 @@ class Metrics:
     term: int
     """The current Raft term."""
     commit_latency_s: Histogram
-    """The time that calls on this peer, such as a put, take to return a result. This is sampled: only one batch of
+    """The latency of puts and other commands issued on this peer. This is sampled: only one batch of
     commands is timed at once, and the sample is the latency of its oldest command."""
     sync_s: Histogram
     """The latency of log writes, including fsync. Empty for an in-memory peer."""

@@ -28,7 +28,7 @@ class RestoreProgress:
         self._log = get_logger("peer", node=node_id)
 
     def report(self, progress: str) -> None:
-        """Record the progress, and log it if the next line is due."""
+        """Record the progress, and log it if enough time has passed since the last log message."""
         self._progress = progress
         now = trio.current_time()
         self._took_s = now - self._began

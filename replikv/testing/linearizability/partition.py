@@ -155,7 +155,7 @@ class Partition:
 
 
 class _Observability:
-    """Tracks which values a partition's conditions can distinguish."""
+    """Tracks which stored values the reads and comparisons in one part of the history can tell apart."""
 
     def __init__(self, constraints: Iterable[Constraint]) -> None:
         self._among: dict[int, set[int]] = defaultdict(set)
@@ -218,7 +218,7 @@ class _Values:
         self._positions = positions
         self._numbers: dict[Hashable, int] = {ABSENT: _ABSENT}
         self.ints: Final[dict[int, int]] = {}
-        """Maps a value number to the integer that it represents."""
+        """For each interned value that is an integer, maps its id to that integer."""
         self.added: Final[set[int]] = set()
         """The indexes of the keys that may be changed by an increment whose outcome is unknown.
 

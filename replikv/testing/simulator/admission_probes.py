@@ -52,9 +52,9 @@ def check_refusals(admission: Admission, log: MemoryStorage) -> None:
         )
         expect("lost disks do not vote", Refused.INCARNATION, empty)
         other = foreign_hello(admission, node_id, members[node_id].incarnation)
-        expect("one origin", Refused.CLUSTER, dataclasses.replace(other, cluster_id="other"))
+        expect("cluster isolation", Refused.CLUSTER, dataclasses.replace(other, cluster_id="other"))
         if admission.origin:
-            expect("one origin", Refused.CLUSTER, other)
+            expect("cluster isolation", Refused.CLUSTER, other)
     _check_admissions(admission, bound - members.keys())
     _check_first_hellos(admission)
     expect("copies end", Refused.NODE_ID, own)
@@ -94,7 +94,7 @@ def _check_admissions(admission: Admission, pending: set[str]) -> None:
         first_time = node_id in admission.membership.ids and admission._bound(node_id) is None
         if admission.origin and not first_time and (admission.other_cluster(unaware) is None) != (index < later):
             violated(
-                "one origin",
+                "cluster isolation",
                 f"{own.node_id} would misjudge a hello without an origin from {node_id}, whose incarnation was recorded"
                 f" at index {index}",
             )

@@ -141,11 +141,13 @@ class Jobs:
             if (before.paused and not (job.state.paused or job.state.resumed)) or (
                 before.asked and not job.state.asked and job.state.run == before.run
             ):
-                violated("jobs keep their plan", f"a pause or a manual run request was lost: {before} -> {job.state}")
+                violated(
+                    "jobs follow their schedule", f"a pause or a manual run request was lost: {before} -> {job.state}"
+                )
             if job.state.run != before.run and job.state.outcome == "running":
                 if job.token and (fault := self._claim_violation(job, before, job.state)):
                     violated(
-                        "jobs keep their plan",
+                        "jobs follow their schedule",
                         f"{job.name} ({job.missed}, {job.cut_off}) {fault}: {before} -> {job.state}",
                     )
                 job.token = revision
@@ -166,7 +168,8 @@ class Jobs:
             job.resumed_at = now
         if wrong:
             violated(
-                "jobs keep their plan", f"the schedule of {job.name} changed unexpectedly from {before} to {job.state}"
+                "jobs follow their schedule",
+                f"the schedule of {job.name} changed unexpectedly from {before} to {job.state}",
             )
 
     def _check_outcome(self, job: _Job, before: JobState) -> None:
@@ -177,7 +180,7 @@ class Jobs:
         guessed = before.outcome == "running" and outcome == "cut off" and job.state.duration_s < 0
         if outcome != truth and not guessed:
             violated(
-                "jobs keep their plan",
+                "jobs follow their schedule",
                 f"the run of {job.name} with token {job.token} was incorrectly recorded as {outcome}",
             )
 

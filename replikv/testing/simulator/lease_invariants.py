@@ -13,7 +13,7 @@ tokens grow                  each holder of a lock gets a higher fencing token t
 fenced writes                writes that are fenced by a lock take effect in token order
 ===========================  ========================================================================================
 
-"Holders stop in time", "holders count less" and "lock exclusivity" require clock rates to differ by less than 10%.
+"Holders stop in time", "holders expire first" and "lock exclusivity" require clock rates to differ by less than 10%.
 "Leases last" is computed for the fastest possible clock.
 """
 
@@ -143,7 +143,7 @@ class LeaseInvariants:
                 margin_s = 0.0 if self.world.options.drift else held.ttl_s / 10
                 if counted_s + margin_s > granted_s + 1e-6:
                     violated(
-                        "holders count less",
+                        "holders expire first",
                         f"{held.process.name} relies on lease {lease} for another {counted_s:.3f} s, but the leader"
                         f" {leader.name} will expire it in {granted_s:.3f} s",
                     )

@@ -334,7 +334,7 @@ class Oracle:
     def _check_leader_commit(self, node: ObservedNode) -> None:
         """Check that a leader commits by counting replicas only for entries from its own term (paper 5.4.2).
 
-        Entries from earlier terms are committed indirectly, along with those entries.
+        Entries from earlier terms are committed indirectly, when a later entry from the current term is.
         """
         raft = node.raft
         term, committed = node.led

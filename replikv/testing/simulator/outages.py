@@ -181,7 +181,7 @@ class Outage:
             leads = process.node is self._site.leader()
             if leads and not self._finished and 2 * (len(voters) - len(missing) - 1) <= len(voters) and missing:
                 violated(
-                    "ready means ready", f"wait_ready() returned on {process.name} while {sorted(missing)} were down"
+                    "accurate readiness", f"wait_ready() returned on {process.name} while {sorted(missing)} were down"
                 )
 
     def _remove_voter(self) -> None:

@@ -75,7 +75,7 @@ class Process(BaseProcess):
         """The result of a readiness probe, which is also checked for correctness. A paused process is not ready."""
         peer = self.cluster._peer
         if self.is_open and peer is not None and peer.shutdown_deadline.peer_is_stopping and peer.monitor.ready:
-            violated("ready means ready", f"{self.name} reports ready while it is shutting down")
+            violated("accurate readiness", f"{self.name} reports ready while it is shutting down")
         if not self.is_open or self.stalled or self.stopping or peer is None or not peer.monitor.ready:
             return False
         membership = peer.supervisor.runtime.admission.membership
@@ -84,7 +84,7 @@ class Process(BaseProcess):
         waits = node_id in membership.learners and len(membership.voters) < peer.settings.voters_max
         if record is None or membership.joint or (waits and not is_permanent_learner(record.attributes)):
             violated(
-                "ready means ready",
+                "accurate readiness",
                 f"{self.name} reports ready before {node_id} has become a voter: {describe(membership)}",
             )
         return True
@@ -120,7 +120,7 @@ class Process(BaseProcess):
         committed = self.oracle.committed_index
         await self.cluster.wait_ready()
         if not self.oracle.closed and self.node.driver.applier.index < committed:
-            violated("ready means ready", f"wait_ready() returned on {self.name} before entry {committed} was applied")
+            violated("accurate readiness", f"wait_ready() returned on {self.name} before entry {committed} was applied")
 
     def compute(self, *, busy: bool) -> None:
         """Start or stop simulating a CPU-bound application."""

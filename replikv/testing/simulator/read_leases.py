@@ -72,7 +72,7 @@ class ReadLeaseInvariants:
             after_s = self._world.now - promise.since
             if message.term > promise.term and after_s < 0.9 * promise.lasts_s:
                 violated(
-                    "promises are kept",
+                    "no votes during a read lease",
                     f"{message.sender} voted only {after_s:.3f} s after answering a leader's heartbeat",
                 )
 
@@ -84,15 +84,13 @@ class ReadLeaseInvariants:
         self._checked[raft.id] = raft.lease.expires, raft.membership_index
         self._world.counts["read leases extended"] += 1
         if raft.term in self._transferring_terms:
-            violated("read leases are backed", f"{raft.id} holds a read lease after asking another voter to campaign")
+            violated("read lease safety", f"{raft.id} holds a read lease after asking another voter to campaign")
         tick_s, clock_s = (
             driver.settings.heartbeat_interval_s,
             driver._clock.now() * driver.settings.heartbeat_interval_s,
         )
         if abs(clock_s - process.current_time() - process.host.asleep_s) > _SLACK_S:
-            violated(
-                "read leases are backed", f"the lease clock on {raft.id} did not advance while its host was suspended"
-            )
+            violated("read lease safety", f"the lease clock on {raft.id} did not advance while its host was suspended")
         left_s = (raft.lease.expires * tick_s - clock_s) / process.host.rate
         share = 1.0 if self._world.options.drift else 0.9  # the last 10% is the safety margin for clock drift
         bound = [
@@ -101,7 +99,7 @@ class ReadLeaseInvariants:
         backers = {raft.id, *bound}
         if left_s > 0 and not is_majority(raft.membership, backers):
             violated(
-                "read leases are backed",
+                "read lease safety",
                 f"{raft.id} holds a read lease for another {left_s:.3f} s, but only {sorted(backers)} promised not to"
                 " vote for that long",
             )

@@ -1,7 +1,7 @@
 """Drills: scripted scenarios that trigger one event in a healthy cluster and check the documented outcome and timing.
 
 Random faults show that nothing bad happens. They rarely show that the right thing happens, because a later restart or
-election tends to repair whatever a broken rule left undone. In a drill, nothing else happens that could mask the bug.
+election tends to make up for the step that a bug skipped. In a drill, nothing else happens that could mask the bug.
 """
 
 from __future__ import annotations

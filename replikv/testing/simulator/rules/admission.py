@@ -146,10 +146,13 @@ class AdmissionChecks(Checks):
         }
         record = membership.members.get(node.node_id)
         if record and record.incarnation == node.incarnation and result.bound_index != record.bound_index:
-            violated("true hellos", f"{process.name} sent a hello with an incorrect bound_index: {result.bound_index}")
+            violated(
+                "accurate handshakes",
+                f"{process.name} sent a hello with an incorrect bound_index: {result.bound_index}",
+            )
         if false_attributes := [name for name in wrong if wrong[name]]:
             violated(
-                "true hellos",
+                "accurate handshakes",
                 f"{process.name} sent a hello with the incorrect attribute"
                 f" {false_attributes[0]}={attributes.get(false_attributes[0])!r}",
             )
@@ -188,7 +191,9 @@ class AdmissionChecks(Checks):
         if (hello := admission.hello_of(sender)) is None:
             return
         if hello.attributes.get(ORIGIN) not in (None, "", admission.origin):
-            violated("one origin", f"{process.name} accepted a frame from {sender}, which has a different origin")
+            violated(
+                "cluster isolation", f"{process.name} accepted a frame from {sender}, which has a different origin"
+            )
         if _is_replaced(hello, admission.membership):
             violated(
                 "lost disks do not vote", f"{process.name} accepted a frame from an earlier incarnation of {sender}"
@@ -199,7 +204,7 @@ class AdmissionChecks(Checks):
         if node is None or not node.driver.admission.origin:
             return
         if joiner._other_cluster(foreign_hello(node.driver.admission, "x", "x")) is None:
-            violated("one origin", f"{node.node_id} would rejoin a cluster with a different origin")
+            violated("cluster isolation", f"{node.node_id} would rejoin a cluster with a different origin")
 
 
 def _is_replaced(hello: Hello, membership: Membership) -> bool:

@@ -110,7 +110,7 @@ class LeaderChecks(Checks):
         """
         if raft.log.committed < message.commit and raft.log.matches(message.commit, message.commit_term):
             violated(
-                "commits spread",
+                "commit propagation",
                 f"{raft.id} did not learn from {message.sender} that entry {message.commit} is committed",
             )
 
@@ -118,7 +118,9 @@ class LeaderChecks(Checks):
         newest = max(one.raft.term for one in process.oracle.nodes.values())
         log = node.raft.log
         if term > newest or (log.first_index() <= index <= log.committed and log.term(index) != term):
-            violated("commits spread", f"{node.raft.id} incorrectly treats entry {index} from term {term} as committed")
+            violated(
+                "commit propagation", f"{node.raft.id} incorrectly treats entry {index} from term {term} as committed"
+            )
 
     def _record_lease_request(self, process: Process, _: LeaseMessages, sender: str, content: object) -> None:
         if isinstance(content, LeaseRequests):

@@ -53,7 +53,7 @@ class LifecycleChecks(Checks):
         node = node_of(decisions._runtime.driver)
         if node.driver.applier.index < node.committed_before:
             violated(
-                "ready means ready",
+                "accurate readiness",
                 f"{process.name} counts as caught up, but is missing writes that were committed before it started",
             )
 
@@ -79,7 +79,7 @@ class LifecycleChecks(Checks):
         needed = oracle.membership.is_voter(node.node_id) or (record and record.incarnation == node.incarnation)
         if oracle.is_member(node) and needed and node.incarnation not in oracle.lost:
             violated(
-                "members stay",
+                "membership stability",
                 f"{node.node_id} is a member with intact data, but decided to give up its membership: {decision!r}",
             )
         lately_s = min(node.driver.settings.election_timeout_s, self._world.now - node.began_at)
@@ -88,7 +88,7 @@ class LifecycleChecks(Checks):
             self._world.counts["members that returned after being removed as unresponsive"] += 1
             if isinstance(decision, RemovedError) and FORGOTTEN not in str(decision):
                 violated(
-                    "members stay",
+                    "membership stability",
                     f"{node.node_id} was removed as unresponsive, but stopped instead of rejoining: {decision}",
                 )
         elif node.node_id in oracle.removed and heard and record is None:

@@ -87,7 +87,8 @@ class PeerStateChecks(Checks):
         }
         if names := [name for name in wrong if wrong[name]]:
             violated(
-                "true hellos", f"{process.name} started with {dict(given)}, but has the wrong value for '{names[0]}'"
+                "accurate handshakes",
+                f"{process.name} started with {dict(given)}, but has the wrong value for '{names[0]}'",
             )
 
     def _on_tick(self, process: Process, runtime: Runtime, **_: object) -> None:
@@ -95,7 +96,8 @@ class PeerStateChecks(Checks):
         bound = node.raft.role is not Role.LEADER and process.oracle.read_leases.binds(node.node_id)
         if bound and not elections.in_leader_lease(node.raft):
             violated(
-                "promises are kept", f"{node.node_id} would grant a vote right after answering a leader's heartbeat"
+                "no votes during a read lease",
+                f"{node.node_id} would grant a vote right after answering a leader's heartbeat",
             )
         if runtime.driver.ticks % runtime.settings.election_ticks == 0 and not runtime.driver.outdated:
             self._check_dialing(runtime)
@@ -130,7 +132,9 @@ class PeerStateChecks(Checks):
             lost = [name for name in kept if before.get(name) and after.get(name) != before[name]]
             foreign = hello is not None and record.incarnation not in ("", hello.incarnation)
             if lost or foreign or (record.incarnation and one.incarnation):
-                violated("true records", f"{runtime.identity.node_id} would incorrectly apply {one} to {record}")
+                violated(
+                    "accurate member records", f"{runtime.identity.node_id} would incorrectly apply {one} to {record}"
+                )
 
     def _check_shutdown(self, runtime: Runtime, membership: Membership) -> None:
         """Check that a member would not shut down until it has been demoted to a permanent (non-promotable) learner.
@@ -162,7 +166,7 @@ class PeerStateChecks(Checks):
             spare = not down or 2 * (len(voters) - down - 1) > len(voters)
             if bool(readiness.unready_reason(own, membership, voters[:down], runtime.settings)) == spare:
                 violated(
-                    "ready means ready",
+                    "accurate readiness",
                     f"wait_ready() would misjudge readiness while {down} of {len(voters)} voters are down",
                 )
 
@@ -193,7 +197,7 @@ class PeerStateChecks(Checks):
         }
         if names := [name for name in wrong if wrong[name]]:
             violated(
-                "members stay",
+                "membership stability",
                 f"{node.node_id} has the wrong value for '{names[0]}' after {leaderless_s:.1f} s without a"
                 f" leader: {situation}",
             )

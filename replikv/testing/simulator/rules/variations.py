@@ -77,7 +77,7 @@ class VariationChecks(Checks):
             rejoins = isinstance(decision, Rejoin) and ("outdated" if decision.outdated else "rejoins")
             if (rejoins or ("stays" if decision is None else "stops")) != expected:
                 violated(
-                    "members stay",
+                    "membership stability",
                     f"a peer in {it} would incorrectly decide {decision!r}"
                     f" when refused with {word} ({cause}; {recognized=})",
                 )
@@ -197,7 +197,7 @@ class VariationChecks(Checks):
             )
         if not right:
             violated(
-                "voters are chosen well",
+                "voter selection",
                 f"a leader would incorrectly promote {promoted} and demote {demoted}, given {states}",
             )
         wanted = {one.node_id for one in states if (self._random.random() < 0.75) == one.voter}

@@ -92,7 +92,7 @@ class VoterChecks(Checks):
         self._check_quorum(process, leader, after, hung_s=math.inf)
         self._check_promotions(process, leader, after.voters - before.voters)
         if len(after.voters) > max(len(before.voters), settings.voters_max):
-            violated("voters are chosen well", f"{leader.node_id} exceeded voters_max: {describe(after)}")
+            violated("voter selection", f"{leader.node_id} exceeded voters_max: {describe(after)}")
         self._check_demotions(leader, after)
         self._check_removals(leader, change, after)
 
@@ -134,7 +134,7 @@ class VoterChecks(Checks):
             room = min(len(before.voters), settings.voters_max) - len(after.voters)
             if not promoted <= willing or not min(room, len(able)) <= len(promoted) <= max(0, room):
                 violated(
-                    "voters are chosen well",
+                    "voter selection",
                     f"{node_id} would be replaced by {sorted(promoted)}, but the eligible learners are {sorted(able)}",
                 )
             dead = {one for one in after.voters if _silent_s(leader, one) > settings.election_timeout_s + 1e-6}
@@ -160,7 +160,7 @@ class VoterChecks(Checks):
             )
             if not (replaced or evened or vanished):
                 violated(
-                    "voters are chosen well",
+                    "voter selection",
                     f"{node_id} was incorrectly demoted after {silent_s:.1f} s without contact: {describe(after)}",
                 )
 
@@ -205,7 +205,7 @@ class VoterChecks(Checks):
                 progress = leader.raft.tracker.progress[node_id]
                 if able and progress.match >= result[0] - 1 and progress.state is ProgressState.REPLICATE:
                     violated(
-                        "voters are chosen well",
+                        "voter selection",
                         f"{node_id} could have replaced a departing voter, but was not promoted: {describe(after)}",
                     )
         if request.forced:
@@ -236,14 +236,12 @@ class VoterChecks(Checks):
             self._world.counts["learners promoted"] += 1
             marked = LEARNER in leader.raft.membership.members[node_id].attributes
             if marked or "." in node_id or process.oracle.nodes.get(node_id) in self._demoted:
-                violated(
-                    "voters are chosen well", f"{node_id} was promoted, but is a permanent learner or is shutting down"
-                )
+                violated("voter selection", f"{node_id} was promoted, but is a permanent learner or is shutting down")
             if (
                 self._is_behind(leader, node_id)
                 or _silent_s(leader, node_id) > leader.driver.settings.election_timeout_s + 1e-6
             ):
-                violated("voters are chosen well", f"{node_id} was promoted, but is unresponsive or lagging behind")
+                violated("voter selection", f"{node_id} was promoted, but is unresponsive or lagging behind")
 
     def _is_behind(self, leader: ObservedNode, node_id: str) -> bool:
         """Return whether a member is missing entries that were committed an election timeout ago."""
@@ -274,15 +272,16 @@ class VoterChecks(Checks):
             and self._is_behind(leader, raft.transferee)
         ):
             violated(
-                "leadership moves for a reason",
+                "no needless leadership transfers",
                 f"{raft.id} transferred leadership to {raft.transferee}, whose disk is hung",
             )
         if computes or not process.busy:
             violated(
-                "leadership moves for a reason",
+                "no needless leadership transfers",
                 f"{raft.id} transferred leadership to {raft.transferee}, which is at least as busy",
             )
         if term == raft.term and now < at + 10 * timeout_s and not self._options.clock_jumps:
             violated(
-                "leadership moves for a reason", f"{raft.id} blocked writes again to retry a failed leadership transfer"
+                "no needless leadership transfers",
+                f"{raft.id} blocked writes again to retry a failed leadership transfer",
             )
