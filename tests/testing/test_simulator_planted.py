@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from replikv.testing.simulator.planted import CATALOGUE, find
+from replikv.testing.simulator.planted.catalogue import planted
 from replikv.testing.simulator.simulation import run
 
 QUICK = (
@@ -32,6 +33,14 @@ def test_a_planted_bug_is_detected(name: str) -> None:
 
     assert report is not None
     assert find(name, []) is None
+
+
+@pytest.mark.interpreted
+def test_every_bug_can_be_planted() -> None:
+    """Patches name their targets by string, so a rename would otherwise go unnoticed until the long run."""
+    for name in CATALOGUE:
+        with planted(name):
+            pass
 
 
 @pytest.mark.long

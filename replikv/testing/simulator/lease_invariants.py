@@ -7,7 +7,7 @@ ended leases are over        a request never succeeds for a lease that had alrea
 holders stop in time         once a leader has ended a lease, its holder no longer relies on it. A holder relies on a
                              lease for 90% of the TTL, measured by its own clock
 leases end                   the leader has a timer for each lease, or is revoking it
-holders count less           a holder's deadline precedes the leader's, by a tenth of the TTL if clocks are exact
+holders expire first         a holder's deadline precedes the leader's, by a tenth of the TTL if clocks are exact
 lock exclusivity             at most one holder relies on a lock at a time
 tokens grow                  each holder of a lock gets a higher fencing token than the previous holder
 fenced writes                writes that are fenced by a lock take effect in token order

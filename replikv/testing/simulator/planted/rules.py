@@ -27,7 +27,7 @@ def bootstrap_on_a_stale_report(patch: Patch) -> None:
 
     The other members vote for that candidate, even though what it heard may be out of date.
     """
-    patch.set(StaticBootstrap, "first", property(lambda self: True))
+    patch.set(StaticBootstrap, "campaigns_first", property(lambda self: True))
     patch.set(StaticBootstrap, "accepts", lambda self, message, admitted_by: True)
 
 
