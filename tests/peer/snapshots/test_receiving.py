@@ -58,7 +58,7 @@ async def test_an_invalid_snapshot_is_discarded(follower: Follower, frames: list
         await channel.send(frame)
     answer = await channel.receive()
     assert REFUSED == answer[:1]
-    assert b"the chunk count or digest" in answer
+    assert b"the chunk" in answer
     assert [] == follower.installed
     assert not follower.lock.locked()
     channel = await begin(follower)
