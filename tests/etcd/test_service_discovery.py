@@ -27,7 +27,7 @@ STORY = r"""three servers +a: 20  b: 20  c: 20
 d has joined +a: 15  b: 15  c: 15  d: 15
 b has stopped, and is not listed +a: 20  c: 20  d: 20
 c was killed, and is still listed +a: \d+  d: \d+  failed: \d
-c's lease has run out +a: 30  d: 30
+c's lease has expired +a: 30  d: 30
 """
 
 

@@ -52,7 +52,7 @@ async def test_a_terminated_service_is_unlisted(number: signal.Signals, tmp_path
         ):
             await a.store.put("config/greeting", "good day")
             process = await nursery.start(run)
-            while "serves" not in (line := await read_line(process)):
+            while "is serving" not in (line := await read_line(process)):
                 pass
             assert "c is serving and says good day\n" == line
             assert "c is ready: the next one may be restarted\n" == await read_line(process)

@@ -116,7 +116,7 @@ def test_a_forked_worker_has_no_open_files_and_its_calls_raise(program: Run) -> 
         ("sys.exit(3)", 3, ""),
         ("return", 0, ""),
         ("raise ValueError('mine')", 1, "ValueError: mine"),
-        ("await trio.sleep(1)", 1, "end the child with os._exit()"),
+        ("await trio.sleep(1)", 1, "exit the child with os._exit()"),
         ("await cluster.store.put('key', 2)", 1, "was forked"),
     ],
 )

@@ -113,7 +113,7 @@ def test_the_page_puts_and_deletes_keys(browser, cluster, address):
     fill(browser, "form input", "new/a")
     fill(browser, "form textarea", "no JSON")
     press(browser, "Save")
-    browser.until("document.querySelector('dialog .bad')?.textContent.includes('no JSON')")
+    browser.until("document.querySelector('dialog .bad')?.textContent.includes('invalid JSON')")
     fill(browser, "form textarea", '{"$bytes": "AAE="}')
     press(browser, "Save")
     browser.until("document.querySelector('dialog h3')?.textContent === 'History'")
