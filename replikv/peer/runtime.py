@@ -17,8 +17,9 @@ import trio
 
 from replikv.errors import AuthenticationError
 from replikv.machine.replica import Replica
-from replikv.peer.bootstrap.decisions import Decisions, StartOptions
+from replikv.peer.bootstrap.decisions import Decisions
 from replikv.peer.bootstrap.static import StaticBootstrap
+from replikv.peer.config import PeerConfig
 from replikv.peer.driver import Driver, DriverHooks
 from replikv.peer.membership.addresses import AddressBook
 from replikv.peer.membership.admission import REJOINS, Admission
@@ -56,7 +57,7 @@ class Runtime:
         self,
         storage: Storage,
         transport: Transport,
-        settings: Settings,
+        config: PeerConfig,
         replica: Replica,
         *,
         attributes: Mapping[str, str],
@@ -65,12 +66,12 @@ class Runtime:
         listeners: list[Callable[[], None]],
         release_leases: Callable[[], Awaitable[None]],
         randomness: random.Random,
-        start: StartOptions,
+        joins: bool,
     ) -> None:
         assert storage.identity is not None
         self.identity: Identity = storage.identity
         self.storage = storage
-        self.settings = settings
+        self.settings = settings = config.settings
         self.replica = replica
         self.removed = trio.Event()
         """Set when this peer is removed from the cluster."""
@@ -98,7 +99,7 @@ class Runtime:
         self._transport = transport
         self._release_leases = release_leases
         image = storage.image
-        snapshot, waits_for_all = image.snapshot(), start.replaces and not start.expect
+        snapshot, waits_for_all = image.snapshot(), config.may_replace and not config.expect
         self.admission = Admission(
             self.identity, snapshot.membership, snapshot.index, attributes, waits_for_all=waits_for_all
         )
@@ -131,10 +132,9 @@ class Runtime:
         )
         self.bootstrap: StaticBootstrap | None = None
         """The state of the static bootstrap, or None if this peer did not start as an empty initial member."""
-        self.driver.node.raft.awaits_log = start.restores and image.hard_state.vote == NO_NODE
-        if storage.unused and (
-            start.replaces or start.restores or snapshot.membership.voters != {self.identity.node_id}
-        ):
+        restores = config.backup is not None
+        self.driver.node.raft.awaits_log = restores and image.hard_state.vote == NO_NODE
+        if storage.unused and (config.may_replace or restores or snapshot.membership.voters != {self.identity.node_id}):
             self.bootstrap = StaticBootstrap(
                 self.identity.node_id, snapshot.membership, settings.founding_timeout_s, waits_for_all=waits_for_all
             )
@@ -143,7 +143,7 @@ class Runtime:
         self.admission.is_empty = self._is_empty
         # Whether this peer is the one that starts the new cluster's first election.
         self._campaigns_first = False
-        self.decisions: Decisions = Decisions(self, start, transport, randomness)
+        self.decisions: Decisions = Decisions(self, config, transport, randomness, joins=joins)
         snapshots = self.driver.snapshots
         self.receiver = SnapshotReceiver(storage, replica, settings, snapshots.write_lock, snapshots.install)
         self.membership_changes = MembershipChanges(self.identity, self.driver, transport, settings)

@@ -21,7 +21,6 @@ from replikv.machine.base import StateMachine
 from replikv.machine.replica import NUMBERS_LEFT_OUT
 from replikv.peer.access import Access
 from replikv.peer.bootstrap.cloned_directory import check_for_original
-from replikv.peer.bootstrap.decisions import StartOptions
 from replikv.peer.bootstrap.enrollment import Enrollment
 from replikv.peer.bootstrap.expect import dns_staleness_max_s
 from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery
@@ -109,15 +108,7 @@ class Supervisor:
         self.replica = system.replica(machine)
         self._empty_warning = config.empty_warning
         self.notes = NoteKeeper(lease_notes, lambda: self.runtime.admission, config.host.node_id if config.host else "")
-        self._start = StartOptions(
-            config.addresses,
-            expect=config.expect,
-            replaces=config.may_replace,
-            joins=joining is not None and storage.identity is not None,
-            listed=config.listed,
-            ephemeral=config.ephemeral,
-            restores=config.backup is not None,
-        )
+        self._joins = joining is not None and storage.identity is not None
         self._attributes = self._hello_attributes(has_machine=machine is not None)
         # Pending calls and listeners outlive a runtime, so that they continue when the peer rejoins.
         self._pending_requests = PendingRequests(node_id, settings, self._random)
@@ -198,7 +189,7 @@ class Supervisor:
         return Runtime(
             self.storage,
             self._transport,
-            self._settings,
+            self.config,
             self.replica,
             attributes=self._attributes,
             pending_requests=self._pending_requests,
@@ -206,7 +197,7 @@ class Supervisor:
             listeners=self.listeners,
             release_leases=self._release_leases_when_removed,
             randomness=self._random,
-            start=self._start,
+            joins=self._joins,
         )
 
     # -- running -------------------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from replikv.peer.system import SYSTEM
 def using_disk(factory):
     """Peers that start in this context open their data directory with ``factory`` instead of ``DiskStorage``."""
     before = SYSTEM.get()
-    SYSTEM.set(dataclasses.replace(before, disk=factory))
+    use_disk(factory)
     try:
         yield
     finally:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -16,6 +14,7 @@ from replikv.peer.bootstrap.cloned_directory import watch_for_original
 from replikv.peer.bootstrap.discovery import Discovery
 from replikv.peer.bootstrap.rejoining import Decision, Rejoin, Situation
 from replikv.peer.bootstrap.static import StaticBootstrap
+from replikv.peer.config import PeerConfig
 from replikv.peer.membership.admission import NAME, PARTNER, name_mismatch_reason
 from replikv.peer.membership.voters import removal_after_s
 from replikv.process.logs import get_logger
@@ -29,39 +28,23 @@ from replikv.transport.refusals import FORGOTTEN, Refused, not_incarnation
 if TYPE_CHECKING:
     from replikv.peer.runtime import Runtime
 
-__all__ = ["Decisions", "StartOptions"]
+__all__ = ["Decisions"]
 
 LEADERLESS_TIMEOUTS: Final = 2.5
 """The number of election timeouts after which a peer counts as leaderless. An election starts within two timeouts."""
 
 
-@dataclass(frozen=True, slots=True)
-class StartOptions:
-    """The cluster-related arguments that a peer was started with."""
-
-    addresses: Sequence[str] = ()
-    """The configured addresses of other members."""
-    replaces: bool = False
-    """Whether the peer has both ``members=`` and ``join=``. See :attr:`Situation.replaces`."""
-    joins: bool = False
-    """Whether the peer was started only to join a cluster, and never bootstraps one."""
-    expect: int = 0
-    """The number of processes needed to bootstrap a cluster (``expect.py``), or 0 without ``expect=``."""
-    listed: Sequence[str] = ()
-    """The node ids in ``members=``."""
-    ephemeral: bool = False
-    """Whether the peer is gone permanently once its host is gone."""
-    restores: bool = False
-    """Whether the peer has a backup location from which a new cluster is restored."""
-
-
 class Decisions:
     """Decides when a runtime must stop, and whether the peer then rejoins or fails."""
 
-    def __init__(self, runtime: Runtime, start: StartOptions, transport: Transport, randomness: random.Random) -> None:
+    def __init__(
+        self, runtime: Runtime, config: PeerConfig, transport: Transport, randomness: random.Random, *, joins: bool
+    ) -> None:
+        """``joins`` means that the peer started with existing data and is configured only to join a cluster."""
         self._runtime = runtime
-        self._start = start
-        self._listed = set(start.listed)
+        self._config = config
+        self._joins = joins
+        self._listed = set(config.listed)
         self._transport = transport
         self._random = randomness
         self._node_id = runtime.identity.node_id
@@ -149,8 +132,8 @@ class Decisions:
         election_s = LEADERLESS_TIMEOUTS * settings.election_timeout_s
         return Situation(
             volatile=volatile,
-            addressed=bool(self._start.addresses),
-            replaces=self._start.replaces,
+            addressed=bool(self._config.addresses),
+            replaces=self._config.may_replace,
             expires=settings.member_remove_after_s is not None,
             removed_before=self._removed_before,
             unused=runtime.unused,
@@ -161,7 +144,7 @@ class Decisions:
             unbound=runtime.driver.has_known_leader and self._bound_at is None,
             leaderless=leaderless_s >= election_s,
             silent=runtime.admission.removed_for_silence(self._node_id)
-            or silent_s + election_s >= removal_after_s(settings, volatile=volatile or self._start.ephemeral),
+            or silent_s + election_s >= removal_after_s(settings, volatile=volatile or self._config.ephemeral),
         )
 
     # -- events --------------------------------------------------------------------------------------------------------
@@ -173,7 +156,7 @@ class Decisions:
             self._log.info("refused", peer=node_id, reason=reason)
             return
         other_data = reason.startswith(Refused.INCARNATION)
-        log = self._log.info if other_data and self._start.replaces and runtime.unused else self._log.warning
+        log = self._log.info if other_data and self._config.may_replace and runtime.unused else self._log.warning
         log("refused", peer=node_id, reason=reason)
         runtime.refusals[node_id] = reason
         # A late refusal may refer to this peer's previous incarnation. The message names the refused incarnation.
@@ -244,7 +227,7 @@ class Decisions:
         discovery = Discovery(
             self._transport,
             runtime.settings,
-            self._start.addresses,
+            self._config.addresses,
             hello=runtime.admission.hello,
             wait_needed=runtime.wait_leaderless,
             on_hello=self._on_hello,
@@ -254,7 +237,7 @@ class Decisions:
             nursery.start_soon(discovery.run)
             if runtime.bootstrap is not None and not runtime.bootstrap.join_checked:
                 nursery.start_soon(self._check_for_existing_cluster, discovery, runtime.bootstrap)
-            if self._start.joins:
+            if self._joins:
                 nursery.start_soon(self._check_join_target, discovery)
             await watch_for_original(
                 self._transport,
