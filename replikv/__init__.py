@@ -16,6 +16,8 @@ else:
     # of them, and would take four times as long if they were imported eagerly.
 
     def __getattr__(name: str) -> typing.Any:
+        if name == "testing":
+            return importlib.import_module("replikv.testing")
         public = importlib.import_module("replikv.public")
         globals().update({each: getattr(public, each) for each in public.__all__}, __all__=public.__all__)
         if name in globals():

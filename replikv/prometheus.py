@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import accumulate
 from typing import Final, NamedTuple, Protocol
 
-from replikv import ClusterClosedError, Histogram, Metrics, UnavailableError
+from replikv import Cluster, Histogram, Metrics
+from replikv.cluster.workers.reports import PeerReport, local_report
 
 try:
     from prometheus_client.core import (
@@ -64,6 +65,9 @@ GAUGES: Final = (
     MetricSpec("failing_backups", "Members whose last backup attempt failed.", lambda m: m.failing_backups),
 )
 
+PER_PROCESS: Final = frozenset({"proposals", "failed_proposals", "watches"})
+"""The metrics that describe a peer's callers rather than its replica. With workers, each peer has its own series."""
+
 
 class MonitoredCluster(Protocol):
     """A cluster from ``replikv``, ``replikv.aio`` or ``replikv.blocking``."""
@@ -78,7 +82,10 @@ class ClusterCollector(Collector):
     """A Prometheus collector for a cluster's metrics. Use it as ``REGISTRY.register(ClusterCollector(cluster))``.
 
     It can be registered before or after the cluster is opened, with one cluster per registry. While the cluster is not
-    open, it reports only ``replikv_healthy`` and ``replikv_ready``. See docs/monitoring.md for the list of metrics.
+    open, it reports only ``replikv_healthy`` and ``replikv_ready``.
+
+    With ``workers``, every worker reports the whole host, so it does not matter which one a scrape reaches. See
+    docs/monitoring.md for the list of metrics.
     """
 
     def __init__(self, cluster: MonitoredCluster) -> None:
@@ -106,29 +113,36 @@ class ClusterCollector(Collector):
         """Return the current metrics. This can be called from any thread."""
         families = {family.name.removeprefix("replikv_"): family for family in self.describe()}
 
-        def add(name: str, value: float) -> None:
+        def add(name: str, value: float, **labels: str) -> None:
             family = families[name]
-            family.add_sample(family.name + ("_total" if family.type == "counter" else ""), {}, value)
+            family.add_sample(family.name + ("_total" if family.type == "counter" else ""), labels, value)
 
         add("healthy", self._cluster.healthy())
         add("ready", self._cluster.ready())
-        try:
-            metrics, problems = self._cluster.metrics(), self._cluster.doctor()
-        except (ClusterClosedError, UnavailableError):
-            return [families["healthy"], families["ready"]]
-        add("problems", len(problems))
-        families["node"].add_sample("replikv_node_info", {"node": metrics.node_id}, 1)
-        for name, histogram in [
-            ("commit_latency_seconds", metrics.commit_latency_s),
-            ("log_sync_seconds", metrics.sync_s),
-        ]:
-            _fill(families[name], histogram)
-        for spec in (*COUNTERS, *GAUGES):
-            if (value := spec.value(metrics)) is not None:
-                add(spec.name, value)
-        for member, lag in metrics.lags.items():
-            families["member_lag_entries"].add_sample("replikv_member_lag_entries", {"member": member}, lag)
+        reports = self._reports()
+        if peers := [report.metrics for report in reports if report.metrics is not None]:
+            add("problems", len({problem for report in reports for problem in report.problems}))
+        for peer in peers:
+            labels = {"peer": peer.node_id} if len(reports) > 1 else {}
+            _fill(families["commit_latency_seconds"], peer.commit_latency_s, labels)
+            for spec in (*COUNTERS, *GAUGES):
+                if spec.name in PER_PROCESS:
+                    add(spec.name, spec.value(peer) or 0, **labels)
+        if (host := reports[0].metrics) is not None:
+            families["node"].add_sample("replikv_node_info", {"node": host.node_id}, 1)
+            _fill(families["log_sync_seconds"], host.sync_s, {})
+            for spec in (*COUNTERS, *GAUGES):
+                if spec.name not in PER_PROCESS and (value := spec.value(host)) is not None:
+                    add(spec.name, value)
+            for member, lag in host.lags.items():
+                add("member_lag_entries", lag, member=member)
         return [family for family in families.values() if family.samples]
+
+    def _reports(self) -> list[PeerReport]:
+        cluster = getattr(self._cluster, "_wrapped", self._cluster)  # the asyncio and blocking APIs wrap trio's
+        if isinstance(cluster, Cluster):
+            return cluster._reports()
+        return [local_report(self._cluster.metrics, self._cluster.doctor)]
 
 
 def _gauge(name: str, text: str) -> GaugeMetricFamily:
@@ -139,10 +153,10 @@ def _histogram(name: str, text: str) -> HistogramMetricFamily:
     return HistogramMetricFamily(f"replikv_{name}_seconds", text)
 
 
-def _fill(family: Metric, histogram: Histogram) -> None:
+def _fill(family: Metric, histogram: Histogram, labels: dict[str, str]) -> None:
     """Add a histogram's samples to the family, converting its counts to Prometheus's cumulative buckets."""
     counts = list(accumulate(histogram.counts))
     for bound, count in zip((*map(str, histogram.bounds), "+Inf"), counts, strict=True):
-        family.add_sample(f"{family.name}_bucket", {"le": bound}, count)
-    family.add_sample(f"{family.name}_count", {}, counts[-1])
-    family.add_sample(f"{family.name}_sum", {}, histogram.sum)
+        family.add_sample(f"{family.name}_bucket", labels | {"le": bound}, count)
+    family.add_sample(f"{family.name}_count", labels, counts[-1])
+    family.add_sample(f"{family.name}_sum", labels, histogram.sum)

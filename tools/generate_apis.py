@@ -86,9 +86,10 @@ VIEWS: Final = {"keys": "Keys", "items": "Items", "values": "Values"}
 """Maps each mapping method to the view class that it returns in the threads API."""
 
 SKIPPED_MEMBERS: Final = {
-    "Cluster": {"accompany", "lead", "lifespan", "lock", "run", "shutdown", "store"},
+    "Cluster": {"accompany", "connect", "lead", "lifespan", "lock", "run", "shutdown", "store"},
     "EtcdGateway": {"run"},
     "Lease": {"cleanup"},
+    "Schedule": {"run_now", "stop"},
     "Store": {"check_thread"},
     "TypedStore": {"check_thread"},
 }
@@ -338,7 +339,8 @@ class Writer:
             call = f"super().__init__({made})"
         else:
             # Create the trio object first, because unwrap() checks that the argument belongs to this API.
-            call = f"made = {made}\n    super().__init__({first}._caller, made{', timeout_s' if timeout else ''})"
+            owner = first if name == "Schedule" else f"{first}._caller"
+            call = f"made = {made}\n    super().__init__({owner}, made{', timeout_s' if timeout else ''})"
         return f"def __init__({self.parameters(signature, source.__init__, timeout=timeout)}) -> None:\n    {call}"
 
     def field(self, name: str, field: str, returns: str, doc: str | None, source: Any) -> str:

@@ -162,16 +162,39 @@ class Caller(BaseCaller):
         Raises WrongThreadError if no asyncio loop is running. Raises ClusterClosedError if this process was forked
         while the cluster was open.
         """
-        if self.forked and self.callback_mailbox().users:
+        if self.forked and self.has_users:
             raise forked_error()
         loop = check_asyncio()
         with self._opening:
-            self.peer_loop = PeerLoop.acquire((self, loop))
-            mailboxes = {loop: mailbox for loop, mailbox in self._mailboxes.items() if mailbox.users}
-            mailbox = mailboxes.setdefault(loop, Mailbox(loop, self.peer_loop))
+            self._use_loop(PeerLoop.acquire((self, loop)))
+            mailbox = self._add_mailbox(loop, keeps_idle=self.twin is not None and self.twin.has_users)
             mailbox.users += 1
-            self._mailboxes, self.has_opened, self.stall_detector = mailboxes, True, self.peer_loop.stall_detector
         return mailbox
+
+    def _add_mailbox(self, loop: asyncio.AbstractEventLoop, *, keeps_idle: bool) -> Mailbox:
+        """Return the loop's mailbox, creating it if necessary, and drop the mailboxes that are no longer needed."""
+        mailboxes = {
+            key: mailbox
+            for key, mailbox in self._mailboxes.items()
+            if mailbox.users or (keeps_idle and mailbox.peer_loop is self.peer_loop and not mailbox.loop.is_closed())
+        }
+        mailbox = mailboxes.setdefault(loop, Mailbox(loop, self.peer_loop))
+        self._mailboxes = mailboxes
+        return mailbox
+
+    @property
+    def has_users(self) -> bool:
+        """Implement :attr:`BaseCaller.has_users`."""
+        return any(mailbox.users for mailbox in self._mailboxes.values())
+
+    def ensure_started(self, timeout_s: float | None = None) -> None:
+        """Implement :meth:`BaseCaller.ensure_started`. Only the blocking API starts a cluster on first use."""
+        if self.twin is not None:
+            self.twin.ensure_started(timeout_s)
+
+    def forget_parent(self) -> None:
+        """Implement :meth:`BaseCaller.forget_parent`."""
+        self.has_opened, self._mailboxes, self._opening = False, {}, threading.Lock()
 
     def close(self, mailbox: Mailbox) -> None:
         """Undo :meth:`open`."""
@@ -191,20 +214,25 @@ class Caller(BaseCaller):
         """Return the mailbox of the running asyncio loop.
 
         Raises ClusterClosedError before :meth:`open` or in a forked child, and WrongThreadError if the cluster was not
-        opened in this loop.
+        opened in this loop. While the blocking API has the cluster open, any loop can use it.
         """
+        if self.twin is not None:
+            self.twin.ensure_started()
         if not self.has_opened:
             raise unstarted_error()
         if self.peer_loop.forked:
             raise forked_error()
         mailbox = self._mailboxes.get(asyncio._get_running_loop())
-        if mailbox is None:
-            raise WrongThreadError(
-                "this cluster was opened in a different asyncio loop: enter it in this loop too, or use"
-                " asyncio.run_coroutine_threadsafe(store.put(key, value), loop); store[key], store.items() and other"
-                " plain reads work in any thread"
-            )
-        return mailbox
+        if mailbox is not None and mailbox.peer_loop is self.peer_loop:
+            return mailbox
+        if self.twin is not None and (self.twin.has_users or not self.has_users):
+            with self._opening:
+                return self._add_mailbox(check_asyncio(), keeps_idle=True)
+        raise WrongThreadError(
+            "this cluster was opened in a different asyncio loop: enter it in this loop too, or use"
+            " asyncio.run_coroutine_threadsafe(store.put(key, value), loop); in a thread, use cluster.blocking."
+            " store[key], store.items() and other plain reads work in any thread"
+        )
 
     def call(
         self,
@@ -299,8 +327,9 @@ class _Callback:
         except trio.Cancelled:
             self._mailbox.deliver(self._cancel)
             with trio.CancelScope(shield=True):
-                while not self._ended.is_set() and not self._mailbox.loop.is_closed():
-                    with trio.move_on_after(1.0):
+                mailbox = self._mailbox
+                while not self._ended.is_set() and mailbox.loop.is_running() and not mailbox.peer_loop.exiting:
+                    with trio.move_on_after(POLL_INTERVAL_S):
                         await self._ended.wait()
             raise
         if self._error is not None:

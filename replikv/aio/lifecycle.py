@@ -4,22 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Never, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Never, Self, TypeVar, cast
 
 import replikv
 from replikv.aio.base import Wrapper
 from replikv.aio.calls import AsyncioBlock, Caller, Mailbox, check_asyncio
+from replikv.aio.connection import Connection
 from replikv.aio.store import Store
 from replikv.bridge.entries import OpenBlocks
 from replikv.bridge.runs import SharedRun, shut_down_all
+from replikv.cluster.instances import created_from_env, instances
 from replikv.errors import ClusterClosedError
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import asyncio_task
 from replikv.store.leadership import LeadershipRound
 
 if TYPE_CHECKING:
+    from replikv import blocking
     from replikv.aio.cluster import Cluster, Leadership
     from replikv.aio.recipes import Lock
 
@@ -27,15 +31,20 @@ __all__ = ["ClusterBase"]
 
 T = TypeVar("T")
 
+_pairing: Final = threading.Lock()
+
 
 class ClusterBase(Wrapper[replikv.Cluster]):
     """The base class of ``Cluster``. The peer runs in a background thread."""
 
-    __slots__ = ("_awaited_task", "_blocks", "_peer_task", "_run")
+    __slots__ = ("_awaited_task", "_blocking", "_blocks", "_peer_task", "_run")
 
-    def __init__(self, wrapped: replikv.Cluster, caller: Caller | None = None) -> None:
+    def __init__(self, wrapped: replikv.Cluster, caller: Caller | None = None, run: SharedRun | None = None) -> None:
         super().__init__(caller or Caller(wrapped._settings), wrapped)
-        self._run = SharedRun(wrapped, "await Cluster.shutdown_all()")
+        self._run = run or SharedRun(wrapped, "await Cluster.shutdown_all()")
+        self._blocking: blocking.Cluster | None = None
+        if caller is None:
+            instances.add(self)
         self._blocks: OpenBlocks[AsyncioBlock[object]] = OpenBlocks()
         # The task that runs the peer after ``start``.
         self._peer_task: asyncio.Task[None] | None = None
@@ -44,19 +53,77 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         self._awaited_task: asyncio.Task[None] | None = None
 
     @classmethod
-    def _from_trio(cls, wrapped: replikv.Cluster, caller: Caller | None = None) -> Self:
+    def _from_trio(cls, wrapped: replikv.Cluster, caller: Caller | None = None, run: SharedRun | None = None) -> Self:
         """Wrap an existing cluster, bypassing the constructor, which would create a new one."""
         wrapper = cls.__new__(cls)
-        ClusterBase.__init__(wrapper, wrapped, caller)
+        ClusterBase.__init__(wrapper, wrapped, caller, run)
         return wrapper
 
     @classmethod
     def _from_env(cls, wrapped: replikv.Cluster) -> Self:
-        return cls._from_trio(wrapped)
+        wrapper = cls._from_trio(wrapped)
+        created_from_env(wrapper)
+        return wrapper
+
+    @classmethod
+    def _beside(cls, other: blocking.Cluster) -> None:
+        """Create the asyncio API for a blocking cluster."""
+        cls._from_trio(other._wrapped, Caller(other._wrapped._settings), other._run)._pair_with(other)
+
+    def _pair_with(self, other: blocking.Cluster) -> None:
+        with _pairing:
+            if self._blocking is None and other._aio is None:  # another thread may have been faster
+                self._caller.pair_with(other._caller)
+                self._blocking, other._aio = other, cast("Cluster", self)
+
+    def _for_read(self) -> replikv.Cluster:
+        if self._blocking is not None:
+            self._blocking._for_read()
+        return super()._for_read()
+
+    @property
+    def blocking(self) -> blocking.Cluster:
+        """The same cluster with the ``replikv.blocking`` API, for plain ``def`` endpoints and other threads.
+
+        Both objects use one peer, so the other is usable whenever this cluster is running.
+        """
+        if self._blocking is None:
+            from replikv.blocking import calls, cluster  # noqa: PLC0415  # avoids a circular import
+
+            caller = calls.Caller(self._wrapped._settings)
+            self._pair_with(cluster.Cluster._from_trio(self._wrapped, caller, self._run))
+        return cast("blocking.Cluster", self._blocking)
+
+    def connect(self, *, timeout_s: float = 10.0) -> Connection[Self]:
+        """Use the existing cluster from a command or a script, for settings, the map and locks.
+
+        ::
+
+            async with cluster.connect():
+                print(settings.discount)
+
+        Outside an event loop, a plain ``with`` works too, and :attr:`blocking` gives access to the map and locks.
+
+        Unlike starting the cluster, this never creates a cluster and never runs jobs. If the server is down, it uses
+        this host's data, and logs a warning if there is no quorum to confirm that the data is current. If there is no
+        cluster at all, as in a Docker build, it logs a warning and the block still runs: bound settings keep their
+        defaults, and using the map or a lock raises ClusterClosedError.
+
+        If the cluster is already running in this process, the block shares it and changes nothing.
+
+        Args:
+            timeout_s: How long to wait for a cluster that exists, in seconds.
+
+        Raises:
+            UnavailableError: The cluster exists, but this process could not join it within ``timeout_s``.
+            DataDirInUseError: Another process is using ``data_dir``, without ``workers`` or an address to join at.
+        """
+        return Connection(self, timeout_s)
 
     @property
     def store(self) -> Store:
         """The replicated map. Accessing it before the cluster has started raises ClusterClosedError."""
+        self._caller.ensure_started()
         return Store(self._caller, self._wrapped.store)
 
     def lock(self, name: str, *, ttl_s: float = 10.0, owner: Any = None) -> Lock:

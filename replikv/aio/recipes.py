@@ -15,7 +15,8 @@ from replikv.aio.cluster import Cluster
 from replikv.aio.scheduling import ScheduleBase
 from replikv.aio.store import Claim, Store
 from replikv.recipes import DeadItem, Endpoint, Leader, NoEndpointError, Passage, QueueStatistics, Run
-from replikv.recipes.schedule import CutOff, JobFunction, Missed
+from replikv.recipes.jobs import CutOff, Missed
+from replikv.recipes.schedule import JobFunction
 
 __all__ = [
     "Balancer",
@@ -851,13 +852,23 @@ class Schedule(ScheduleBase):
         cluster: The cluster, which does not have to be running yet.
         ttl_s: How many seconds the other processes wait before taking over from one that has died. See
             :meth:`Store.lease`.
+        autostart: Whether this process runs jobs as soon as the cluster is running. If false, it does not until
+            :meth:`start` is called.
     """
 
     __slots__ = ()
 
-    def __init__(self, cluster: Cluster, *, ttl_s: float = 5.0) -> None:
-        made = recipes.Schedule(unwrap(cluster, replikv.Cluster), ttl_s=ttl_s)
-        super().__init__(cluster._caller, made)
+    def __init__(self, cluster: Cluster, *, ttl_s: float = 5.0, autostart: bool = True) -> None:
+        made = recipes.Schedule(unwrap(cluster, replikv.Cluster), ttl_s=ttl_s, autostart=autostart)
+        super().__init__(cluster, made)
+
+    def start(self) -> None:
+        """Let this process run jobs, after ``autostart=False`` or :meth:`stop`.
+
+        Returns immediately, and can be called from any thread, before or after the cluster starts. It does not override
+        ``REPLIKV_JOBS=false``, and has no effect inside ``cluster.connect()`` or in a server's supervisor.
+        """
+        return self._for_read().start()
 
     def every(
         self,

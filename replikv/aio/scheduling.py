@@ -2,9 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+import inspect
+from typing import TYPE_CHECKING, Any
+
 from replikv import recipes
 from replikv.aio.base import Wrapper
-from replikv.aio.calls import Caller
+from replikv.recipes.jobs import Job
+from replikv.recipes.manual_runs import claim_run, is_open, unfenced_run
+from replikv.recipes.runs import Awaiter, Run
+
+if TYPE_CHECKING:
+    from replikv.aio.cluster import Cluster
 
 __all__ = ["ScheduleBase"]
 
@@ -12,8 +21,61 @@ __all__ = ["ScheduleBase"]
 class ScheduleBase(Wrapper[recipes.Schedule]):
     """The base class of ``Schedule``. Each run of an async job is a task in the loop that opened the cluster."""
 
-    __slots__ = ()
+    __slots__ = ("_cluster",)
 
-    def __init__(self, caller: Caller, wrapped: recipes.Schedule) -> None:
-        super().__init__(caller, wrapped)
-        wrapped._awaiter = lambda function: caller.relay(lambda _: function())(None)
+    def __init__(self, cluster: Cluster, wrapped: recipes.Schedule) -> None:
+        super().__init__(cluster._caller, wrapped)
+        self._cluster = cluster
+        wrapped._awaiter = self._awaiter
+
+    def _awaiter(self) -> Awaiter | None:
+        if not self._caller.has_users:  # only ``cluster.blocking`` has the cluster open, so there is no loop to use
+            return None
+        return lambda function: self._caller.relay(lambda _: function())(None)
+
+    async def stop(self) -> None:
+        """Stop running jobs in this process until the next :meth:`start`. Other processes take them over.
+
+        Runs in progress are cancelled, and this call waits for them. For a regular function, ``run.lost`` is set, and
+        the wait is limited to ``settings.shutdown_timeout_s``. If this call is cancelled, the jobs still stop.
+        """
+        self._wrapped._switch.turn(on=False)
+        if is_open(self._wrapped._cluster):
+            await self._call(self._wrapped.stop)
+
+    async def run_now(self, name: str) -> Any:
+        """Run a job once in this process, wait for it, and return its result or raise its exception.
+
+        This works whether or not the schedule is started, and does not change when the job is next due. It first waits
+        for any run that is in progress in the cluster, and no other run starts until this one has finished. An async
+        function runs in the calling task, and a regular function in a thread. If this call is cancelled, ``run.lost``
+        is set, and the call waits for the thread.
+
+        If the cluster is not running in this process, the call connects to it as ``cluster.connect()`` does. If there
+        is no cluster at all, the function is simply called.
+
+        Raises:
+            ConfigurationError: This schedule has no job with that name.
+            LeaseExpiredError: The run lost its lease, so another run may have started.
+        """
+        schedule = self._wrapped
+        job = schedule._job(name)
+        async with self._cluster.connect():
+            if is_open(schedule._cluster):
+                async with self._block(lambda: claim_run(job, schedule._cluster, schedule._ttl_s)) as run:
+                    return await _call(job, run)
+        return await _call(job, unfenced_run(job))
+
+
+async def _call(job: Job, run: Run) -> Any:
+    if job.is_async:
+        result = job.call(run)
+    else:
+        thread = asyncio.ensure_future(asyncio.to_thread(job.call, run))
+        try:
+            result = await asyncio.shield(thread)
+        except asyncio.CancelledError:
+            run.lost.set()
+            await asyncio.wait([thread])  # no other run may start while the function is running
+            raise
+    return await result if inspect.isawaitable(result) else result

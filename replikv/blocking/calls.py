@@ -57,13 +57,18 @@ class Caller(BaseCaller):
         # The cancel scopes of calls that run until the cluster closes.
         self._cancel_on_close: list[trio.CancelScope] = []
 
+    @property
+    def has_users(self) -> bool:
+        """Implement :attr:`BaseCaller.has_users`."""
+        return bool(self._users)
+
     def ensure_started(self, timeout_s: float | None = None) -> None:
-        """Start the cluster if it starts lazily and has not started yet."""
+        """Implement :meth:`BaseCaller.ensure_started`."""
         if (start := self.lazy_start) is not None:
             start(timeout_s=timeout_s)
 
     def forget_parent(self) -> None:
-        """Discard the parent's state in a forked child that will start the cluster itself."""
+        """Implement :meth:`BaseCaller.forget_parent`."""
         self.has_opened, self.is_child, self._users, self._cancel_on_close = False, True, set(), []
 
     def open(self, user: object = None) -> None:
@@ -75,8 +80,7 @@ class Caller(BaseCaller):
         if self.forked and self._users:
             raise forked_error()
         self.check_thread()
-        self.peer_loop = PeerLoop.acquire((self, user))
-        self.has_opened, self.stall_detector = True, self.peer_loop.stall_detector
+        self._use_loop(PeerLoop.acquire((self, user)))
         self._users.add(user)
 
     def close(self, user: object = None) -> None:
@@ -111,8 +115,8 @@ class Caller(BaseCaller):
         """Raise WrongThreadError if an event loop is running in this thread, because a call would block it."""
         if asyncio._get_running_loop() is not None:
             raise WrongThreadError(
-                "a replikv.blocking call would block the asyncio loop running in this thread: import Cluster from"
-                " replikv.aio and await its calls, or make this call in a thread with asyncio.to_thread"
+                "a replikv.blocking call would block the asyncio loop running in this thread: await the same call on"
+                " cluster.aio, import Cluster from replikv.aio, or make this call in a thread with asyncio.to_thread"
             )
         if in_trio():
             raise WrongThreadError(

@@ -157,7 +157,8 @@ class Cluster(ClusterBase):
         The variables are REPLIKV_NODE (which defaults to the hostname), REPLIKV_MEMBERS, REPLIKV_JOIN, REPLIKV_ADDRESS,
         REPLIKV_LISTEN, REPLIKV_EXPECT, REPLIKV_DATA_DIR, REPLIKV_EPHEMERAL, REPLIKV_BACKUP and REPLIKV_SECRET. Explicit
         arguments take precedence, and have the same meaning as for :class:`Cluster`. If no address is set, processes
-        that share a data directory form a single-host cluster. See docs/environment.md.
+        that share a data directory form a single-host cluster. The default directory is the project's ``.replikv``,
+        which is also found from a subdirectory; a test run uses a temporary one instead. See docs/environment.md.
 
         Unless you start it explicitly, the cluster starts on the first use of the map, a lock or a leadership. It
         restarts automatically in a forked child process.

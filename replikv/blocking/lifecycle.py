@@ -5,10 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
-import os
 import threading
-import weakref
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Never, Self, TypeVar, cast
@@ -16,14 +14,20 @@ from typing import TYPE_CHECKING, Any, Final, Never, Self, TypeVar, cast
 import replikv
 from replikv.blocking.base import SharedBlock
 from replikv.blocking.calls import Caller, ThreadBlock
+from replikv.blocking.children import inherited_clusters, start_in_background
 from replikv.blocking.store import Store
 from replikv.blocking.waiting import ClusterLostEvent
+from replikv.bridge.entries import OpenBlocks
 from replikv.bridge.runs import SharedRun, shut_down_all
+from replikv.bridge.supervision import ServerStoppingError
+from replikv.cluster.instances import created_from_env, instances
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
-from replikv.process.logs import get_logger
+from replikv.process import uwsgi
+from replikv.process.roles import Role, current_role
 from replikv.store.leadership import LeadershipRound
 
 if TYPE_CHECKING:
+    from replikv import aio
     from replikv.blocking.cluster import Cluster, Leadership
     from replikv.blocking.recipes import Lock
 
@@ -31,14 +35,19 @@ __all__ = ["ClusterBase"]
 
 T = TypeVar("T")
 
-AFTER_FORK_S: Final = 0.2
-"""How long a forked child waits before starting its cluster, in case it is about to call exec or close all files."""
-
-_lazy_clusters: Final[weakref.WeakSet[ClusterBase]] = weakref.WeakSet()
-"""The clusters created by ``from_env``, which start on first use in each process."""
-
 _inherited: Final[list[object]] = []
 """Objects that a forked child inherited from its parent, kept alive so that their finalizers never run in the child."""
+
+
+@contextlib.contextmanager
+def _exit_if_server_is_stopping() -> Iterator[None]:
+    """Exit normally if a signal aborted the startup. Any error would make gunicorn stop all of its other workers."""
+    try:
+        yield
+    except ServerStoppingError:
+        if threading.current_thread() is not threading.main_thread():
+            raise
+        raise SystemExit(0) from None
 
 
 class _ClusterBlock(ThreadBlock[object]):
@@ -58,7 +67,8 @@ class _ClusterBlock(ThreadBlock[object]):
         self._caller.open(self)
         try:
             self._caller.starting.now = True
-            peer = super().__enter__()
+            with _exit_if_server_is_stopping():
+                peer = super().__enter__()
         finally:
             self._caller.starting.now = False
         self._caller.lazy_start = None
@@ -84,54 +94,128 @@ class _ClusterBlock(ThreadBlock[object]):
 class ClusterBase(SharedBlock[replikv.Cluster, Any]):
     """The base class of ``Cluster``. The peer runs in a background thread."""
 
-    __slots__ = ("_lost", "_run", "_starts")
+    __slots__ = ("_aio", "_connections", "_lost", "_run", "_starts")
 
-    def __init__(self, wrapped: replikv.Cluster, caller: Caller | None = None) -> None:
+    def __init__(self, wrapped: replikv.Cluster, caller: Caller | None = None, run: SharedRun | None = None) -> None:
         super().__init__(caller or Caller(wrapped._settings), wrapped)
-        run = self._run = SharedRun(wrapped, "Cluster.shutdown_all()")
-        self._lost = ClusterLostEvent(lambda: run.has_ended)
+        self._run = run or SharedRun(wrapped, "Cluster.shutdown_all()")
+        self._aio: aio.Cluster | None = None
+        self._reset()
+        if caller is None:
+            instances.add(self)
+
+    def _reset(self) -> None:
+        run = self._run
+        self._lost = ClusterLostEvent(lambda: run.has_ended, lambda: run.has_failed)
+        self._blocks = OpenBlocks()
         self._starts: list[_ClusterBlock] = []
+        self._connections: list[object] = []
 
     @classmethod
-    def _from_trio(cls, wrapped: replikv.Cluster, caller: Caller | None = None) -> Self:
+    def _from_trio(cls, wrapped: replikv.Cluster, caller: Caller | None = None, run: SharedRun | None = None) -> Self:
         """Wrap an existing cluster, bypassing the constructor, which would create a new one."""
         wrapper = cls.__new__(cls)
-        ClusterBase.__init__(wrapper, wrapped, caller)
+        ClusterBase.__init__(wrapper, wrapped, caller, run)
         return wrapper
 
     @classmethod
     def _from_env(cls, wrapped: replikv.Cluster) -> Self:
         wrapper = cls._from_trio(wrapped)
-        wrapper._caller.lazy_start = wrapper.start
-        _lazy_clusters.add(wrapper)
+        wrapper._caller.lazy_start = wrapper._start_on_first_use
+        wrapper._pass_on_to_children()
+        created_from_env(wrapper)
         return wrapper
+
+    def _pass_on_to_children(self) -> None:
+        self._run.is_inherited = True
+        inherited_clusters.add(self)
+
+    def _start_on_first_use(self, *, timeout_s: float | None = None) -> None:
+        """Start the cluster, unless a ``connect`` block or the asyncio API is responsible for it."""
+        twin = self._caller.twin
+        if self._wrapped._is_isolated or not (self._connections or (twin is not None and twin.has_users)):
+            self._start(timeout_s)
 
     def _continue_in_child(self) -> None:
         """Reset the cluster in a forked child, so that the child becomes a separate worker."""
-        if not self._wrapped._running and not (self._caller.is_child and self._caller.lazy_start):
+        wrapped, caller = self._wrapped, self._caller
+        if not wrapped._running and not (caller.is_child and caller.lazy_start):
             return
-        _inherited.append((vars(self._wrapped).copy(), self._run, self._starts, self._blocks))
-        self._wrapped._reset()
-        self._caller.forget_parent()
-        ClusterBase.__init__(self, self._wrapped, self._caller)
-        self._caller.lazy_start = self.start
-        # Settings objects bound with ``Cluster.bind`` need a running cluster, but reading them does not start it.
-        # Start it in the background instead.
-        if self._wrapped._bindings:
-            timer = threading.Timer(AFTER_FORK_S, self._start_in_background)
-            timer.daemon = True
-            timer.start()
+        _inherited.append((vars(wrapped).copy(), self._run.forget_parent(), self._starts, self._blocks))
+        wrapped._reset()
+        caller.forget_parent()
+        if caller.twin is not None:
+            caller.twin.forget_parent()
+        self._reset()
+        caller.lazy_start = self._start_on_first_use
+        # Bound settings and a server's jobs need a running cluster, but nothing would start it for them.
+        if wrapped._bindings:
+            start_in_background(caller.ensure_started)
+        elif wrapped._background_tasks.has_jobs:
+            start_in_background(lambda: caller.ensure_started() if current_role() is Role.WORKER else None)
 
-    def _start_in_background(self) -> None:
+    def _start_in_uwsgi_worker(self) -> None:
+        """Perform the ``start()`` call that uWSGI's master had to postpone."""
+        self._caller.is_child = True
         try:
             self._caller.ensure_started()
-        except ReplikvError as exc:
-            get_logger("cluster").error("the peer has failed", reason=str(exc))
+        except (ReplikvError, OSError):
+            start_in_background(self._caller.ensure_started)
 
     def _for_read(self) -> replikv.Cluster:
-        if self._caller.is_child:  # the application already started the cluster in the parent process
+        # In a child, the application already started the cluster in the parent process.
+        if self._caller.is_child or self._wrapped._is_isolated:
             self._caller.ensure_started()
         return super()._for_read()
+
+    @property
+    def aio(self) -> aio.Cluster:
+        """The same cluster with the ``replikv.aio`` API, for async views and other asyncio code in this process.
+
+        Both objects use one peer. While this cluster is running, the other can be used from any event loop.
+        """
+        if self._aio is None:
+            from replikv import aio  # noqa: PLC0415  # avoids a circular import
+
+            aio.Cluster._beside(cast("Cluster", self))
+        return cast("aio.Cluster", self._aio)
+
+    @contextlib.contextmanager
+    def connect(self, *, timeout_s: float = 10.0) -> Iterator[Self]:
+        """Use the existing cluster from a command or a script, for settings, the map and locks.
+
+        ::
+
+            with cluster.connect():
+                print(settings.discount)
+
+        Unlike starting the cluster, this never creates a cluster and never runs jobs. If the server is down, it uses
+        this host's data, and logs a warning if there is no quorum to confirm that the data is current. If there is no
+        cluster at all, as in a Docker build, it logs a warning and the block still runs: bound settings keep their
+        defaults, and using the map or a lock raises ClusterClosedError.
+
+        If the cluster is already running in this process, the block shares it and changes nothing.
+
+        Args:
+            timeout_s: How long to wait for a cluster that exists, in seconds.
+
+        Raises:
+            UnavailableError: The cluster exists, but this process could not join it within ``timeout_s``.
+            DataDirInUseError: Another process is using ``data_dir``, without ``workers`` or an address to join at.
+        """
+        caller, user, connections = self._caller, object(), self._connections
+        if caller.is_child:  # the parent started the cluster, so it has to outlast the block
+            caller.ensure_started()
+        if self._run.has_ended:
+            self._lost.clear()
+        connections.append(user)
+        try:
+            caller.open(user)
+            with self._block(None, lambda: self._run.connect(caller.peer_loop, timeout_s)):
+                yield self
+        finally:
+            caller.close(user)
+            connections.remove(user)
 
     @property
     def store(self) -> Store:
@@ -267,10 +351,21 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
             TimeoutError: the cluster did not start within ``timeout_s``.
             WrongThreadError: an event loop is running in the calling thread.
         """
-        if self in _lazy_clusters and asyncio._get_running_loop() is not None:
+        if self._wrapped._is_from_env:
+            self._pass_on_to_children()
+            if uwsgi.forks_without_hooks():
+                self._wrapped._unstarted_warning.disarm()
+                self._caller.lazy_start = self._start_on_first_use
+                uwsgi.call_after_fork(self._start_in_uwsgi_worker)
+                return
+        self._start(timeout_s)
+
+    def _start(self, timeout_s: float | None) -> None:
+        wrapped = self._wrapped
+        if (wrapped._is_from_env or wrapped._is_isolated) and asyncio._get_running_loop() is not None:
             # An ASGI server imports the application from inside its event loop, before it starts serving requests.
-            with ThreadPoolExecutor(1) as pool:
-                pool.submit(self.start, timeout_s=timeout_s).result()
+            with ThreadPoolExecutor(1) as pool, _exit_if_server_is_stopping():
+                pool.submit(self._start, timeout_s).result()
             return
         if self._run.has_ended:
             with contextlib.suppress(ReplikvError):  # an error from the previous run
@@ -281,8 +376,8 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         try:
             use.__enter__()
             self._starts.append(use)
-            if self in _lazy_clusters:
-                self._wrapped._stops_server = True
+            if wrapped._is_from_env:
+                wrapped._stops_server = True
         except BaseException:
             use.abandon()
             raise
@@ -353,14 +448,3 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
             self._caller.call(None, self._run.run, (self._caller.peer_loop, lambda: None))
         finally:
             self._caller.close(user)
-
-
-def _after_fork_in_child() -> None:
-    for peer in list(_lazy_clusters):
-        peer._continue_in_child()
-
-
-if hasattr(
-    os, "register_at_fork"
-):  # registered after the hook in process/forks.py, so that new threads do not inherit blocked signals
-    os.register_at_fork(after_in_child=_after_fork_in_child)

@@ -2,9 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+import dataclasses
+import inspect
+from typing import TYPE_CHECKING, Any
+
 from replikv import recipes
 from replikv.blocking.base import Wrapper
-from replikv.blocking.calls import Caller
+from replikv.recipes.jobs import Job
+from replikv.recipes.manual_runs import claim_run, is_open, unfenced_run
+from replikv.recipes.runs import Run, finish_by_clock
+
+if TYPE_CHECKING:
+    from replikv.blocking.cluster import Cluster
 
 __all__ = ["ScheduleBase"]
 
@@ -12,8 +22,52 @@ __all__ = ["ScheduleBase"]
 class ScheduleBase(Wrapper[recipes.Schedule]):
     """The base class of ``Schedule``. Each run of a coroutine job gets its own event loop in the job's thread."""
 
-    __slots__ = ()
+    __slots__ = ("_cluster",)
 
-    def __init__(self, caller: Caller, wrapped: recipes.Schedule) -> None:
-        super().__init__(caller, wrapped)
-        wrapped._awaiter = None
+    def __init__(self, cluster: Cluster, wrapped: recipes.Schedule) -> None:
+        super().__init__(cluster._caller, wrapped)
+        self._cluster = cluster
+        wrapped._awaiter = lambda: None
+
+    def stop(self, *, timeout_s: float | None = None) -> None:
+        """Stop running jobs in this process until the next :meth:`start`. Other processes take them over.
+
+        Runs in progress are told to stop through ``run.lost``, and this call waits for them for at most
+        ``settings.shutdown_timeout_s``.
+
+        Args:
+            timeout_s: The maximum number of seconds to wait before raising TimeoutError. The jobs stop regardless.
+        """
+        self._wrapped._switch.turn(on=False)
+        if is_open(self._wrapped._cluster):
+            self._call(timeout_s, self._wrapped.stop)
+
+    def run_now(self, name: str) -> Any:
+        """Run a job once in the calling thread, and return its result or raise its exception.
+
+        This works whether or not the schedule is started, and does not change when the job is next due. It first waits
+        for any run that is in progress in the cluster, and no other run starts until this one has finished.
+
+        If the cluster is not running in this process, the call connects to it as ``cluster.connect()`` does. If there
+        is no cluster at all, the function is simply called.
+
+        Raises:
+            ConfigurationError: This schedule has no job with that name.
+            LeaseExpiredError: The run lost its lease, so another run may have started.
+        """
+        schedule = self._wrapped
+        job = schedule._job(name)
+        with self._cluster.connect():
+            if is_open(schedule._cluster):
+                with self._block(
+                    None,
+                    lambda: claim_run(job, schedule._cluster, schedule._ttl_s),
+                    lambda _, run, lost: dataclasses.replace(run, lost=lost),
+                ) as run:
+                    return _call(job, run)
+        return _call(job, unfenced_run(job))
+
+
+def _call(job: Job, run: Run) -> Any:
+    result = job.call(run)
+    return asyncio.run(finish_by_clock(run, result)) if inspect.isawaitable(result) else result

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -80,8 +81,8 @@ class ClusterLostEvent(LostEvent):
     Daemon threads keep waiting, because programs use them to terminate the process when the peer fails.
     """
 
-    def __init__(self, has_ended: Callable[[], bool]) -> None:
-        super().__init__()
+    def __init__(self, has_ended: Callable[[], bool], has_failed: Callable[[], bool]) -> None:
+        super().__init__(lambda: 0.0 if has_failed() else math.inf)
         self._has_ended = has_ended
 
     def is_set(self) -> bool:

@@ -12,10 +12,8 @@ caller abandons its call.
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import math
-import multiprocessing
 import os
 import select
 import sys
@@ -31,6 +29,8 @@ from replikv.bridge.puts import begin_put
 from replikv.bridge.switching import LATE_S, SwitchIntervalTuner
 from replikv.errors import ClusterClosedError, ConfigurationError, OutcomeUnknownError, ReplikvError, UnavailableError
 from replikv.peer.snapshots.continuous import ContinuousBackup
+from replikv.process import uwsgi
+from replikv.process.exits import call_at_exit
 from replikv.process.forked import forked_error
 from replikv.process.forks import register_at_fork
 from replikv.process.results import Result, Returned, capture, resume
@@ -151,6 +151,7 @@ class PeerLoop:
         self.switch_tuner: SwitchIntervalTuner
         self._next_yield_at = 0.0
         _check_select()
+        uwsgi.check_threads()
         register_at_fork(self)
         self._thread = threading.Thread(target=self._run, name="replikv peers", daemon=True)
         self._thread.start()
@@ -168,7 +169,7 @@ class PeerLoop:
             loop = cls._shared
             if loop is None:
                 loop = cls._shared = cls()
-                loop._unregister_at_exit = _call_at_exit(loop._exit)
+                loop._unregister_at_exit = call_at_exit(loop._exit)
             loop._users.add(user)
             return loop
 
@@ -462,19 +463,6 @@ def _check_select() -> None:
             "a cluster cannot run in this process: gevent or eventlet has patched parts of Python's standard library;"
             " use a server with real threads, such as gunicorn with --worker-class gthread"
         )
-
-
-def _call_at_exit(function: Callable[[], object]) -> Callable[[], object]:
-    """Register a function to run at process exit, and return a function that unregisters it.
-
-    ``multiprocessing`` children do not run ``atexit`` handlers, and use their own list of finalizers instead.
-    """
-    if multiprocessing.parent_process() is None:
-        atexit.register(function)
-        return lambda: atexit.unregister(function)
-    from multiprocessing.util import Finalize  # noqa: PLC0415  # slow to import, but already loaded in such a child
-
-    return Finalize(None, function, exitpriority=0).cancel
 
 
 def _forget_shared_loop() -> None:

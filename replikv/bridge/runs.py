@@ -10,8 +10,9 @@ from typing import Final
 import trio
 
 from replikv.bridge.loop import PeerLoop
+from replikv.bridge.supervision import Supervision
+from replikv.cluster.blocks import block_error
 from replikv.cluster.cluster import Cluster
-from replikv.cluster.runner import block_error
 from replikv.errors import AddressError, ClusterClosedError, DataDirInUseError
 
 __all__ = ["SharedRun", "shut_down_all"]
@@ -49,6 +50,18 @@ class SharedRun:
         self._cluster = cluster
         self._remedy = remedy
         self._run: _Run | None = None
+        self.is_inherited = False
+        """Whether a forked child restarts the cluster."""
+
+    def forget_parent(self) -> object:
+        """Discard the parent's run in a forked child, and return it."""
+        run, self._run = self._run, None
+        return run
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the cluster was open and its peer has since failed. Thread-safe."""
+        return (run := self._run) is not None and run.has_opened and run.failure is not None
 
     @property
     def has_ended(self) -> bool:
@@ -79,7 +92,7 @@ class SharedRun:
         except BaseException as exc:  # re-raised below, unless it was caused by the peer's failure
             error = exc
         run.bodies.remove(body)
-        if not run.bodies:
+        if not run.bodies and not (self._cluster._is_isolated and run.has_opened):  # the test stops an isolated cluster
             run.scope.cancel()
             with trio.CancelScope(shield=True):
                 await run.ended.wait()
@@ -87,6 +100,10 @@ class SharedRun:
             raise block_error(run.failure, error)
         if error is not None:
             raise error
+
+    def connect(self, peer_loop: PeerLoop, timeout_s: float) -> contextlib.AbstractAsyncContextManager[None]:
+        """Implement :meth:`Cluster.connect`."""
+        return self._cluster._connect(lambda: self.use(peer_loop), timeout_s)
 
     async def run(self, peer_loop: PeerLoop, started: Callable[[], object]) -> None:
         """Keep the cluster open until it is shut down."""
@@ -110,8 +127,10 @@ class SharedRun:
     async def _run_peer(self, run: _Run) -> None:
         run.peer_loop.retain(run)  # callers may stop waiting before the peer has shut down
         _runs.set((*_runs.get(), run))
-        cluster = self._cluster
+        cluster, supervising = self._cluster, trio.CancelScope()
         try:
+            supervision = Supervision(cluster, is_inherited=self.is_inherited)
+            run.peer_loop.nursery.start_soon(self._supervise, run, supervision, supervising)
             with (
                 run.scope,
                 run.peer_loop.switch_tuner.for_cluster(cluster._settings.shorten_switch_interval, cluster._bindings),
@@ -124,10 +143,20 @@ class SharedRun:
             for body in run.bodies:
                 body.cancel()
         finally:
+            supervising.cancel()
             _runs.set(tuple(other for other in _runs.get() if other is not run))
             run.peer_loop.release(run)
             run.opened_or_ended.set()
             run.ended.set()
+
+    @staticmethod
+    async def _supervise(run: _Run, supervision: Supervision, scope: trio.CancelScope) -> None:
+        def stop(failure: Exception | None) -> None:
+            run.failure = failure
+            run.scope.cancel()
+
+        with scope:
+            await supervision.run(stop)
 
     def _with_remedy(self, error: BaseException) -> BaseException:
         """Return the startup error, with advice added if another cluster in this process may have caused it.

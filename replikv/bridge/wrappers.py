@@ -30,6 +30,31 @@ class BaseCaller:
         """The stall detector of ``peer_loop``. Until the cluster opens, a placeholder that never reports a stall."""
         self.has_opened = False
         """Whether ``peer_loop`` has been set."""
+        self.twin: BaseCaller | None = None
+        """The caller through which the other API uses the same cluster, if the application has asked for that API."""
+
+    def pair_with(self, twin: BaseCaller) -> None:
+        """Share the peer loop with the caller for the other API, whichever of the two opens it."""
+        self.twin, twin.twin = twin, self
+        if opened := next((caller for caller in (self, twin) if caller.has_opened), None):
+            self._use_loop(opened.peer_loop)
+
+    def _use_loop(self, peer_loop: PeerLoop) -> None:
+        for caller in (self, self.twin or self):
+            caller.peer_loop, caller.stall_detector, caller.has_opened = peer_loop, peer_loop.stall_detector, True
+
+    @property
+    def has_users(self) -> bool:
+        """Whether the application currently has the cluster open through this API."""
+        raise NotImplementedError
+
+    def ensure_started(self, timeout_s: float | None = None) -> None:
+        """Start the cluster if it starts on first use and has not started yet."""
+        raise NotImplementedError
+
+    def forget_parent(self) -> None:
+        """Discard the parent's state in a forked child that will start the cluster itself."""
+        raise NotImplementedError
 
     @property
     def forked(self) -> bool:

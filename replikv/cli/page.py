@@ -11,7 +11,7 @@ import socket
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from replikv.control.protocol import default_data_dir
+from replikv.control.project import default_data_dir
 from replikv.errors import AddressError, ConfigurationError
 
 if TYPE_CHECKING:
@@ -49,7 +49,6 @@ def add_page(commands: Commands) -> None:
         "--data-dir",
         type=Path,
         metavar="DIR",
-        default=default_data_dir(),
         help="the running peer's data_dir or socket (default: REPLIKV_DATA_DIR, then a peer in .replikv)",
     )
     parser.add_argument("--port", type=int, default=PORT, help=f"the port, or 0 for any free port (default: {PORT})")
@@ -60,6 +59,7 @@ def add_page(commands: Commands) -> None:
 
 def _serve(options: argparse.Namespace) -> int:
     """Serve the dashboard until stopped by a signal. Raise ReplikvError on failure."""
+    options.data_dir = options.data_dir or default_data_dir()
     if options.data_dir is None:
         raise ConfigurationError("specify the running peer's data_dir with --data-dir DIR or REPLIKV_DATA_DIR")
     try:

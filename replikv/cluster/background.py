@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Literal
 
 import trio
 
 from replikv.errors import ClusterClosedError, ConfigurationError
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import LoopThread
+from replikv.process.switch import Switch
 
 __all__ = ["BackgroundTasks"]
 
@@ -22,13 +25,24 @@ class BackgroundTasks:
         # Tells the running cluster that a function has been added. Safe to call from any thread.
         self._wake: Callable[[], None] = lambda: None
         self._log = get_logger("cluster")
+        self.has_jobs = False
+        # Jobs run only while there is no reason to hold them back.
+        self._holds: set[str] = set()
+        self._jobs = Switch(on=True)
 
-    def add(self, name: str, function: Callable[[], Awaitable[object]]) -> None:
+    def add(self, name: str, function: Callable[[], Awaitable[object]], *, is_job: bool) -> None:
         """Implement :meth:`Cluster.accompany`."""
+        if is_job:
+            self.has_jobs, function = True, partial(self._jobs.run_while_on, function)
         if self._functions.setdefault(name, function) is not function:
             raise ConfigurationError(f"this cluster already has a {name}; give one of them a different name")
         with contextlib.suppress(ClusterClosedError):  # raised in a forked child that has not started the cluster yet
             self._wake()
+
+    def hold_jobs(self, reason: Literal["disabled", "connected", "supervisor"], *, hold: bool) -> None:
+        """Add or remove a reason not to run jobs in this process. Must be called in the peer's event loop."""
+        (self._holds.add if hold else self._holds.discard)(reason)
+        self._jobs.turn(on=not self._holds)
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:

@@ -14,7 +14,10 @@ import trio
 
 from replikv.cluster.config import ClusterConfig, check_address, check_node_id
 from replikv.cluster.environment import arguments_from_env, can_create, has_data_dir
+from replikv.cluster.instances import created_from_env, instances
 from replikv.cluster.runner import Runner
+from replikv.cluster.workers.reports import PeerReport, collect_reports, local_report, worker_sockets
+from replikv.control.protocol import control_path
 from replikv.control.server import serve_control
 from replikv.errors import (
     ConfigurationError,
@@ -163,6 +166,7 @@ class Cluster(Runner):
                 secret=secret,
             )
         )
+        instances.add(self)
 
     @classmethod
     def from_env(
@@ -189,7 +193,8 @@ class Cluster(Runner):
         The variables are REPLIKV_NODE (which defaults to the hostname), REPLIKV_MEMBERS, REPLIKV_JOIN, REPLIKV_ADDRESS,
         REPLIKV_LISTEN, REPLIKV_EXPECT, REPLIKV_DATA_DIR, REPLIKV_EPHEMERAL, REPLIKV_BACKUP and REPLIKV_SECRET. Explicit
         arguments take precedence, and have the same meaning as for :class:`Cluster`. If no address is set, processes
-        that share a data directory form a single-host cluster. See docs/environment.md.
+        that share a data directory form a single-host cluster. The default directory is the project's ``.replikv``,
+        which is also found from a subdirectory; a test run uses a temporary one instead. See docs/environment.md.
 
         Raises:
             ConfigurationError: A variable has an invalid value. The message names the variable.
@@ -221,7 +226,8 @@ class Cluster(Runner):
                 machine=machine,
                 settings=settings,
             )
-        cluster._is_local = local and workers
+        cluster._is_local, cluster._is_from_env = local and workers, True
+        created_from_env(cluster)
         return cluster
 
     @staticmethod
@@ -243,6 +249,32 @@ class Cluster(Runner):
         async with self:
             self._stops_server = True
             yield
+
+    @contextlib.asynccontextmanager
+    async def connect(self, *, timeout_s: float = 10.0) -> AsyncGenerator[Self]:
+        """Use the existing cluster from a command or a script, for settings, the map and locks.
+
+        ::
+
+            async with cluster.connect():
+                print(settings.discount)
+
+        Unlike entering the cluster itself, this never creates a cluster and never runs jobs. If the server is down, it
+        uses this host's data, and logs a warning if there is no quorum to confirm that the data is current. If there is
+        no cluster at all, as in a Docker build, it logs a warning and the block still runs: bound settings keep their
+        defaults, and using the map or a lock raises ClusterClosedError.
+
+        If the cluster is already running in this process, the block shares it and changes nothing.
+
+        Args:
+            timeout_s: How long to wait for a cluster that exists, in seconds.
+
+        Raises:
+            UnavailableError: The cluster exists, but this process could not join it within ``timeout_s``.
+            DataDirInUseError: Another process is using ``data_dir``, without ``workers`` or an address to join at.
+        """
+        async with self._connect(lambda: self, timeout_s):
+            yield self
 
     # -- using the cluster ---------------------------------------------------------------------------------------------
 
@@ -270,18 +302,23 @@ class Cluster(Runner):
         cannot be bound. See docs/live-settings.md.
         """
         self._bindings.add(prefix, settings)
+        if not self._is_isolated:
+            self._unstarted_warning.arm()
         return settings
 
-    def accompany(self, name: str, function: Callable[[], Awaitable[object]]) -> None:
+    def accompany(self, name: str, function: Callable[[], Awaitable[object]], *, is_job: bool = False) -> None:
         """Run an async function as a background task whenever this cluster is running.
 
         This is meant for recipes that are not used as context managers, such as Schedule. The task is started each time
         the cluster starts (or immediately, if the cluster is already running) and is cancelled at shutdown. If the task
         raises an exception, the exception is logged and nothing else is affected.
 
+        With ``is_job``, the task runs only in processes that run jobs: not with ``REPLIKV_JOBS=false``, inside
+        :meth:`connect`, in a test, or in a server's supervisor process.
+
         Can be called from any thread. Raises ConfigurationError if ``name`` is already in use.
         """
-        self._background_tasks.add(name, function)
+        self._background_tasks.add(name, function, is_job=is_job)
 
     @property
     def is_leader(self) -> bool:
@@ -353,6 +390,17 @@ class Cluster(Runner):
         """
         peer = self._open_peer()
         return peer.monitor.metrics(watches=0 if self._hub is None else self._hub.watches)
+
+    def _reports(self) -> list[PeerReport]:
+        """Return a report for each peer on this host, starting with the one that holds the data. Blocks briefly."""
+        own, host, data_dir = local_report(self.metrics, self.doctor), self._host_runner, self._startup.data_dir
+        if host is None or data_dir is None or self._socket is None or not self._running:
+            return [own]
+        host_socket = control_path(data_dir, self._settings.control_socket)
+        assert host_socket is not None
+        assert isinstance(host, Cluster)
+        local = {self._socket: own} | ({host_socket: local_report(host.metrics, host.doctor)} if host._running else {})
+        return collect_reports([host_socket, *worker_sockets(data_dir)], local)
 
     def doctor(self) -> list[str]:
         """Return a message for each problem this peer has detected, most important first, or an empty list.

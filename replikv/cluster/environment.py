@@ -13,12 +13,14 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from replikv.cluster.config import check_node_id
-from replikv.control.protocol import LOCAL_NODE_DIR, STATE_DIR
+from replikv.control.project import LOCAL_NODE_DIR, STATE_DIR, parse_data_dir, state_dir
+from replikv.control.sandbox import current_sandbox
 from replikv.errors import ConfigurationError
+from replikv.process.logs import get_logger
 from replikv.storage.locations import BackupLocation
 from replikv.transport.addresses import parse_address
 
-__all__ = ["arguments_from_env", "can_create", "has_data_dir"]
+__all__ = ["arguments_from_env", "can_create", "has_data_dir", "is_sandboxed", "jobs_enabled"]
 
 PREFIX: Final = "REPLIKV_"
 
@@ -89,7 +91,7 @@ def can_create(directory: Path) -> bool:
 
 
 def _directory(text: str) -> Path:
-    path = Path(os.path.expanduser(text))
+    path = parse_data_dir(text)
     if os.path.isfile(path):
         raise ConfigurationError(f"{text!r} is a file, not a directory")
     return path
@@ -107,7 +109,7 @@ VARIABLES: Final[Mapping[str, tuple[str, Callable[[str], object]]]] = {
     "BACKUP": ("backup", BackupLocation),
 }
 """Maps each environment variable (without the ``REPLIKV_`` prefix) to the Cluster argument that it sets and the
-function that parses it. REPLIKV_SECRET is not listed, because the transport reads it directly."""
+function that parses it. REPLIKV_SECRET and REPLIKV_JOBS are not listed, because they apply to every Cluster."""
 
 
 @contextlib.contextmanager
@@ -118,9 +120,10 @@ def arguments_from_env(**given: Any) -> Iterator[dict[str, Any]]:
     used are appended to its message.
     """
     _check_spelling(given)
-    arguments, origins = dict(given), []
+    jobs_enabled(None)  # report an invalid value now, rather than at startup
+    arguments, origins, variables = dict(given), [], _variables(given["data_dir"])
     for name, (argument, read) in VARIABLES.items():
-        if arguments[argument] is None and (text := os.environ.get(PREFIX + name, "").strip()):
+        if arguments[argument] is None and (text := variables.get(PREFIX + name, "").strip()):
             try:
                 arguments[argument] = read(text)
             except ConfigurationError as exc:
@@ -133,6 +136,43 @@ def arguments_from_env(**given: Any) -> Iterator[dict[str, Any]]:
         if not origins:
             raise
         raise ConfigurationError(f"{exc} ({', '.join(origins)})") from None
+
+
+def _variables(data_dir: object) -> dict[str, str]:
+    """Return the environment. In a test run's sandbox, omit the variables that describe the development cluster."""
+    sandbox = current_sandbox()
+    hidden = sandbox.inherited if sandbox and not has_data_dir(data_dir) and sandbox.covers(Path.cwd()) else {}
+    return {name: value for name, value in os.environ.items() if hidden.get(name) != value}
+
+
+def is_sandboxed(data_dir: Path | None) -> bool:
+    """Return whether this is the temporary directory that replaces the project's data during a test run."""
+    sandbox = current_sandbox()
+    return sandbox is not None and data_dir is not None and data_dir.is_relative_to(sandbox.directory)
+
+
+def jobs_enabled(data_dir: Path | None) -> bool:
+    """Return the value of REPLIKV_JOBS. It defaults to true, except in a sandbox. Raises ConfigurationError."""
+    if not (text := os.environ.get(PREFIX + "JOBS", "").strip()):
+        return not is_sandboxed(data_dir)
+    try:
+        return _boolean(text)
+    except ConfigurationError as exc:
+        raise ConfigurationError(f"{PREFIX}JOBS: {exc}") from None
+
+
+def _default_state_dir() -> Path:
+    """Return the project's ``.replikv``. Warn if it is new, although a parent directory has one."""
+    state, sandbox = state_dir(), current_sandbox()
+    if not os.path.exists(state) and not is_sandboxed(state):
+        above = next((p / STATE_DIR for p in state.parents if os.path.isdir(p / STATE_DIR)), None)
+        if above is not None and not (sandbox and sandbox.covers(above.parent)):
+            get_logger("startup").warning(
+                "data directory of another project ignored",
+                reason=f"{above} belongs to another user or lies outside this project, so this process uses a separate"
+                f" cluster in {state}; set {PREFIX}DATA_DIR to choose",
+            )
+    return state
 
 
 def _add_defaults(arguments: dict[str, Any]) -> None:
@@ -149,7 +189,7 @@ def _add_defaults(arguments: dict[str, Any]) -> None:
                 f" {PREFIX}NODE to one of the names in {PREFIX}MEMBERS{names}"
             )
     if arguments["data_dir"] is None:
-        arguments["data_dir"] = Path(STATE_DIR, quote(name, safe="")).absolute()
+        arguments["data_dir"] = _default_state_dir() / quote(name, safe="")
 
 
 def _check_spelling(given: Mapping[str, Any]) -> None:
@@ -157,10 +197,10 @@ def _check_spelling(given: Mapping[str, Any]) -> None:
 
     Ignoring the typo could make each host form its own cluster, or run without a secret.
     """
-    known = {name: argument for name, (argument, _) in VARIABLES.items()} | {"SECRET": "secret"}
+    known = {name: argument for name, (argument, _) in VARIABLES.items()} | {"SECRET": "secret", "JOBS": ""}
     for variable in os.environ:
         name = variable.removeprefix(PREFIX)
         if name != variable and name not in known:
             for meant in difflib.get_close_matches(name, known, n=1, cutoff=0.7):
-                if PREFIX + meant not in os.environ and given[known[meant]] is None:
+                if PREFIX + meant not in os.environ and given.get(known[meant]) is None:
                     raise ConfigurationError(f"{variable} is not a replikv variable; did you mean {PREFIX}{meant}?")

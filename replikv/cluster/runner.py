@@ -5,9 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import math
-import os
-import signal
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncGenerator, Callable
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -16,9 +14,15 @@ from typing import TYPE_CHECKING, Never, Self
 import trio
 
 from replikv.cluster.background import BackgroundTasks
+from replikv.cluster.blocks import RunningBlock, Started
 from replikv.cluster.config import ClusterConfig
+from replikv.cluster.environment import is_sandboxed, jobs_enabled
+from replikv.cluster.guests import guest_config, run_guest
 from replikv.cluster.startup import Startup
+from replikv.cluster.state_dir import create_for_workers, prepare_state_dir
+from replikv.cluster.unstarted import UnstartedWarning, has_data
 from replikv.cluster.workers.local import LocalCluster, acquire_local_slot
+from replikv.cluster.workers.reports import worker_socket
 from replikv.cluster.workers.slots import (
     HostedPeer,
     WorkerSlots,
@@ -28,17 +32,23 @@ from replikv.cluster.workers.slots import (
     is_taken_over,
 )
 from replikv.cluster.workers.waiting import start_worker
-from replikv.control.protocol import LOCAL_NODE_DIR, STATE_DIR, control_path
+from replikv.control.project import LOCAL_NODE_DIR, STATE_DIR
+from replikv.control.protocol import control_path
 from replikv.errors import (
     ClusterClosedError,
-    OutcomeUnknownError,
+    ConfigurationError,
+    DataDirInUseError,
+    UnavailableError,
 )
+from replikv.peer.bootstrap.enrollment import NoClusterError
 from replikv.peer.peer import Peer
-from replikv.process.exception_groups import is_cancellation, sole_error
+from replikv.process.exception_groups import sole_error
+from replikv.process.exits import stop_server
 from replikv.process.forked import exit_child, forked_error, unstarted_error
 from replikv.process.forks import ProcessLocal
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import LoopThread, check_trio
+from replikv.process.roles import worker_owner
 from replikv.process.stalls import current_stall_detector
 from replikv.process.threads import run_in_thread
 from replikv.store.bound.bindings import Bindings
@@ -47,7 +57,7 @@ from replikv.store.seqlock import check_interpreter_lock
 from replikv.store.store import Store
 from replikv.store.watches.hub import WatchHub
 
-__all__ = ["Runner", "block_error"]
+__all__ = ["Runner"]
 
 
 class Runner(ProcessLocal):
@@ -66,6 +76,13 @@ class Runner(ProcessLocal):
         self._is_hosted = False
         # Each task's open ``async with`` blocks, innermost last. None marks a block that did not start the peer.
         self._blocks: dict[trio.lowlevel.Task, list[RunningBlock | None]] = {}
+        self._is_from_env = False
+        # Whether a test has replaced this cluster with an in-memory one (see ``replikv.testing.isolated``).
+        self._is_isolated = False
+        # The timeout of each open ``connect`` block. A run that begins while one is open never creates a cluster.
+        self._connects: list[float] = []
+        data_dir = self._startup.data_dir
+        self._unstarted_warning = UnstartedWarning(None if is_sandboxed(data_dir) else data_dir)
         self._reset()
         if config.workers:
             self._for_workers()  # validates the arguments
@@ -75,6 +92,11 @@ class Runner(ProcessLocal):
         # With ``workers``, the runner for the peer that the host's workers share. This process may run that peer in
         # addition to its own.
         self._host_runner: Runner | None = None
+        # The control socket of this process's own peer.
+        self._socket: Path | None = None
+        # Whether this run began inside a ``connect`` block, and if it found no cluster, why not.
+        self._is_connection = False
+        self._no_cluster = ""
         # Whether to stop this process's web server if the peer fails.
         self._stops_server = False
         # _created_peer is set as soon as the peer is created, and _peer once it is ready for use.
@@ -114,6 +136,7 @@ class Runner(ProcessLocal):
         host_runner = self._from_config(dataclasses.replace(config, transport=transport, machine=machine))
         host_runner._bindings = Bindings(of=self._bindings)
         host_runner._is_hosted = True
+        host_runner._startup.must_exist = self._is_connection
         return slots, host_runner
 
     def _leads(self) -> bool:
@@ -155,22 +178,30 @@ class Runner(ProcessLocal):
         if self._thread is None and self._scope.cancel_called:
             self._scope = trio.CancelScope()
             raise ClusterClosedError("this cluster was shut down before it started")
+        self._unstarted_warning.disarm()
+        disabled = self._is_isolated or not jobs_enabled(self._startup.data_dir)
         self._startup.prepare()
         self._reset()
+        self._is_connection = bool(self._connects)
+        self._background_tasks.hold_jobs("disabled", hold=disabled)
+        self._background_tasks.hold_jobs("connected", hold=self._is_connection)
         self._thread = LoopThread()
 
     async def _run(self, task_status: trio.TaskStatus[None]) -> None:
         try:
             with self._scope, current_stall_detector().watched():
-                if self._config.workers or self._is_local:
-                    await self._run_worker(task_status)
+                if self._is_isolated:
+                    await self._run_isolated(task_status)
+                elif self._is_connection:
+                    await self._run_connection(task_status)
                 else:
-                    await self._open_and_run(self._startup, task_status)
+                    await self._run_member(task_status)
         except Exception as exc:
             if self._stopped_peer is not None:  # with ``workers``, it may be the host's peer that failed
                 self._stopped_peer.access.record_failure(exc)
             if self._stops_server:
-                _stop_server(exc)
+                get_logger("cluster").error("the peer has failed", reason=str(exc))
+                stop_server()  # so that it does not keep serving requests without the cluster
             raise
         finally:
             try:
@@ -190,6 +221,53 @@ class Runner(ProcessLocal):
             if departure.holds_last_copy and not (self._host_runner and data_dir and await is_taken_over(data_dir)):
                 departure.warn()
 
+    async def _run_member(self, task_status: trio.TaskStatus[None]) -> None:
+        """Run the peer that the configuration describes."""
+        data_dir = self._startup.data_dir
+        if data_dir is not None and not self._is_hosted:
+            self._startup.must_exist = self._is_connection
+            if (owner := worker_owner()) is not None:
+                await run_in_thread(create_for_workers, data_dir, owner)
+            if data_dir.parent.name == STATE_DIR:
+                await run_in_thread(prepare_state_dir, data_dir)
+        if self._config.workers or self._is_local:
+            await self._run_worker(task_status)
+            return
+        self._socket = control_path(data_dir, self._settings.control_socket)
+        await self._open_and_run(self._startup, task_status)
+
+    async def _run_isolated(self, task_status: trio.TaskStatus[None]) -> None:
+        """Run a new in-memory cluster with this one's settings and state machine."""
+        node_id = self._config.node_id or "test"
+        config = ClusterConfig(node_id=node_id, machine=self._config.machine, settings=self._settings)
+        await self._open_and_run(Startup(config), task_status)
+
+    async def _run_connection(self, task_status: trio.TaskStatus[None]) -> None:
+        """Run a peer of the existing cluster, or raise NoClusterError."""
+        timeout_s = max(self._connects, default=0.0)
+        with trio.move_on_after(timeout_s) as starting:
+            started = Started(task_status, lambda: setattr(starting, "deadline", math.inf))
+            refusal: Exception = NoClusterError(f"there is no data in {self._startup.data_dir or 'this process'}")
+            if has_data(self._startup.data_dir):
+                try:
+                    await self._run_member(started)
+                except (NoClusterError, DataDirInUseError) as exc:
+                    refusal, self._host_runner, self._socket = exc, None, None
+            if (guest := await run_in_thread(guest_config, self._config)) is None:
+                raise refusal
+            startup = Startup(guest)
+            startup.must_exist = True
+            try:
+                await run_guest(partial(self._open_and_run, startup, started), self._open_peer)
+            except NoClusterError as exc:
+                if not isinstance(refusal, NoClusterError):
+                    raise refusal from exc
+                raise NoClusterError(f"{refusal}, and {exc}") from None
+        raise UnavailableError(
+            f"cannot connect to the cluster within {timeout_s:g} s; run 'replikv doctor' to find out why, or pass a"
+            " longer timeout_s if the map is large"
+        )
+
     async def _run_worker(self, task_status: trio.TaskStatus[None]) -> None:
         data_dir = self._startup.data_dir
         assert data_dir is not None
@@ -198,9 +276,8 @@ class Runner(ProcessLocal):
                 slot, local = await run_in_thread(acquire_local_slot, data_dir, self._config.node_id, held)
             else:
                 slot, local = await run_in_thread(acquire_slot, data_dir, held), None
-            if data_dir.parent.name == STATE_DIR:
-                with contextlib.suppress(OSError):
-                    await run_in_thread((data_dir.parent / ".gitignore").write_bytes, b"*\n")
+            if control_path(data_dir, self._settings.control_socket) is not None:
+                self._socket = worker_socket(data_dir, slot)
             slots, self._host_runner = self._for_workers(local)
             hosted = HostedPeer(self._host_runner.run, self._host_runner._open_peer, self._wait_disconnected)
             async with slots.work(slot, hosted) as startup:
@@ -252,8 +329,8 @@ class Runner(ProcessLocal):
                 if peer.orphaned_leases:
                     revoke = partial(revoke_orphaned_leases, self._store, peer, peer.confirm_orphaned_leases)
                     peer.start_soon(revoke, "former leases")
-                if self._host_runner is None and socket is not None:
-                    await nursery.start(self._serve_control, socket)
+                if self._socket is not None:
+                    await nursery.start(self._serve_control, self._socket)
                 nursery.start_soon(self._background_tasks.run)
                 self._opened.set()
                 task_status.started()
@@ -320,6 +397,40 @@ class Runner(ProcessLocal):
             del self._blocks[task]
         return block is not None and await block.leave(kind, error, traceback)
 
+    @contextlib.asynccontextmanager
+    async def _connect(
+        self, use: Callable[[], contextlib.AbstractAsyncContextManager[object]], timeout_s: float
+    ) -> AsyncGenerator[None]:
+        """Implement :meth:`Cluster.connect`. ``use`` returns a context manager that keeps the cluster running."""
+        if isinstance(timeout_s, bool) or not isinstance(timeout_s, int | float) or not timeout_s > 0:  # type: ignore[redundant-expr]
+            raise ConfigurationError(f"timeout_s must be a positive number of seconds, not {timeout_s!r:.100}")
+        self._connects.append(timeout_s)
+        try:
+            async with contextlib.AsyncExitStack() as stack:
+                was_running = self._running
+                try:
+                    await stack.enter_async_context(use())
+                except NoClusterError as exc:
+                    self._no_cluster = f"there is no cluster to connect to: {exc}"
+                    reason = f"{exc}; settings keep their defaults, and the map and locks are unavailable"
+                    get_logger("cluster").warning("no cluster to connect to", reason=reason)
+                else:
+                    if not was_running:
+                        await self._catch_up()
+                yield
+        finally:
+            self._connects.remove(timeout_s)
+            if not self._connects:  # the application may have started the cluster in the meantime
+                self._background_tasks.hold_jobs("connected", hold=False)
+
+    async def _catch_up(self) -> None:
+        """Wait briefly for the replica to catch up, and warn if it cannot."""
+        with trio.move_on_after(2 * self._settings.election_timeout_s):
+            await self._open_peer().wait_leader()
+            return
+        reason = "reads return this host's data, which may be out of date, and writes and locks wait for a quorum"
+        get_logger("cluster").warning("connected without a quorum", reason=reason)
+
     def _open_peer(self) -> Peer:
         if self._peer is None:
             raise self._closed_error()
@@ -333,133 +444,10 @@ class Runner(ProcessLocal):
     def _closed_error(self) -> ClusterClosedError:
         if self._forked:
             return forked_error()
+        if self._no_cluster:
+            return ClusterClosedError(f"{self._no_cluster}; start the server first")
         if self._stopped_peer is not None:
             return self._stopped_peer.access.closed_error()
         if self._ended.is_set():
             return ClusterClosedError("the cluster is not open: it failed to start or was cancelled")
         return unstarted_error()
-
-
-class RunningBlock:
-    """Runs a peer for the duration of an ``async with`` block. Cancelling ``scope`` stops the peer."""
-
-    def __init__(self, run: Callable[[trio.TaskStatus[None]], Awaitable[None]], scope: trio.CancelScope) -> None:
-        self._run = run
-        self._scope = scope
-        self._nursery_manager: contextlib.AbstractAsyncContextManager[trio.Nursery] | None = None
-        self._failure: BaseException | None = None
-
-    async def enter(self) -> None:
-        """Start the peer. If this raises, the peer has already stopped."""
-        manager = self._nursery_manager = trio.open_nursery()
-        nursery = await manager.__aenter__()
-        try:
-            await nursery.start(self._run_for_block, nursery.cancel_scope)
-            if self._failure is None:  # a failure also cancels this scope; in that case, raise the failure below
-                await trio.lowlevel.checkpoint_if_cancelled()
-        except BaseException:
-            self._scope.cancel()
-            nursery.cancel_scope.cancel()
-            await self._close_nursery()
-            raise
-        if self._failure is not None:
-            await self._close_nursery()
-            raise self._failure
-
-    @trio.lowlevel.enable_ki_protection
-    async def _run_for_block(
-        self, body: trio.CancelScope, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
-    ) -> None:
-        """Run the peer. If it fails, cancel the ``async with`` body and raise the exception when the block exits."""
-        started = _Started(task_status, self._outlive_body)
-        try:
-            await self._run(started)
-        except trio.Cancelled:
-            raise
-        except BaseException as exc:  # re-raised when the block exits
-            self._failure = exc
-            body.cancel()
-        started.started()
-
-    def _outlive_body(self) -> None:
-        """Shield the peer from outside cancellation, because shielded cleanup in the body may still use the cluster."""
-        # If a cancellation is already pending, the peer's tasks have received it, so shielding them would not help.
-        if trio.current_effective_deadline() > -math.inf:
-            self._scope.shield = True
-
-    @trio.lowlevel.enable_ki_protection
-    async def leave(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> bool:
-        """Stop the peer. Takes the same arguments and returns the same result as ``__aexit__``."""
-        self._scope.cancel()
-        try:
-            swallowed = await self._close_nursery(kind, error, traceback)
-        except (trio.Cancelled, BaseExceptionGroup):  # cancelled from outside; a real error takes precedence
-            if self._failure is None and (error is None or is_cancellation(error)):
-                raise
-            swallowed = False
-        if self._failure is None:
-            return swallowed
-        raise block_error(self._failure, error)
-
-    async def _close_nursery(
-        self,
-        kind: type[BaseException] | None = None,
-        error: BaseException | None = None,
-        traceback: TracebackType | None = None,
-    ) -> bool:
-        """Wait for the peer to stop.
-
-        If the body was cancelled, pass the cancellation on to the nursery. Other exceptions are not passed on, because
-        the nursery would wrap them in an exception group.
-        """
-        manager, self._nursery_manager = self._nursery_manager, None
-        assert manager is not None
-        if isinstance(error, trio.Cancelled):
-            return bool(await manager.__aexit__(kind, error, traceback))
-        await manager.__aexit__(None, None, None)
-        return False
-
-
-def _stop_server(failure: Exception) -> None:
-    """Send SIGTERM to this process, so that its web server does not keep serving requests without the cluster.
-
-    The signal is not sent if the process has no SIGTERM handler.
-    """
-    get_logger("cluster").error("the peer has failed", reason=str(failure))
-    if callable(signal.getsignal(signal.SIGTERM)):
-        os.kill(os.getpid(), signal.SIGTERM)
-
-
-def block_error(failure: BaseException, error: BaseException | None) -> BaseException:
-    """Return the exception for an ``async with`` block to raise, given the peer's failure and the body's error."""
-    own = None if error is None else own_error(error)
-    if own is None:
-        return failure
-    return BaseExceptionGroup("the cluster failed, and so did the body of the 'async with' block", [own, failure])
-
-
-def own_error(error: BaseException) -> BaseException | None:
-    """Return the exception from the ``async with`` body, without the parts that the peer's failure caused.
-
-    Those parts are cancellations, ClusterClosedError and OutcomeUnknownError. Returns None if nothing else remains.
-    """
-    consequences = (trio.Cancelled, ClusterClosedError, OutcomeUnknownError)
-    if isinstance(error, BaseExceptionGroup):
-        return error.split(consequences)[1]
-    return None if isinstance(error, consequences) else error
-
-
-class _Started:
-    """A trio task status that runs a callback and then forwards ``started()``. Repeated calls are ignored."""
-
-    def __init__(self, task_status: trio.TaskStatus[None], before: Callable[[], None]) -> None:
-        self._task_status: trio.TaskStatus[None] | None = task_status
-        self._before = before
-
-    def started(self, value: None = None) -> None:
-        task_status, self._task_status = self._task_status, None
-        if task_status is not None:
-            self._before()
-            task_status.started(value)

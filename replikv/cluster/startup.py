@@ -12,6 +12,7 @@ from typing import Final
 
 from replikv.cluster.config import ClusterConfig
 from replikv.errors import ConfigurationError
+from replikv.peer.bootstrap.enrollment import NoClusterError
 from replikv.peer.config import Joining, PeerConfig
 from replikv.peer.membership.admission import cluster_id_of
 from replikv.peer.membership.readiness import HostPeer
@@ -63,6 +64,8 @@ class Startup:
         self._local_dir = local_dir
         # If not passed in, this stays None until the data directory is open.
         self._lease_notes = lease_notes
+        self.must_exist = False
+        """Whether to raise NoClusterError instead of creating a cluster or waiting for one."""
 
     @property
     def data_dir(self) -> Path | None:
@@ -135,6 +138,8 @@ class Startup:
         make = SYSTEM.get().disk
         disk = make(directory, segment_bytes=settings.wal_segment_bytes, snapshots_kept=settings.snapshots_kept)
         try:
+            if self.must_exist and (disk.identity is None or disk.unused):
+                raise NoClusterError(f"the cluster in {directory} has never started")
             self._discard_unused_bootstrap(disk)
             if disk.identity is not None:
                 self._check_against_disk(disk, disk.identity, directory)
@@ -236,6 +241,7 @@ class Startup:
             backup=config.backup,
             directory=self._data_dir,
             host=self._host_peer,
+            must_exist=self.must_exist,
             empty_warning=self._empty_warning(),
         )
         return Peer(Supervisor(storage, transport, peer_config, machine=config.machine, lease_notes=self._lease_notes))

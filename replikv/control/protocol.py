@@ -15,11 +15,11 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-__all__ = ["LINE_BYTES_MAX", "LOCAL_NODE_DIR", "STATE_DIR", "VERSION", "control_path", "default_data_dir", "short_path"]
+__all__ = ["LINE_BYTES_MAX", "VERSION", "control_path", "short_path"]
 
 VERSION: Final = 1
 
@@ -28,38 +28,6 @@ LINE_BYTES_MAX: Final = 8 * 1024 * 1024
 
 PATH_BYTES_MAX: Final = 107
 """The maximum length of a Unix socket path. Linux allows 108 bytes including the trailing null, and macOS 104."""
-
-STATE_DIR: Final = ".replikv"
-LOCAL_NODE_DIR: Final = "local"
-"""The default ``data_dir`` of ``Cluster.from_env()`` is a subdirectory of ``STATE_DIR``.
-
-The subdirectory is named after the node id, or is ``LOCAL_NODE_DIR`` if no address is configured.
-"""
-
-
-def default_data_dir() -> Path | None:
-    """Return the data directory that CLI commands use by default.
-
-    This is REPLIKV_DATA_DIR if set. Otherwise, look for the default data directory of ``Cluster.from_env`` in the
-    current directory and its parents. A data directory found in a parent must have the same owner as the current
-    directory, because any user could have created it in a shared directory such as /tmp.
-    """
-    if named := os.environ.get("REPLIKV_DATA_DIR"):
-        return Path(os.path.expanduser(named))
-    with suppress(OSError):
-        here, node = Path.cwd(), os.environ.get("REPLIKV_NODE")
-        for state in (directory / STATE_DIR for directory in (here, *here.parents)):
-            if state.is_dir() and (state.parent == here or state.stat().st_uid == here.stat().st_uid):
-                found = [path for path in sorted(state.iterdir()) if path.is_dir()]
-                return max(found, key=lambda path: (path.name == node, _started_at(path)), default=None)
-    return None
-
-
-def _started_at(data_dir: Path) -> float:
-    try:
-        return (data_dir / "control.sock").stat().st_mtime
-    except OSError:
-        return 0.0
 
 
 @contextmanager

@@ -23,6 +23,7 @@ from replikv.process.forks import register_at_fork
 from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
 from replikv.storage.filesystem import TEMPORARY_SUFFIX
+from replikv.storage.ownership import give_to_parent_owner
 from replikv.transport.connection import close_inherited
 from replikv.transport.sending import NoSigpipeStream
 
@@ -105,6 +106,7 @@ def _listen(path: Path) -> socket.socket:
         with short_path(temporary) as address:
             listener.bind(address)
         temporary.chmod(0o600)
+        give_to_parent_owner(temporary)
         listener.listen(CLIENTS_MAX)
         temporary.replace(path)
     except BaseException:

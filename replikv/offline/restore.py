@@ -40,7 +40,6 @@ from replikv.storage.base import Identity
 from replikv.storage.disk import DiskStorage
 from replikv.storage.filesystem import OsFileSystem
 from replikv.storage.meta import read_meta
-from replikv.storage.ownership import preserve_ownership
 
 __all__ = [
     "ExportedLines",
@@ -164,7 +163,6 @@ def begin_cluster(
     settings = settings if settings is not None else Settings()
     _check_empty(path)
     with (
-        preserve_ownership(path),
         contextlib.closing(DiskStorage(path, segment_bytes=settings.wal_segment_bytes, prepare_ahead=False)) as storage,
     ):
         if storage.identity is not None:
@@ -282,7 +280,7 @@ def export_map(source: str | os.PathLike[str]) -> ExportedLines:
         raise ConfigurationError(
             f"{path} is not the data directory of a peer, so there is nothing to export: check the path"
         )
-    with preserve_ownership(path), contextlib.closing(DiskStorage(path, prepare_ahead=False)) as storage:
+    with contextlib.closing(DiskStorage(path, prepare_ahead=False)) as storage:
         identity = storage.identity
         if identity is None:
             raise ConfigurationError(f"{path} is empty, so there is nothing to export: check the path")

@@ -74,3 +74,7 @@ class JobState:
     def stored(self, **changes: object) -> dict[str, Any]:
         """Return the dict to store in the map, with ``changes`` applied."""
         return dataclasses.asdict(self) | changes
+
+    def running(self, run: str, node: str) -> dict[str, Any]:
+        """Return the dict to store in the map when a run starts."""
+        return self.stored(run=run, started=time_of_day(), node=node, outcome="running", duration_s=-1.0, error="")

@@ -7,6 +7,7 @@ import contextlib
 import dataclasses
 import datetime
 import inspect
+import math
 import threading
 import traceback
 import uuid
@@ -18,7 +19,7 @@ import trio
 from replikv import Compare, Lease
 from replikv.recipes.job_state import RunOutcome
 
-__all__ = ["Attempt", "Awaiter", "Run"]
+__all__ = ["Attempt", "Awaiter", "Run", "finish_by_clock"]
 
 Awaiter: TypeAlias = Callable[[Callable[[], Awaitable[None]]], Awaitable[None]]
 """A function that runs an async function in the application's event loop on behalf of a trio task."""
@@ -47,7 +48,7 @@ class Run:
 
     When it is set, a synchronous job function should return. An async job function is cancelled automatically.
     """
-    _lease: Lease = dataclasses.field(repr=False)
+    _lease: Lease | None = dataclasses.field(repr=False)
 
     @property
     def remaining_s(self) -> float:
@@ -55,7 +56,7 @@ class Run:
 
         After that, another run could start. The time is measured on this process's clock.
         """
-        return 0.0 if self.lost.is_set() else self._lease.remaining_s
+        return 0.0 if self.lost.is_set() else math.inf if self._lease is None else self._lease.remaining_s
 
 
 @contextlib.contextmanager
@@ -80,6 +81,12 @@ def _cancelled_by_clock(run: Run) -> Iterator[None]:
         yield
     finally:
         timer.cancel()
+
+
+async def finish_by_clock(run: Run, awaitable: Awaitable[object]) -> object:
+    """Await a job's result in an asyncio task, which is cancelled if the run's lease expires."""
+    with _cancelled_by_clock(run):
+        return await awaitable
 
 
 class Attempt:
@@ -122,6 +129,20 @@ class Attempt:
             self._fail(run, exc)
         finally:
             run.lost.set()
+
+    @contextlib.contextmanager
+    def performed_by_caller(self, run: Run) -> Iterator[None]:
+        """Take the outcome from a ``with`` block that calls the job's function, instead of from :meth:`call`."""
+        self.outcome = "cut off"
+        began = self._now()
+        try:
+            yield
+            self.outcome = "done"
+        except Exception as exc:
+            self._fail(run, exc)
+            raise
+        finally:
+            self.duration_s = self._now() - began
 
     async def wait_thread(self) -> None:
         """Wait until the job's function is no longer running in a thread.

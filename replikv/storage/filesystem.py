@@ -19,7 +19,7 @@ from typing import Final, TypeVar
 
 from replikv.errors import InternalError, StorageError
 from replikv.process.forks import register_at_fork
-from replikv.storage import system_calls
+from replikv.storage import ownership, system_calls
 from replikv.storage.base import NoDescriptorError, StorageFullError
 from replikv.storage.uring import IoUring
 
@@ -232,15 +232,23 @@ class OsFile(File):
 
 
 class OsFileSystem(FileSystem):
-    """The real file system."""
+    """The real file system.
+
+    What root creates belongs to the owner of the parent directory (see ``ownership.py``). With ``private``, files
+    belong to root instead.
+    """
 
     open_files_are_pinned = system_calls.OPEN_FILES_ARE_PINNED
+    _private = False
+
+    def __init__(self, *, private: bool = False) -> None:
+        self._private = private
 
     def open(self, path: Path, *, create: bool = False) -> File:
         """Implement :meth:`FileSystem.open`."""
         flags = os.O_RDWR | system_calls.BINARY | (os.O_CREAT if create else 0)
         try:
-            return OsFile(path, os.open(path, flags, 0o600))
+            return OsFile(path, (os.open if self._private else ownership.open_file)(path, flags, 0o600))
         except OSError as error:
             raise storage_error("open", path, error) from error
 
@@ -290,7 +298,7 @@ class OsFileSystem(FileSystem):
                 missing.append(path)
                 path = path.parent
             for path in reversed(missing):
-                path.mkdir(mode=0o700, exist_ok=True)
+                ownership.create_directory(path)
                 self.sync_directory(path.parent)
         except StorageError:
             raise

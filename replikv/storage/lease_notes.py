@@ -27,6 +27,8 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
+from replikv.storage.ownership import write_file
+
 __all__ = ["NAME", "LeaseNotes"]
 
 NAME: Final = "leases"
@@ -76,7 +78,7 @@ class LeaseNotes:
             self.previous = ()
             self._write()
         with contextlib.suppress(OSError):
-            path.write_bytes(origin.encode())
+            write_file(path, origin.encode())
 
     def pass_to(self, incarnation: str) -> None:
         """Keep the lease records valid after the peer rejoins its cluster with a new incarnation id."""
@@ -138,7 +140,7 @@ class LeaseNotes:
         self._free = []
         with contextlib.suppress(OSError):
             if leases:
-                self._path.write_bytes(self._fingerprint + b"".join(map(_LEASE.pack, leases)))
+                write_file(self._path, self._fingerprint + b"".join(map(_LEASE.pack, leases)))
             else:
                 self._path.unlink()
 

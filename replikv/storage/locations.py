@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from replikv.errors import ConfigurationError, StorageError
 from replikv.storage.backups import BackupReader
 from replikv.storage.filesystem import FileSystem, OsFileSystem
+from replikv.storage.ownership import create_directory
 
 if TYPE_CHECKING:
     from replikv.storage.remote import RemoteFileSystem
@@ -54,7 +55,7 @@ class BackupLocation:
             return self._remote.list_directory(self.path)
         try:
             # Do not create parent directories. A missing parent probably indicates a typo or an unmounted volume.
-            self.path.mkdir(exist_ok=True)
+            create_directory(self.path, 0o777)
             return os.listdir(self.path)
         except OSError as exc:
             reason = "its parent directory does not exist" if isinstance(exc, FileNotFoundError) else exc.strerror

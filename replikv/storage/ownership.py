@@ -1,4 +1,12 @@
-"""Preserves file ownership when root runs a command that writes to another user's data directory."""
+"""Creates files and directories that belong to the owner of their parent directory, even when root creates them.
+
+Root often runs commands against a service's data directory, with ``sudo`` or ``docker exec``. A file that only root
+could open would stop the service from starting. Ownership is set as each file is created, so it is also correct while
+the command is running and after the command is killed.
+
+The directory's owner may rename or replace entries at any time. Only entries that this process has just created are
+therefore changed, through descriptors and without following symbolic links.
+"""
 
 from __future__ import annotations
 
@@ -7,46 +15,72 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from replikv.errors import StorageError
 from replikv.storage.system_calls import user_id
 
-__all__ = ["preserve_ownership"]
+__all__ = ["create_directory", "give_to_parent_owner", "open_file", "write_file"]
+
+
+def open_file(path: str | os.PathLike[str], flags: int, mode: int = 0o600) -> int:
+    """Like ``os.open``. Can be used as the ``opener`` of ``open``."""
+    if user_id() != 0 or not flags & os.O_CREAT:
+        return os.open(path, flags, mode)
+    path = Path(path)
+    with _opened(path.parent) as parent:
+        try:
+            descriptor = os.open(path.name, flags | os.O_EXCL, mode, dir_fd=parent)
+        except FileExistsError:
+            return os.open(path, flags, mode)
+        _inherit(descriptor, parent)
+        return descriptor
+
+
+def write_file(path: Path, data: bytes, mode: int = 0o600) -> None:
+    """Like ``Path.write_bytes``."""
+    with open(path, "wb", opener=lambda name, flags: open_file(name, flags, mode)) as file:
+        file.write(data)
+
+
+def create_directory(path: Path, mode: int = 0o700) -> None:
+    """Create a directory unless it exists. Its parent must exist."""
+    if user_id() != 0:
+        path.mkdir(mode, exist_ok=True)
+    elif not path.is_dir():
+        with _opened(path.parent) as parent:
+            try:
+                os.mkdir(path.name, mode, dir_fd=parent)
+            except FileExistsError:
+                if not path.is_dir():
+                    raise
+                return
+            with _opened(path.name, os.O_NOFOLLOW, parent) as created:
+                _inherit(created, parent)
+
+
+def give_to_parent_owner(socket: Path) -> None:
+    """Change the owner of a Unix socket that this process has just bound. A socket cannot be opened like a file."""
+    if user_id() == 0 and hasattr(os, "O_PATH"):
+        with (
+            _opened(socket.parent) as parent,
+            _closing(os.open(socket.name, os.O_PATH | os.O_NOFOLLOW, dir_fd=parent)) as bound,
+        ):
+            if (path := Path(f"/proc/self/fd/{bound}")).is_socket():
+                _inherit(path, parent)
+
+
+def _inherit(entry: int | Path, parent: int) -> None:
+    owner = os.fstat(parent)
+    if owner.st_uid != 0:
+        with contextlib.suppress(OSError):  # some file systems and containers do not allow even root to do this
+            os.chown(entry, owner.st_uid, owner.st_gid)
+
+
+def _opened(directory: Path | str, flags: int = 0, parent: int | None = None) -> contextlib.AbstractContextManager[int]:
+    return _closing(os.open(directory, os.O_RDONLY | os.O_DIRECTORY | flags, dir_fd=parent))
 
 
 @contextlib.contextmanager
-def preserve_ownership(directory: Path) -> Iterator[None]:
-    """Make the directory's owner the owner of every file in it when the ``with`` block exits.
-
-    This applies only when running as root, and ensures that the peer, which runs as the directory's owner, can open the
-    files. If the block creates the directory, the owner of the nearest existing parent is used. Raises StorageError.
-    """
-    if user_id() != 0:
-        yield
-        return
-    top = directory = directory.absolute()
-    while not directory.is_dir() and directory != directory.parent:
-        top, directory = directory, directory.parent
-    before = directory.stat()
+def _closing(descriptor: int) -> Iterator[int]:
     try:
-        yield
+        yield descriptor
     finally:
-        if before.st_uid != 0 and top.is_dir():
-            _change_owner(top, before.st_uid, before.st_gid)
-
-
-def _change_owner(directory: Path, user: int, group: int) -> None:
-    """Change the owner recursively, using directory descriptors and never following symbolic links.
-
-    Both precautions are needed because the user may rename or replace entries concurrently.
-    """
-    try:
-        for _, names, files, handle in os.fwalk(directory, follow_symlinks=False):
-            if "lost+found" in names:  # the file system creates this if the directory is a mount point
-                names.remove("lost+found")
-            os.chown(handle, user, group)
-            for name in (*names, *files):
-                os.chown(name, user, group, dir_fd=handle, follow_symlinks=False)
-    except OSError as exc:
-        raise StorageError(
-            f"cannot change the owner of the files in {directory} to user id {user}: {exc.strerror or exc}; use chown"
-        ) from exc
+        os.close(descriptor)

@@ -1,5 +1,11 @@
 """Tools for testing your application, your implementations of replikv's interfaces, and replikv itself.
 
+To test an application's own code:
+
+- :class:`isolated`: gives the application's Cluster a fresh in-memory cluster. :mod:`~replikv.testing.pytest_plugin`
+  provides it as a fixture
+- :class:`override`: changes the fields of a settings object
+
 To test an application under faults:
 
 - :mod:`~replikv.testing.peers`: runs all peers of a cluster in one event loop. :mod:`~replikv.testing.pytest_plugin`
@@ -28,3 +34,19 @@ To check the data recorded during a run:
 - :mod:`~replikv.testing.watch_validation`: checks watch events
 - :mod:`~replikv.testing.traces`: checks the steps of Raft cores against etcd's TLA+ specification
 """
+
+import importlib
+import typing
+
+__all__ = ["isolated", "override"]
+
+if typing.TYPE_CHECKING:
+    from replikv.testing.isolation import isolated
+    from replikv.testing.overrides import override
+else:
+    # pytest imports this package on every run, to load the plugin, so nothing is imported until it is needed.
+
+    def __getattr__(name: str) -> typing.Any:
+        if (module := {"isolated": "isolation", "override": "overrides"}.get(name)) is None:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(importlib.import_module(f"{__name__}.{module}"), name)

@@ -26,6 +26,7 @@ import trio
 
 from replikv.cluster.cluster import Cluster
 from replikv.cluster.config import ClusterConfig
+from replikv.cluster.instances import instances
 from replikv.cluster.startup import Startup
 from replikv.errors import ClusterClosedError
 from replikv.machine.base import StateMachine
@@ -293,6 +294,7 @@ class _Process(Cluster):
 
     def __init__(self, host: _Host, config: ClusterConfig) -> None:
         super().__init__(host.node_id, machine=config.machine, settings=config.settings)
+        instances.discard(self)  # not one of the application's clusters
         self.host = host
         self.killed = False
         self._startup = _Startup(host, config)

@@ -1,17 +1,20 @@
-"""A pytest plugin whose ``replikv_cluster`` fixture provides a test cluster with fault injection.
+"""A pytest plugin that keeps tests away from development data, and provides fixtures for in-memory clusters.
 
 Wherever replikv is installed, pytest imports this module on every run. The peers, and with them trio, are therefore
-imported only when a test uses the fixture.
+imported only when a test uses a fixture.
 """
 
 from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Generator, Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import pytest
+
+from replikv.control.sandbox import open_sandbox
 
 if TYPE_CHECKING:
     from replikv.testing.peers import Peers
@@ -21,6 +24,33 @@ if TYPE_CHECKING:
 
 OPTION: Final = "--replikv-seed"
 VARIABLE: Final = "REPLIKV_SEED"
+
+ANYIO_HINT: Final = """\
+anyio's plugin runs each test on every installed backend, and replikv installs trio. To run tests only on asyncio,
+add this to conftest.py:
+
+@pytest.fixture(scope="session")
+def anyio_backend():
+    return "asyncio"
+"""
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None, object, object]:
+    """Open the sandbox before any ``conftest.py`` or other plugin can import the application."""
+    basetemp = getattr(early_config.known_args_namespace, "basetemp", None)
+    roots = early_config.rootpath, early_config.invocation_params.dir
+    early_config.add_cleanup(open_sandbox(roots, [Path(basetemp)] if basetemp else []))
+    return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Explain why a test that was written for asyncio has failed on trio."""
+    report = yield
+    if report.failed and getattr(getattr(item, "callspec", None), "params", {}).get("anyio_backend") == "trio":
+        report.sections.append(("replikv", ANYIO_HINT))
+    return report
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -41,6 +71,19 @@ def pytest_configure(config: pytest.Config) -> None:
         "replikv_cluster(count=3, *, seed=None, settings=None, machine=None): arguments for the Peers that the"
         " replikv_cluster fixture provides to this test",
     )
+
+
+@pytest.fixture
+def replikv_isolated() -> Iterator[None]:
+    """Gives the application's own Cluster a fresh in-memory cluster for this test, with jobs turned off.
+
+    See ``replikv.testing.isolated``. To use it in every test, set ``usefixtures = ["replikv_isolated"]`` in pytest's
+    configuration.
+    """
+    from replikv.testing.isolation import isolated  # noqa: PLC0415  # see the module docstring
+
+    with isolated():
+        yield
 
 
 @pytest.fixture

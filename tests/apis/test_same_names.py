@@ -26,6 +26,8 @@ MISSING = {
 ADDED = {
     ("aio", "Cluster", "start"),  # for frameworks, in place of ``await nursery.start(cluster.run)``
     *((api, "Cluster", "shutdown_all") for api in APIS),  # on trio, no peer outlives its nursery
+    ("aio", "Cluster", "blocking"),
+    ("blocking", "Cluster", "aio"),
     ("blocking", "Cluster", "start"),
     ("blocking", "Cluster", "close"),
     ("blocking", "Cluster", "lost"),
@@ -83,7 +85,7 @@ def test_a_call_has_the_same_arguments(api, name):
         function = inspect.getattr_static(source, member)
         if (api, name, member) in MISSING | AS_IN_A_DICT or not inspect.isfunction(function):
             continue
-        expected = parameters(function, without=("task_status",))
+        expected = parameters(function, without=("task_status", "timeout_s"))
         assert parameters(getattr(made, member), without=("timeout_s",)) == expected, member
 
 

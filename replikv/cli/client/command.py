@@ -15,7 +15,7 @@ import click
 from replikv.cli.escapes import discard_output, printable
 from replikv.cli.suggestions import option_suggestion
 from replikv.control.client import ControlClient, NoPeerError, socket_of
-from replikv.control.protocol import default_data_dir
+from replikv.control.project import default_data_dir
 from replikv.errors import (
     ClusterClosedError,
     OutcomeUnknownError,

@@ -18,7 +18,7 @@ from replikv.cli.importing.running import Difference, compare, fit_to_settings, 
 from replikv.cli.restore import checked_address, leased_keys_note, report
 from replikv.cluster.config import check_node_id
 from replikv.control.client import ControlClient, socket_of
-from replikv.control.protocol import default_data_dir
+from replikv.control.project import default_data_dir
 from replikv.errors import ConfigurationError, EncodingError, ReplikvError, StorageError, UnavailableError
 from replikv.machine.json_values import to_json
 from replikv.machine.values import decode_value

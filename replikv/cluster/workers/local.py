@@ -21,6 +21,7 @@ from replikv.cluster.workers.slots import acquire_slot, all_slots_free, open_loc
 from replikv.errors import ConfigurationError, StorageError
 from replikv.storage.filesystem import OsFileSystem
 from replikv.storage.meta import read_meta
+from replikv.storage.ownership import open_file
 
 __all__ = ["LocalCluster", "acquire_local_slot"]
 
@@ -52,8 +53,6 @@ def acquire_local_slot(data_dir: Path, node_id: str | None, held: contextlib.Exi
     """Lock a worker slot, and return its number and the cluster's details. Blocks. Cleanup is pushed onto ``held``."""
     path = data_dir / "workers" / "local.json"
     try:
-        with contextlib.suppress(FileExistsError):
-            data_dir.mkdir(mode=0o700, parents=True)
         with contextlib.closing(open_lock(path.parent)) as choosing:
             while not choosing.try_lock():  # other processes hold this lock for only a few milliseconds
                 time.sleep(0.005)
@@ -79,7 +78,7 @@ def _write(path: Path, fields: dict[str, Any]) -> None:
     No fsync is needed, because after a reboot the first process to start rewrites the file.
     """
     path.unlink(missing_ok=True)
-    with open(path, "x", encoding="utf-8", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+    with open(path, "x", encoding="utf-8", opener=open_file) as file:
         json.dump(fields, file)
 
 

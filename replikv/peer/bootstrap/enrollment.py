@@ -8,6 +8,7 @@ from random import Random
 
 import trio
 
+from replikv.errors import ClusterClosedError
 from replikv.peer.bootstrap.expect import ExpectBootstrap
 from replikv.peer.bootstrap.joining import Joiner
 from replikv.peer.bootstrap.rejoining import Rejoin
@@ -20,7 +21,11 @@ from replikv.raft.entries import SnapshotMetadata
 from replikv.storage.base import Identity, Storage
 from replikv.transport.base import Hello, Transport
 
-__all__ = ["Enrollment"]
+__all__ = ["Enrollment", "NoClusterError"]
+
+
+class NoClusterError(ClusterClosedError):
+    """There is no cluster, and this peer is not allowed to create one. ``Cluster.connect`` handles this error."""
 
 
 class Enrollment:
@@ -50,7 +55,9 @@ class Enrollment:
                     nursery.cancel_scope.cancel()
         else:
             self.step = joiner
-            await joiner.join(storage, lambda: joining.members, wait_for_cluster=True)
+            await joiner.join(storage, lambda: joining.members, wait_for_cluster=not self._config.must_exist)
+            if storage.identity is None:
+                raise NoClusterError(f"no member of a cluster answers at {', '.join(joining.members)}")
         self.step = None
 
     async def rejoin(self, storage: Storage, joining: Joining, rejoin: Rejoin, previous: Runtime) -> None:

@@ -44,7 +44,7 @@ async def back_up(
     )
     # There is no checkpoint between building the metadata and taking this snapshot, so both describe the same state.
     with contextlib.closing(_closable(replica.snapshot())) as chunks:
-        writer = await run(BackupWriter, filesystem or OsFileSystem(), path, backup)
+        writer = await run(BackupWriter, filesystem or OsFileSystem(private=True), path, backup)
         try:
             while batch := await chunks_in_slices(chunks):
                 await run(writer.write, batch)

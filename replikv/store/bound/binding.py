@@ -74,7 +74,10 @@ class Binding:
                 f"{self.name} cannot be bound, because it rejects this object's current values:"
                 f" {self._without_secrets(exc.reason, {})}"
             ) from None
-        self._shown = self._template.original
+        # The object built from the map's values, and the one that was last copied into the application's object.
+        self._made = self._shown = self._template.original
+        # The values that tests have overridden, outermost first.
+        self._overrides: list[dict[str, Any]] = []
 
     def _add_fields(
         self, kind: type, settings: object, above: tuple[str, ...], within: tuple[type, ...], *, hidden: bool
@@ -144,6 +147,39 @@ class Binding:
 
     def show(self, made: Any) -> None:
         """Copy the values of a newly built object into the application's settings object."""
+        self._made = made
+        with contextlib.suppress(SchemaError):  # the new values conflict with an override, so they have to wait
+            self._update()
+
+    def reset(self) -> None:
+        """Restore the values that the object had when it was bound."""
+        self.show(self._template.original)
+
+    def add_override(self, values: dict[str, Any]) -> None:
+        """Make these fields ignore the map. Raises SchemaError, in which case nothing is changed."""
+        self._overrides.append(values)
+        try:
+            self._update()
+        except SchemaError:
+            self._overrides.pop()
+            raise
+
+    def remove_override(self, values: dict[str, Any]) -> None:
+        """Undo :meth:`add_override`."""
+        self._overrides = [each for each in self._overrides if each is not values]
+        self.show(self._made)
+
+    def _update(self) -> None:
+        made = self._made
+        for values in self._overrides:
+            try:
+                made = template_of(made).make(values)
+            except InvalidValueError as exc:
+                field = ".".join(exc.path)
+                key = "/".join(exc.path)
+                reason = self._without_secrets(exc.reason, {self.prefix + name: v for name, v in values.items()})
+                value = HIDDEN if self.prefix + key in self.secrets else values.get(key)
+                raise SchemaError(f"{field or ', '.join(values)}: {reason}", key, field, value) from None
         if made is not self._shown:
             update_in_place(self.settings, made, self._shown)
             self._shown = made

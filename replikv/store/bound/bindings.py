@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import difflib
 import itertools
-from collections.abc import Awaitable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
 from replikv.errors import ClusterClosedError, ConfigurationError, SchemaError
@@ -61,16 +61,34 @@ class Bindings:
 
     def add(self, prefix: str, settings: object) -> None:
         """Implement :meth:`Cluster.bind`."""
-        bound = next((each for each in self._all if each.settings is settings), None)
+        bound = self.find(settings)
         if bound is None:
             self._all.append(Binding(prefix, settings))
         elif bound.prefix != prefix:
             raise ConfigurationError(f"this object is already bound to {bound.prefix!r}: bind another {bound.name}")
+        # If the cluster is closed or the process has forked, the object is populated when the cluster next starts.
+        self.call_in_loop(self._read)
+
+    def find(self, settings: object) -> Binding | None:
+        """Return the binding of this object, if it has one."""
+        return next((each for each in self._all if each.settings is settings), None)
+
+    def call_in_loop(self, function: Callable[[], object]) -> bool:
+        """Call a function in the thread that updates the objects. If there is none, only return False."""
         replicator, thread = self._replicator, self._thread
         if replicator is not None and thread is not None:
-            # If the cluster is closed or the process has forked, the object is populated when the cluster next starts.
             with contextlib.suppress(ClusterClosedError):
-                thread.call(self._read, replicator.settings.request_timeout_s)
+                thread.call(function, replicator.settings.request_timeout_s)
+                return True
+        return False
+
+    def reset(self) -> None:
+        """Forget the last run, and restore every object's original values. The cluster must not be running."""
+        self._replicator = self._thread = self._keyspace = None
+        self._effective_values.clear()
+        self._problems.clear()
+        for binding in self._all:
+            binding.reset()
 
     def attach(self, replicator: Replicator) -> Propose:
         """Start tracking the replica. This is called each time the cluster starts.

@@ -1,0 +1,106 @@
+"""Runs cleanup when the process exits, including under servers that bypass ``atexit``, and asks a server to stop."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import multiprocessing
+import os
+import signal
+import sys
+from collections.abc import Callable
+from typing import Any, Final
+
+from replikv.process import uwsgi
+
+__all__ = ["call_at_exit", "hook_into_server", "server_is_stopping", "stop_server"]
+
+_functions: Final[dict[Callable[[], object], int]] = {}
+"""Maps each function to call at exit to the pid of the process that registered it."""
+
+
+def call_at_exit(function: Callable[[], object]) -> Callable[[], object]:
+    """Register a function to run once when this process exits, and return a function that unregisters it."""
+    _functions[function] = os.getpid()
+
+    def run() -> None:
+        _run(function)
+
+    if multiprocessing.parent_process() is None:
+        atexit.register(run)
+        cancel: Callable[[], object] = lambda: atexit.unregister(run)  # noqa: E731
+    else:  # ``multiprocessing`` children use their own list of finalizers instead of ``atexit``
+        from multiprocessing.util import Finalize  # noqa: PLC0415  # slow to import, but already loaded in such a child
+
+        cancel = Finalize(None, run, exitpriority=0).cancel
+    hook_into_server()
+    return lambda: (_functions.pop(function, None), cancel())
+
+
+def _run(function: Callable[[], object]) -> None:
+    if _functions.pop(function, None) == os.getpid():
+        function()
+
+
+def _run_all(**_: object) -> None:
+    for function in reversed(list(_functions)):
+        _run(function)
+
+
+def _signal_owner(package: str) -> Any:
+    """Return the object whose method handles SIGTERM, if its class is, or derives from, one in this package."""
+    owner = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+    return owner if any(base.__module__.startswith(f"{package}.") for base in type(owner).__mro__) else None
+
+
+def hook_into_server() -> None:
+    """Make the server run the functions registered with :func:`call_at_exit`. Idempotent.
+
+    Call this periodically, because the server may start after the cluster.
+    """
+    # Celery's pool children finish with os._exit. Receivers run in order, so the application's own run first.
+    if (shutdown := getattr(sys.modules.get("celery.signals"), "worker_process_shutdown", None)) is not None:
+        shutdown.connect(_run_all, weak=False)
+    server = _signal_owner("uvicorn")
+    if hasattr(server, "_captured_signals") and "shutdown" not in vars(server):
+        _delay_reraise(server)
+
+
+def _delay_reraise(server: Any) -> None:
+    """Run the exit functions before uvicorn kills its own process.
+
+    After a graceful shutdown, uvicorn restores the previous SIGTERM handler and raises the signal again. This takes
+    over that last step, and performs it one loop iteration later.
+    """
+    shut_down = server.shutdown
+
+    async def shutdown(*args: Any, **kwargs: Any) -> None:
+        await shut_down(*args, **kwargs)
+        if signal.SIGTERM in server._captured_signals:
+            server._captured_signals.clear()
+            asyncio.get_running_loop().call_soon(_reraise)
+
+    server.shutdown = shutdown
+
+
+def _reraise() -> None:
+    if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+        _run_all()
+    signal.raise_signal(signal.SIGTERM)
+
+
+def server_is_stopping() -> bool:
+    """Return whether uvicorn or a gunicorn worker has been told to stop.
+
+    Both only set a flag, which they do not check until the application has started.
+    """
+    return getattr(_signal_owner("uvicorn"), "should_exit", False) or not getattr(
+        _signal_owner("gunicorn"), "alive", True
+    )
+
+
+def stop_server() -> bool:
+    """Send SIGTERM to this process if it handles that signal, as servers do, and return whether it was sent."""
+    if handled := callable(signal.getsignal(signal.SIGTERM)) or uwsgi.is_loaded():  # uWSGI's handler is written in C
+        os.kill(os.getpid(), signal.SIGTERM)
+    return handled

@@ -1,0 +1,106 @@
+"""Gives the application's own Cluster objects a fresh in-memory cluster for the duration of a test."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import TypeAlias
+
+import replikv
+from replikv import aio, blocking
+from replikv.cluster.instances import instances, observers
+from replikv.errors import ConfigurationError, ReplikvError
+
+__all__ = ["isolated"]
+
+AnyCluster: TypeAlias = replikv.Cluster | aio.Cluster | blocking.Cluster
+
+
+class isolated:  # noqa: N801  # used like a function, as contextlib.suppress is
+    """A context manager in which the application's clusters are empty, in memory, and run no jobs.
+
+    With pytest, use the ``replikv_isolated`` fixture instead. With unittest or Django's test runner::
+
+        def setUp(self):
+            self.enterContext(isolated())
+
+    The Cluster objects themselves are changed, so ``bind``, ``Schedule``, ``lifespan`` and every module that imported
+    them all use the in-memory cluster. Bound settings have their defaults at the start and after the end of the block.
+
+    An asyncio or blocking cluster starts on first use, works from any thread and any event loop, and keeps its data
+    until the block exits. If it was already running, it is shut down first, and starts again on its first use after the
+    block. A trio cluster needs a nursery, so the test or the application has to enter it as usual.
+
+    Inside an asyncio event loop, use ``async with``.
+
+    Args:
+        clusters: The clusters to isolate. By default, these are all clusters that exist, and all that ``from_env``
+            creates inside the block.
+
+    Raises:
+        ConfigurationError: An argument is not a Cluster, or is a trio cluster that is running.
+    """
+
+    def __init__(self, *clusters: AnyCluster) -> None:
+        for cluster in clusters:
+            if not isinstance(cluster, AnyCluster):
+                raise ConfigurationError(f"isolated() takes Cluster objects, not {cluster!r:.100}")
+        self._clusters = clusters
+        self._undo = contextlib.ExitStack()
+
+    def __enter__(self) -> None:
+        with contextlib.ExitStack() as on_error:
+            on_error.callback(self._undo.close)
+            clusters: list[object] = [*(self._clusters or instances)]
+            # A wrapper comes before the trio cluster inside it, which only the wrapper can shut down.
+            for cluster in sorted(clusters, key=lambda each: isinstance(each, replikv.Cluster)):
+                self._isolate(cluster)
+            if not self._clusters:
+                observers.append(self._isolate)
+                self._undo.callback(observers.remove, self._isolate)
+            on_error.pop_all()
+
+    def __exit__(self, *_: object) -> None:
+        self._undo.close()
+
+    async def __aenter__(self) -> None:
+        await asyncio.to_thread(self.__enter__)
+
+    async def __aexit__(self, *_: object) -> None:
+        await asyncio.to_thread(self.__exit__)
+
+    def _isolate(self, cluster: object) -> None:
+        if isinstance(cluster, aio.Cluster):
+            cluster = cluster.blocking
+        if isinstance(cluster, blocking.Cluster):
+            self._isolate_wrapper(cluster)
+        elif isinstance(cluster, replikv.Cluster) and not cluster._running:
+            self._replace(cluster)
+        elif self._clusters:
+            raise ConfigurationError("a running trio cluster cannot be isolated; enter it inside the isolated() block")
+
+    def _isolate_wrapper(self, cluster: blocking.Cluster) -> None:
+        caller = cluster._caller
+        starts_on_use = caller.lazy_start is not None or cluster._wrapped._running
+        self._undo.callback(setattr, caller, "lazy_start", cluster._start_on_first_use if starts_on_use else None)
+        _shut_down(cluster)
+        self._replace(cluster._wrapped)
+        self._undo.callback(_shut_down, cluster)
+        caller.lazy_start = cluster._start_on_first_use
+
+    def _replace(self, cluster: replikv.Cluster) -> None:
+        self._undo.callback(_switch, cluster, cluster._is_isolated)
+        _switch(cluster, True)
+
+
+def _shut_down(cluster: blocking.Cluster) -> None:
+    if cluster._wrapped._running or cluster._caller.has_users:
+        with contextlib.suppress(ReplikvError) if cluster._run.has_ended else contextlib.nullcontext():
+            cluster.shutdown()
+
+
+def _switch(cluster: replikv.Cluster, is_isolated: bool) -> None:
+    cluster._is_isolated = is_isolated
+    cluster._unstarted_warning.disarm()
+    if not cluster._running:
+        cluster._bindings.reset()
