@@ -1,4 +1,4 @@
-"""The example of a FastAPI service: three processes under uvicorn, with failures."""
+"""A FastAPI service that runs as three uvicorn processes survives kills and restarts."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ httpx = pytest.importorskip("httpx")
 pytest.importorskip("fastapi")
 pytest.importorskip("uvicorn")
 
-EXAMPLE = Path(__file__).parents[2] / "examples" / "fastapi_flags" / "flags.py"
+PROGRAM = Path(__file__).with_name("fastapi_flags.py")
 PATIENCE_S = 60.0
 """For what takes a second or two, on a machine that is busy with other things."""
 
 
 class Service:
-    """The processes of the example, by node id."""
+    """The processes of the service, by node id."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        program = with_free_ports(EXAMPLE.read_text("utf-8"))
+        program = with_free_ports(PROGRAM.read_text("utf-8"))
         (directory / "flags.py").write_text(program, "utf-8")
         self.members = ADDRESS.findall(program)
         self.ports = dict(zip("abc", free_ports(3), strict=True))

@@ -1,4 +1,4 @@
-"""The example of a Flask application, as three servers of gunicorn that are killed, reloaded and stopped."""
+"""A Flask application that runs as three gunicorn servers survives a kill, a reload and a stop."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ import pytest
 
 from replikv.demo.ports import HOST, free_ports
 
-EXAMPLE = Path(__file__).parents[2] / "examples" / "flask_flags"
+PROGRAM = Path(__file__).with_name("flask_flags.py")
 
 PATIENCE_S = 60.0
 """Nothing here takes so long, however busy the machine is."""
@@ -84,7 +84,7 @@ class Server:
 
 @pytest.fixture
 def servers(tmp_path: Path) -> Iterator[list[Server]]:
-    shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copy(PROGRAM, tmp_path / "app.py")
     members = ",".join(f"{name}={HOST}:{first_of_two_free_ports()}" for name in "abc")
     servers = [Server(name, members, tmp_path) for name in "abc"]
     try:

@@ -1,14 +1,4 @@
-"""Feature flags shared by all processes of a FastAPI service.
-
-Install ``fastapi`` and ``uvicorn``, then run this in three terminals, as nodes a, b and c on ports 8001 to 8003::
-
-    REPLIKV_NODE=a uvicorn flags:app --port 8001 --timeout-graceful-shutdown 5
-
-Set a flag through one process and read it from another::
-
-    curl -X PUT 127.0.0.1:8001/flags/dark-mode -H 'Content-Type: application/json' -d true
-    curl 127.0.0.1:8003/flags
-"""
+"""The feature flag service that test_fastapi.py runs as three uvicorn processes."""
 
 from __future__ import annotations
 

@@ -1,15 +1,4 @@
-"""Feature flags for a Flask application that runs on three hosts. Each host reads the flags from its own memory.
-
-    pip install flask gunicorn
-    export REPLIKV_MEMBERS=a=127.0.0.1:7100,b=127.0.0.1:7200,c=127.0.0.1:7300
-    REPLIKV_NODE=a gunicorn --bind 127.0.0.1:8001 --threads 8 app
-
-Start b and c in the same way, changing the node name and the HTTP port. Then set a flag through one server and read it
-from another:
-
-    curl -X PUT -H 'Content-Type: application/json' -d true http://127.0.0.1:8001/flags/dark-mode
-    curl http://127.0.0.1:8002/flags/dark-mode
-"""
+"""The feature flag service that test_flask_flags.py runs as three gunicorn servers."""
 
 import os
 

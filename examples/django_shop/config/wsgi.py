@@ -1,0 +1,10 @@
+"""The WSGI entry point. Only servers import it, so ``manage.py migrate`` and other commands never run jobs."""
+
+import os
+
+from django.core.wsgi import get_wsgi_application
+from shop.cluster import cluster
+
+os.environ.setdefault("DJANGO_SETTINGS_MODULE", "config.settings")
+application = get_wsgi_application()
+cluster.start()  # after Django is set up, because a job may run immediately

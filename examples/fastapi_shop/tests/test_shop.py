@@ -1,0 +1,42 @@
+"""Unit tests. None of them touches the development cluster, so they can run while the server is up."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from shop import inventory
+from shop.app import schedule
+from shop.cluster import cluster, settings
+from shop.database import database
+
+from replikv import SchemaError
+from replikv.testing import override
+
+
+def test_discount_lowers_the_price(client):
+    with override(settings, discount=25):
+        assert client.get("/products").json()["tea"]["cents"] == 300
+    assert client.get("/products").json()["tea"]["cents"] == 400
+
+
+def test_discount_above_90_percent_is_rejected():
+    with pytest.raises(SchemaError):
+        cluster.blocking.store.put("settings/discount", 95)
+
+
+def test_concurrent_buyers_cannot_oversell(client):
+    with ThreadPoolExecutor(12) as pool:
+        statuses = pool.map(lambda _: client.post("/products/tea/buy").status_code, range(12))
+    assert sorted(statuses) == [200] * 10 + [409] * 2
+
+
+@pytest.mark.anyio
+async def test_job_records_the_total_stock():
+    with database.open():
+        await schedule.run_now("report_stock")
+        assert database.execute("SELECT stock FROM reports") == [{"stock": 20}]
+
+
+def test_command_corrects_the_stock(capsys):
+    cluster.blocking.store.put("settings/discount", 50)
+    inventory.main(["tea", "--stock", "3"])
+    assert "tea: 200 cents, 3 in stock" in capsys.readouterr().out
