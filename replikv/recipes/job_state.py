@@ -75,6 +75,6 @@ class JobState:
         """Return the dict to store in the map, with ``changes`` applied."""
         return dataclasses.asdict(self) | changes
 
-    def running(self, run: str, node: str) -> dict[str, Any]:
+    def running(self, run: str, node: str, now: float) -> dict[str, Any]:
         """Return the dict to store in the map when a run starts."""
-        return self.stored(run=run, started=time_of_day(), node=node, outcome="running", duration_s=-1.0, error="")
+        return self.stored(run=run, started=now, node=node, outcome="running", duration_s=-1.0, error="")

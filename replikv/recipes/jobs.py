@@ -163,7 +163,7 @@ class JobRunner:
         job, keys, lease = self._job, self._keys, leadership.lease
         await trio.lowlevel.checkpoint_if_cancelled()
         attempt = self._attempt = Attempt(job.function, job.takes_run, self._log_failure)
-        running = state.running(attempt.id, self._node)
+        running = state.running(attempt.id, self._node, time_of_day())
         # Shield the transaction so that shutdown waits for its result. Otherwise the claim could commit after shutdown,
         # when this process can no longer release it. The wait is bounded, because the request fails when the peer
         # stops.

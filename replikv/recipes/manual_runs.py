@@ -59,10 +59,14 @@ async def _claim(job: Job, cluster: Cluster, attempt: Attempt, lease: Lease) -> 
             await wait_changed(store, keys.prefix, since=store.revision)
             continue
         now, revision = time_of_day(), store.entry(keys.state).mod_revision if keys.state in store else 0
-        state = job.planned(JobState.of(store.local.get(keys.state)), now)
+        state = JobState.of(store.local.get(keys.state))
+        if not state.when:  # the job is new, and its first scheduled run needs a due time that differs from this one's
+            state = job.planned(state, now + 0.001)
+        if state.outcome == "running":  # but its ``running`` key is gone
+            state = dataclasses.replace(state, outcome="cut off")
         if not job.owes_run(state, now):  # otherwise this run takes the place of the one that has to be repeated
             state = dataclasses.replace(state, due=now)
-        puts = [Put(keys.state, state.running(attempt.id, node)), Put(keys.running, attempt.id, lease)]
+        puts = [Put(keys.state, state.running(attempt.id, node, now)), Put(keys.running, attempt.id, lease)]
         if claim := await store.txn([Compare.mod_revision(keys.state, "==", revision)], puts):
             due = datetime.datetime.fromtimestamp(state.due, datetime.UTC)
             fence = Compare.create_revision(keys.running, "==", claim.revision)

@@ -5,6 +5,7 @@ Whenever a process claims a run of a job, that run is compared with the job's ea
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import math
 from collections.abc import Callable
@@ -13,6 +14,7 @@ from typing import Final
 
 import trio
 
+from replikv.errors import ReplikvError
 from replikv.machine.keyspace import Changes
 from replikv.machine.record import value_of
 from replikv.machine.values import decode_value
@@ -79,6 +81,15 @@ class Jobs:
         for job in self.jobs:
             every = schedule.every(seconds=job.period_s, name=job.name, missed=job.missed, cut_off=job.cut_off)
             every(partial(self._work, job, process))
+        if self.jobs and self._world.options.manual_runs:
+            process.cluster.accompany("manual runs", partial(self._run_manually, schedule))
+
+    async def _run_manually(self, schedule: Schedule) -> None:
+        while not self._world.faults_ended:
+            with contextlib.suppress(JobError, ReplikvError):
+                await schedule.run_now(self._random.choice(self.jobs).name)
+                self._world.counts["manual job runs"] += 1
+            await trio.sleep(self._random.uniform(0.1, 4.0))
 
     def idle(self, since: float) -> str | None:
         """Return the name of an unpaused job that has not run since ``since``, or None."""
@@ -187,6 +198,13 @@ class Jobs:
     def _claim_violation(self, job: _Job, before: JobState, claim: JobState) -> str:
         late_s = claim.started - claim.due
         owed = before.outcome == "not begun" or (job.cut_off == "repeat" and before.outcome == "cut off")
+        if self._world.options.manual_runs and (claim.next, claim.asked) == (before.next, before.asked):
+            # A manual run takes the place of a run that has to be repeated, even if the job is paused.
+            must_repeat = job.cut_off == "repeat" and before.outcome in ("running", "cut off", "not begun")
+            if claim.due == before.due and (owed or must_repeat):
+                return ""
+            if claim.due == claim.started:
+                return "dropped a run" if must_repeat or (owed and job.missed != "skip") else ""
         if before.asked and not claim.asked and claim.next == before.next:
             return "" if claim.due != before.due else "dropped a manual run request"
         if before.paused:

@@ -204,6 +204,8 @@ class Options:
     """The number of clients that use the recipes."""
     jobs: int = _one_of([0, 0, 0, 0, 1], default=0)
     """The number of scheduled jobs that every process declares."""
+    manual_runs: bool = _drawn(lambda _: False, False)
+    """Whether processes also call ``Schedule.run_now``."""
     locks: int = _one_of([1, 1, 2], default=1)
     lease_ttl_s: float = _one_of([0.8, 1.5, 3.0], default=2.0)
     clock_jumps: float = _maybe(0.03, 0.15, 0.3)

@@ -22,7 +22,7 @@ from replikv.peer.requests import lease_clock
 from replikv.peer.snapshots import backup, continuous, receiving
 from replikv.process import stalls
 from replikv.process.logs import Logger
-from replikv.recipes import runs, schedule
+from replikv.recipes import jobs, manual_runs, runs
 from replikv.storage import backups, generations
 from replikv.store.leadership import candidates
 from replikv.testing.linearizability import Operation, check, check_revisions
@@ -223,8 +223,9 @@ class Simulation(World):
         for module in (health, seeding):
             patch.set(module, "time", types.SimpleNamespace(time=time_of_day))
         patch.set(lease_clock, "asleep_s", lambda: BaseProcess.current.host.asleep_s if BaseProcess.current else 0.0)
-        patch.set(schedule, "time_of_day", time_of_day)
-        patch.set(schedule, "LATE_S", LATE_S)
+        for module in (jobs, manual_runs):
+            patch.set(module, "time_of_day", time_of_day)
+        patch.set(jobs, "LATE_S", LATE_S)
 
     def recover(self) -> bool:
         """Check that the cluster fully recovers within the time limit. Return False if faults destroyed a majority."""
