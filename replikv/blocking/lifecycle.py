@@ -23,7 +23,7 @@ from replikv.bridge.supervision import ServerStoppingError
 from replikv.cluster.instances import created_from_env, instances
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.process import uwsgi
-from replikv.process.roles import Role, current_role
+from replikv.process.roles import Role, current_role, is_command
 from replikv.store.leadership import LeadershipRound
 
 if TYPE_CHECKING:
@@ -134,6 +134,8 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         """Start the cluster, unless a ``connect`` block or the asyncio API is responsible for it."""
         twin = self._caller.twin
         if self._wrapped._is_isolated or not (self._connections or (twin is not None and twin.has_users)):
+            if not self._wrapped._running:  # a command that never asked for jobs would abort one when it exits
+                self._wrapped._background_tasks.hold_jobs("command", hold=not self._caller.is_child and is_command())
             self._start(timeout_s)
 
     def _continue_in_child(self) -> None:
@@ -170,7 +172,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
 
     @property
     def aio(self) -> aio.Cluster:
-        """The same cluster with the ``replikv.aio`` API, for async views and other asyncio code in this process.
+        """The same cluster with the ``replikv.aio`` API, for the coroutines in this process.
 
         Both objects use one peer. While this cluster is running, the other can be used from any event loop.
         """
@@ -329,6 +331,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
             return self
 
     def _enter(self) -> _ClusterBlock:
+        self._wrapped._background_tasks.hold_jobs("command", hold=False)
         return _ClusterBlock(self, None)
 
     def _exit_unentered(self) -> bool:
@@ -351,6 +354,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
             TimeoutError: the cluster did not start within ``timeout_s``.
             WrongThreadError: an event loop is running in the calling thread.
         """
+        self._wrapped._background_tasks.hold_jobs("command", hold=False)
         if self._wrapped._is_from_env:
             self._pass_on_to_children()
             if uwsgi.forks_without_hooks():
@@ -444,6 +448,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         user = threading.current_thread()
         try:
             self._caller.lazy_start = None
+            self._wrapped._background_tasks.hold_jobs("command", hold=False)
             self._caller.open(user)
             self._caller.call(None, self._run.run, (self._caller.peer_loop, lambda: None))
         finally:

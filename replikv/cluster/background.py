@@ -39,10 +39,11 @@ class BackgroundTasks:
         with contextlib.suppress(ClusterClosedError):  # raised in a forked child that has not started the cluster yet
             self._wake()
 
-    def hold_jobs(self, reason: Literal["disabled", "connected", "supervisor"], *, hold: bool) -> None:
-        """Add or remove a reason not to run jobs in this process. Must be called in the peer's event loop."""
+    def hold_jobs(self, reason: Literal["disabled", "connected", "command", "supervisor"], *, hold: bool) -> None:
+        """Add or remove a reason not to run jobs in this process. Thread-safe."""
         (self._holds.add if hold else self._holds.discard)(reason)
-        self._jobs.turn(on=not self._holds)
+        while self._jobs.is_on != (may_run := not self._holds):  # another thread may change the reasons meanwhile
+            self._jobs.turn(on=may_run)
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:

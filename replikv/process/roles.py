@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from replikv.process import uwsgi
 
-__all__ = ["Role", "current_role", "is_importing", "may_become_supervisor", "worker_owner"]
+__all__ = ["Role", "current_role", "is_command", "is_importing", "may_become_supervisor", "worker_owner"]
 
 
 class Role(enum.Enum):
@@ -56,6 +56,14 @@ def current_role() -> Role:
         if role not in (Role.UNKNOWN, Role.LOADING):
             _final_roles[os.getpid()] = role
     return role
+
+
+def is_command() -> bool:
+    """Return whether this process is running a Django or Flask command, other than the development server."""
+    calls = {f"{_module(frame)}:{frame.f_code.co_name}" for frame in _main_stack()}
+    if "django.core.management:execute" in calls:
+        return "runserver" not in " ".join(sys.argv[1:2])
+    return "flask.cli:main" in calls and "flask.cli:run_command" not in calls
 
 
 def is_importing() -> bool:

@@ -29,6 +29,11 @@ class Switch:
         self._is_on = on
         self._followers: set[_Follower] = set()
 
+    @property
+    def is_on(self) -> bool:
+        """The current state, which the tasks may not have followed yet."""
+        return self._is_on
+
     def turn(self, *, on: bool) -> None:
         """Set the state, without waiting for the tasks to follow. Thread-safe."""
         if on != self._is_on:

@@ -1,0 +1,246 @@
+"""``cluster.connect()`` uses an existing cluster, and neither creates one nor runs jobs."""
+
+import asyncio
+import os
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import trio
+from support.clusters import running
+from support.projects import SMALL, Shop, project, python  # noqa: F401
+
+import replikv
+from replikv import ClusterClosedError, DataDirInUseError, MemoryNetwork, MemoryTransport, UnavailableError, aio
+from replikv.blocking import Cluster
+from replikv.blocking.recipes import Schedule
+from replikv.demo.ports import HOST, free_ports
+from replikv.recipes import Schedule as TrioSchedule
+
+pytestmark = pytest.mark.usefixtures("project")
+
+MEMBERS = {"a": "a:1", "b": "b:1", "c": "c:1"}
+
+
+def application(kind=Cluster, *node_id, **arguments):
+    cluster = kind.from_env(*node_id, settings=SMALL, **arguments)
+    return cluster, cluster.bind("shop/", Shop())
+
+
+def leave_data():
+    with Cluster.from_env(settings=SMALL) as server:
+        server.store["shop/discount"] = 15
+
+
+def test_a_command_in_a_subdirectory_shares_the_servers_settings_and_locks(monkeypatch):
+    with Cluster.from_env(settings=SMALL) as server, server.lock("billing"):
+        server.store["shop/discount"] = 15
+        os.mkdir("scripts")
+        monkeypatch.chdir("scripts")
+        command, shop = application()
+        with command.connect() as connected:
+            assert (command, 15) == (connected, shop.discount)
+            with pytest.raises(TimeoutError), command.lock("billing", timeout_s=0.2):
+                pass
+            command.store["written"] = True
+        assert server.store.get("written")
+    assert ([], False) == (os.listdir(), command.healthy())
+
+
+def test_a_command_uses_this_hosts_data_while_the_server_is_down_and_leaves_the_job():
+    leave_data()
+    command, shop = application()
+    ran = threading.Event()
+    Schedule(command).every(days=1)(ran.set)
+    with command.connect():
+        with command, command.lock("billing"):  # a helper that enters the cluster does not turn jobs on
+            assert 15 == shop.discount
+        assert not ran.wait(0.3)
+        assert [] == list(command.store.keys("_replikv/"))
+    with command:
+        assert ran.wait(30)
+
+
+def test_jobs_run_after_the_block_if_the_application_has_started_the_cluster():
+    leave_data()
+    cluster, ran = Cluster.from_env(settings=SMALL), threading.Event()
+    Schedule(cluster).every(days=1)(ran.set)
+    with cluster.connect():
+        cluster.start()
+    assert ran.wait(30)
+    with cluster.connect():
+        pass
+    assert cluster.healthy()
+    cluster.close()
+
+
+def test_without_a_cluster_it_warns_and_creates_nothing(caplog):
+    command, shop = application()
+    with command.connect():
+        assert 0 == shop.discount
+        for use in (lambda: command.store, lambda: command.lock("billing"), command.status, command.start):
+            with pytest.raises(ClusterClosedError, match=r"no cluster|no data"):
+                use()
+    assert [] == os.listdir()
+    assert ["no cluster to connect to"] == [message.partition(" reason=")[0] for message in caplog.messages]
+    command.store["key"] = 1  # it still starts on first use
+    command.close()
+
+
+def test_an_asyncio_cluster_connects_with_and_without_an_event_loop():
+    async def command():
+        async with cluster.connect():
+            return await cluster.store.increment("count")
+
+    cluster, shop = application(aio.Cluster)
+    with pytest.raises(ClusterClosedError, match="no cluster to connect to"):
+        asyncio.run(command())
+    leave_data()
+    assert (1, 15) == (asyncio.run(command()), shop.discount)
+    with cluster.connect():
+        assert (2, 3) == (cluster.blocking.store.increment("count"), asyncio.run(command()))
+    assert not cluster.healthy()
+
+
+async def test_a_trio_cluster_connects():
+    cluster, shop = application(replikv.Cluster)
+    async with cluster.connect():
+        assert 0 == shop.discount
+    await trio.to_thread.run_sync(leave_data)
+    with pytest.raises(KeyError):
+        async with cluster.connect():
+            cluster.store[f"missing {shop.discount}"]
+    assert 15 == shop.discount
+
+
+async def test_a_process_without_data_visits_as_a_guest_and_leaves_no_member_behind(autojump_clock):
+    network, runs = MemoryNetwork(), []
+    async with replikv.Cluster("a", address="a:1", transport=MemoryTransport(network)) as server:
+        await server.store.put("shop/discount", 15)
+        guest = replikv.Cluster("job", address="job:1", join=["a:1"], transport=MemoryTransport(network))
+        shop = guest.bind("shop/", Shop())
+        TrioSchedule(guest).every(days=1, name="daily")(lambda: runs.append(1))
+        async with guest.connect(), guest.lock("billing"):
+            await trio.sleep(60)
+            assert (15, ["voter", "learner"]) == (shop.discount, [m.role for m in server.status().members.values()])
+        await trio.sleep(1)
+        assert ([], ["a"], ["shop/discount"]) == (runs, list(server.status().members), list(server.store))
+
+
+async def test_a_cluster_that_cannot_admit_the_guest_is_an_error_not_a_reason_for_defaults(autojump_clock):
+    async with running() as peers:
+        address = peers["a"].status().members["a"].address
+        await peers.kill("b")
+        await peers.kill("c")
+        transport = MemoryTransport(peers.network)
+        guest = replikv.Cluster("job", address="job:1", join=[address], transport=transport)
+        began = trio.current_time()
+        with pytest.raises(UnavailableError, match="cannot connect to the cluster within 3 s"):
+            async with guest.connect(timeout_s=3):
+                pass
+        assert trio.current_time() - began < 4
+
+
+@pytest.mark.parametrize("arguments", [{"members": MEMBERS}, {"address": "a:1", "join": ["a:1"], "expect": 1}])
+def test_it_does_not_bootstrap_a_configured_cluster(arguments, caplog):
+    command, _ = application(Cluster, "a", transport=MemoryTransport(MemoryNetwork()), **arguments)
+    with command.connect():
+        assert "no member of a cluster answers" in caplog.text
+    assert [] == os.listdir()
+
+
+def test_it_does_not_complete_a_bootstrap_that_a_server_began(caplog):
+    command, _ = application(Cluster, "a", members=MEMBERS, transport=MemoryTransport(MemoryNetwork()))
+    with pytest.raises(TimeoutError):
+        command.start(timeout_s=0.1)
+    while not os.path.exists(".replikv/a/meta"):
+        with pytest.raises(TimeoutError):
+            command.start(timeout_s=1)
+    with command.connect():
+        assert "has never started" in caplog.text
+
+
+def test_it_visits_a_server_that_does_not_share_its_directory():
+    arguments = {"data_dir": "state", "address": f"{HOST}:{free_ports(1)[0]}", "settings": SMALL}
+    with Cluster("a", **arguments) as server:
+        server.store["key"] = 1
+        with Cluster("a", **arguments).connect() as command:
+            assert 2 == command.store.increment("key")
+    with Cluster("a", **arguments).connect() as command:
+        assert ("a", 2) == (command.status().node_id, command.store["key"])
+    alone = {"data_dir": "alone", "settings": SMALL}
+    with Cluster("a", **alone), pytest.raises(DataDirInUseError), Cluster("a", **alone).connect():
+        pass
+
+
+@pytest.mark.slow
+def test_without_a_quorum_it_reads_this_hosts_data_and_says_so(caplog):
+    network = MemoryNetwork()
+    servers = [application(Cluster, name, members=MEMBERS, transport=MemoryTransport(network))[0] for name in "abc"]
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(Cluster.start, servers))
+        servers[0].store["shop/discount"] = 15
+        servers[0].store["after"] = servers[0].store["that"] = 0  # the host's peer now knows that it is committed
+        list(pool.map(Cluster.close, servers))
+    command, shop = application(Cluster, "a", members=MEMBERS, transport=MemoryTransport(network))
+    with command.connect():
+        assert 15 == shop.discount
+    assert "connected without a quorum" in caplog.text
+
+
+LIVE = """
+import sys, time
+from dataclasses import dataclass
+from replikv.blocking import Cluster
+
+@dataclass
+class Shop:
+    discount: int = 0
+
+cluster = Cluster.from_env()
+shop = cluster.bind("shop/", Shop())
+"""
+
+
+@pytest.mark.slow
+def test_a_process_that_never_starts_its_cluster_says_so_once_if_there_is_one():
+    assert "" == python("-c", LIVE).stderr
+    leave_data()
+    assert "" == python("-c", LIVE + "with cluster.connect(): pass").stderr
+    assert 1 == python("-c", LIVE).stderr.count("settings are not live")
+    wait = """
+import logging, threading
+warned = threading.Event()
+logging.getLogger("replikv.settings").addFilter(lambda record: warned.set() or True)
+print(warned.wait(60))
+"""
+    began = time.monotonic()
+    done = python("-c", LIVE + wait)
+    assert ("True\n", 1) == (done.stdout, done.stderr.count("settings are not live"))
+    assert time.monotonic() - began > 4  # a server has time to start
+
+
+FLASK_COMMAND = """
+import threading
+from flask import Flask
+from replikv.blocking.recipes import Schedule
+
+app, ran = Flask(__name__), threading.Event()
+Schedule(cluster).every(days=1, name="daily")(ran.set)
+
+@app.cli.command()
+def report():
+    cluster.store["key"] = 1
+    print(ran.wait(1.5))
+    cluster.start()
+    print(ran.wait(60))
+"""
+
+
+@pytest.mark.slow
+def test_a_framework_command_that_only_uses_the_map_takes_no_job():
+    Path("shop.py").write_text(LIVE + FLASK_COMMAND, "utf-8")
+    done = python("-m", "flask", "--app", "shop", "report")
+    assert ("False\nTrue\n", "") == (done.stdout, done.stderr)
