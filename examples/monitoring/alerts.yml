@@ -45,7 +45,7 @@ groups:
           description: cluster.doctor() explains what is wrong and how to fix it.
 
       - alert: ReplikvFailedCommands
-        expr: increase(replikv_failed_proposals_total[5m]) > 0
+        expr: sum by (job, instance) (increase(replikv_failed_proposals_total[5m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -8,7 +8,7 @@ import math
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, Never, ParamSpec, Self, TypeVar, cast, overload
 
 import trio
 
@@ -109,6 +109,16 @@ class ContextManagerRecipe(RecipeWrapper[WrappedT], Generic[WrappedT, T]):
     def __init__(self, caller: Caller, wrapped: WrappedT) -> None:
         super().__init__(caller, wrapped)
         self._blocks: OpenBlocks[AbstractAsyncContextManager[T]] = OpenBlocks()
+
+    if not TYPE_CHECKING:  # type checkers already reject a plain ``with``
+
+        def __enter__(self) -> Never:
+            raise TypeError(
+                f"a replikv.aio {type(self).__name__} needs 'async with': in a plain function, use cluster.blocking,"
+                " as in 'with cluster.blocking.lock(name)'"
+            )
+
+        def __exit__(self, *_: object) -> None: ...
 
     async def __aenter__(self) -> T:
         block = self._enter()

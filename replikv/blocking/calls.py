@@ -116,7 +116,8 @@ class Caller(BaseCaller):
         if asyncio._get_running_loop() is not None:
             raise WrongThreadError(
                 "a replikv.blocking call would block the asyncio loop running in this thread: await the same call on"
-                " cluster.aio, import Cluster from replikv.aio, or make this call in a thread with asyncio.to_thread"
+                " cluster.aio, import Cluster from replikv.aio and await its calls, or make this call in a thread with"
+                " asyncio.to_thread"
             )
         if in_trio():
             raise WrongThreadError(

@@ -6,16 +6,17 @@ The directory holds the cluster's secret and everything in the map, which may in
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 from pathlib import Path
 from typing import Final
 
-from replikv.cluster.environment import can_create
 from replikv.control.project import STATE_DIR
 from replikv.errors import StorageError
 from replikv.process.logs import get_logger
 from replikv.storage.filesystem import OsFileSystem
 from replikv.storage.ownership import open_file, write_file
+from replikv.storage.system_calls import try_lock
 
 __all__ = ["create_for_workers", "prepare_state_dir"]
 
@@ -34,14 +35,18 @@ def create_for_workers(data_dir: Path, owner: tuple[int, int]) -> None:
 
 
 def prepare_state_dir(data_dir: Path) -> None:
-    """Create the ``.replikv`` directory that contains ``data_dir``. Blocks. Raises StorageError."""
+    """Create a data directory inside ``.replikv``. Blocks. Raises StorageError."""
     state = data_dir.parent
-    if not can_create(data_dir):
+    try:
+        OsFileSystem().make_directory(data_dir)
+        if not os.access(data_dir, os.W_OK, effective_ids=os.access in os.supports_effective_ids):
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
+    except (StorageError, OSError) as exc:
+        reason = getattr(exc.__cause__ or exc, "strerror", exc)
         raise StorageError(
-            f"cannot write to the default data directory {data_dir}; set REPLIKV_DATA_DIR to a directory that this"
-            " user can write to"
-        )
-    OsFileSystem().make_directory(state)
+            f"cannot write to the default data directory {data_dir}: {reason}; set REPLIKV_DATA_DIR to a directory that"
+            " this user can write to"
+        ) from exc
     with contextlib.suppress(OSError):
         if not (state / ".gitignore").exists():
             write_file(state / ".gitignore", b"*\n")
@@ -60,16 +65,24 @@ def _exclude_from_sdist(state: Path) -> None:
             return
         # A new file would hide the rules of one further up from hatchling, which reads only the nearest.
         ignore = _nearest(project.parent, ".gitignore") or project.with_name(".gitignore")
-        rules = ignore.read_bytes() if ignore.exists() else b""
-        if STATE_DIR.encode() in rules:
-            return
-        with open(ignore, "ab", opener=lambda name, flags: open_file(name, flags, 0o666)) as file:
+        with open(ignore, "a+b", opener=lambda name, flags: open_file(name, flags, 0o666)) as file:
+            if not try_lock(file.fileno()):  # workers start together, and another one is doing the same
+                return
+            file.seek(0)
+            if _is_ignored(state.relative_to(ignore.parent), rules := file.read()):
+                return
             file.write(b"\n" + IGNORE_RULE if rules else IGNORE_RULE)
     except OSError as exc:
         # A read-only checkout is a deployment, from which nobody builds a distribution.
         get_logger("startup").debug("cannot update .gitignore", path=str(ignore), reason=str(exc))
         return
     get_logger("startup").info("data directory added to .gitignore", path=str(ignore))
+
+
+def _is_ignored(state: Path, rules: bytes) -> bool:
+    """Return whether a rule names the whole directory. A broader rule is not recognized, which only adds a line."""
+    patterns = {line.strip().rstrip("/*") for line in os.fsdecode(rules).splitlines()}
+    return bool(patterns & {STATE_DIR, f"**/{STATE_DIR}", state.as_posix(), f"/{state.as_posix()}"})
 
 
 def _nearest(start: Path, name: str) -> Path | None:

@@ -17,6 +17,8 @@ from replikv.aio import Cluster, MemoryTransport
 ELSEWHERE = {
     # Declarations, which the tests of bound settings and of jobs use on every face
     *("Cluster.bind", "Schedule.cron", "Schedule.every"),
+    # tests/recipes/test_schedule_control.py, tests/cluster/test_connect.py and test_both_apis.py
+    *("Schedule.start", "Schedule.stop", "Schedule.run_now", "Cluster.connect", "Cluster.blocking"),
     # test_short_forms.py
     *("Cluster.from_env", "Cluster.lifespan", "Cluster.lead", "Cluster.lock"),
     # A peer's life: test_asyncio_clusters.py

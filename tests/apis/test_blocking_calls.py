@@ -253,6 +253,11 @@ def use_short_forms(cluster: Cluster) -> None:
     Schedule(other).every(hours=1)(ran.set)
     Schedule(other).cron("@yearly")(ran.clear)
     asyncio.run(serve())
+    schedule = Schedule(cluster.aio.blocking, autostart=False)
+    schedule.cron("@yearly", name="answer")(lambda: 42)
+    schedule.start()
+    assert 42 == schedule.run_now("answer")
+    schedule.stop()
 
 
 def use_locks(cluster: Cluster) -> None:

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import socket
+
 import pytest
 import trio
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 from support.clusters import running
+from support.projects import SMALL
 
 from replikv import Cluster, blocking
+from replikv.cluster.workers.reports import worker_socket
+from replikv.control.protocol import short_path
 from replikv.prometheus import ClusterCollector
 
 
@@ -60,3 +65,31 @@ def test_clusters_of_threads_are_exported() -> None:
         cluster.store["key"] = "value"
         registry.register(ClusterCollector(cluster))
         assert 1 == scrape(registry)["replikv_keys"]
+
+
+def test_every_worker_reports_the_whole_host(tmp_path) -> None:
+    """The alerts need the leader's and the disk's metrics, and counters that do not depend on who is scraped."""
+    first, second = (blocking.Cluster.from_env("a", data_dir=tmp_path, settings=SMALL) for _ in range(2))
+    registries = CollectorRegistry(), CollectorRegistry()
+    for registry, cluster in zip(registries, (first, second), strict=True):
+        registry.register(ClusterCollector(cluster))
+    with first, second:
+        for number in range(3):
+            first.store["key"] = number
+        second.store["key"] = 3
+        for found in map(scrape, registries):
+            assert (1, 1, 0) == (
+                found["replikv_is_leader"],
+                found["replikv_node_info node=a"],
+                found["replikv_problems"],
+            )
+            assert (3, 1) == (found["replikv_proposals_total peer=a.1"], found["replikv_proposals_total peer=a.2"])
+            assert found["replikv_commit_latency_seconds_count peer=a.2"] > 0
+            assert found["replikv_log_sync_seconds_count"] >= 4
+            assert {"replikv_disk_free_bytes", "replikv_member_lag_entries member=a.2"} <= found.keys()
+        (tmp_path / "workers" / "3").mkdir()
+        with socket.socket(socket.AF_UNIX) as stalled, short_path(worker_socket(tmp_path, 3)) as path:
+            stalled.bind(path)
+            assert 0 == scrape(registries[1])["replikv_problems"]  # left behind by a killed worker
+            stalled.listen()
+            assert 1 == scrape(registries[1])["replikv_problems"]

@@ -154,7 +154,7 @@ def test_a_module_imports_only_from_lower_layers(module: str) -> None:
 
 @pytest.mark.parametrize("module", [module for module in MODULES if module.startswith("recipes/")])
 def test_recipes_import_only_public_names(module: str) -> None:
-    """Recipes import only public names of ``replikv`` and other recipes, except for the logger and an event that know
+    """Recipes import only public names of ``replikv`` and other recipes, except for a few utilities that know
     nothing of peers. So applications can write their own."""
     own = {name for name in MODULES[module] if name.split(".")[0] == "replikv"}
     own -= {
@@ -162,6 +162,10 @@ def test_recipes_import_only_public_names(module: str) -> None:
         "replikv.process.logs.get_logger",
         "replikv.process.expiring",
         "replikv.process.expiring.ExpiringEvent",
+        "replikv.process.results",
+        "replikv.process.results.capture",
+        "replikv.process.switch",
+        "replikv.process.switch.Switch",
     }
     assert set() == {name for name in own if not name.startswith("replikv.recipes.") and name != "replikv"} - {
         f"replikv.{name}" for name in replikv.__all__

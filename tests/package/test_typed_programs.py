@@ -36,6 +36,22 @@ def report(run: Run) -> int:
 def wrong(text: str) -> None: ...
 """
 
+BOTH_APIS = """
+from typing import assert_type
+
+from replikv import aio, blocking, testing
+
+async def use(cluster: aio.Cluster) -> None:
+    assert_type(cluster.blocking, blocking.Cluster)
+    assert_type(cluster.blocking.store.put("key", 1), int)
+    assert_type(await cluster.blocking.aio.store.put("key", 1), int)
+    async with testing.isolated(cluster), cluster.connect() as connected:
+        assert_type(connected, aio.Cluster)
+    with cluster.blocking.connect() as other, testing.override(ValueError(), args=()) as settings:
+        assert_type(other, blocking.Cluster)
+        assert_type(settings, ValueError)
+"""
+
 
 @pytest.mark.slow
 def test_objects_and_functions_keep_their_types(tmp_path):
@@ -44,6 +60,8 @@ def test_objects_and_functions_keep_their_types(tmp_path):
     files = {face: tmp_path / f"on_{face[-3:]}.py" for face in ("replikv", "replikv.aio", "replikv.blocking")}
     for face, file in files.items():
         file.write_text(PROGRAM.replace("FACE", face))
+    files["both"] = tmp_path / "both.py"
+    files["both"].write_text(BOTH_APIS)
     options = ["--strict", "--follow-imports=silent", f"--cache-dir={tmp_path / 'cache'}"]
     command = [sys.executable, "-m", "mypy", *options, *files.values()]
     done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False)

@@ -20,6 +20,8 @@ OTHERWHERE = {
     *("Channel.aclose", "Channel.receive", "Channel.send"),
     # replikv.testing.transport_suite: test_a_cancelled_run_leaves_nothing
     *("MemoryTransport.run", "TcpTransport.run"),
+    # tests/recipes/test_schedule_control.py and tests/cluster/test_connect.py
+    *("Schedule.stop", "Schedule.run_now", "Cluster.connect"),
     # Protocols, without code of their own.
     *(
         "Transport.call",

@@ -90,7 +90,7 @@ def _or_default(context: click.Context, option: click.Parameter, given: Path | N
     data_dir = given or default_data_dir()
     if data_dir is None and not context.resilient_parsing:
         raise click.MissingParameter(
-            "You can also set REPLIKV_DATA_DIR, or run this command from your program's working directory.",
+            "You can also set REPLIKV_DATA_DIR, or start your program and run this command from its directory.",
             context,
             option,
         )

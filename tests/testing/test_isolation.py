@@ -1,0 +1,332 @@
+"""An application's own tests: ``isolated``, ``override``, and the sandbox that protects development data."""
+
+import asyncio
+import dataclasses
+import datetime
+import enum
+import os
+import re
+import statistics
+import threading
+import time
+from pathlib import Path
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+import trio
+from fastapi import FastAPI
+from fastapi.testclient import TestClient
+from support.cancelling import Tally
+from support.projects import SMALL, Shop, project, python  # noqa: F401
+
+import replikv
+from replikv import ConfigurationError, SchemaError, aio, blocking
+from replikv.blocking.recipes import Schedule
+from replikv.recipes import Schedule as TrioSchedule
+from replikv.testing import isolated, override
+
+pytestmark = pytest.mark.usefixtures("project")
+
+ROOT = Path(__file__).parents[2]
+
+UNREACHABLE = {"node_id": "a", "members": {"a": "127.0.0.1:1", "b": "127.0.0.1:2"}}
+
+
+def test_each_block_has_a_fresh_cluster_without_jobs_files_or_members():
+    machine, ran = Tally(), threading.Event()
+    cluster = blocking.Cluster.from_env(**UNREACHABLE, machine=machine)
+    shop, schedule = cluster.bind("shop/", Shop(discount=1)), Schedule(cluster)
+    schedule.every(days=1, name="job")(ran.set)
+    for _ in range(2):
+        with isolated(cluster):
+            assert (1, [], []) == (shop.discount, list(cluster.store), machine.commands)
+            with cluster.connect(), cluster, cluster.lock("billing"):
+                cluster.store["shop/discount"] = 15
+                cluster.propose(b"command")
+            schedule.start()
+            assert (15, 15, False) == (shop.discount, cluster.store["shop/discount"], ran.wait(0.1))
+        assert (1, False) == (shop.discount, cluster.healthy())
+    assert [] == os.listdir()
+
+
+def test_a_cluster_that_started_at_import_is_set_aside_and_comes_back():
+    cluster = blocking.Cluster.from_env(settings=SMALL)
+    shop = cluster.bind("shop/", Shop())
+    cluster.start()
+    cluster.store["shop/discount"] = 15
+    with isolated():
+        assert 0 == shop.discount
+        cluster.store["shop/discount"] = 50
+    assert (15, 15) == (cluster.store["shop/discount"], shop.discount)
+    cluster.close()
+
+
+def fastapi_app(cluster):
+    app, shop = FastAPI(lifespan=cluster.lifespan), cluster.bind("shop/", Shop())
+
+    @app.post("/")
+    async def raise_discount():
+        await cluster.store.increment("shop/discount")
+        return shop.discount
+
+    return app
+
+
+def test_an_asyncio_cluster_works_with_and_without_its_lifespan_and_keeps_its_data():
+    with isolated():
+        cluster = aio.Cluster.from_env(**UNREACHABLE)  # as if the test imported the application
+        app = fastapi_app(cluster)
+        with TestClient(app) as client:
+            assert 1 == client.post("/").json()
+        assert 2 == TestClient(app).post("/").json()
+    with isolated():
+        assert 1 == TestClient(app).post("/").json()
+    assert [] == os.listdir()
+
+
+def test_a_client_may_outlive_the_tests():
+    cluster = aio.Cluster.from_env(settings=SMALL)
+    with TestClient(fastapi_app(cluster)) as client:
+        for _ in range(2):
+            with isolated(cluster):
+                assert [1, 2] == [client.post("/").json() for _ in range(2)]
+
+
+def test_it_works_inside_an_event_loop_and_after_one_has_paused():
+    async def subscribe():
+        began = asyncio.Event()
+
+        async def callback(_):
+            began.set()
+            await asyncio.Event().wait()
+
+        cluster.store.subscribe(callback)
+        await cluster.store.put("key", 1)
+        await began.wait()
+
+    async def main():
+        async with isolated(cluster):
+            await subscribe()
+
+    cluster = aio.Cluster.from_env(**UNREACHABLE)
+    asyncio.run(main())
+    with asyncio.Runner() as runner, isolated(cluster):
+        runner.run(subscribe())
+
+
+async def test_a_trio_cluster_is_fresh_each_time_it_is_entered(autojump_clock):
+    cluster, runs = replikv.Cluster.from_env(**UNREACHABLE), []
+    shop = cluster.bind("shop/", Shop())
+    TrioSchedule(cluster).every(seconds=1, name="job")(lambda: runs.append(1))
+    for _ in range(2):
+        with isolated(cluster):
+            async with cluster:
+                assert 1 == await cluster.store.increment("shop/discount") == shop.discount
+                await trio.sleep(10)
+                with pytest.raises(ConfigurationError, match="running trio cluster"), isolated(cluster):
+                    pass
+        assert (0, []) == (shop.discount, runs)
+
+
+@pytest.mark.slow
+def test_isolating_starting_writing_and_stopping_takes_under_50_ms():
+    cluster, times = blocking.Cluster.from_env(), []
+    cluster.bind("shop/", Shop())
+    for _ in range(21):
+        began = time.perf_counter()
+        with isolated(cluster):
+            cluster.store["shop/discount"] = 15
+        times.append(time.perf_counter() - began)
+    assert statistics.median(times) < 0.05
+
+
+# -- override ----------------------------------------------------------------------------------------------------------
+
+
+class Color(enum.Enum):
+    RED = "red"
+    BLUE = "blue"
+
+
+@dataclasses.dataclass(frozen=True)
+class Pool:
+    size: int = 1
+    name: str = "main"
+
+
+def settings_class(base=object, decorate=lambda kind: kind):
+    class Settings(base):
+        discount: int = 0
+        color: Color = Color.RED
+        colors: tuple[Color, ...] = ()
+        timeout: datetime.timedelta = datetime.timedelta(seconds=1)
+        pool: Pool = Pool()
+
+    return decorate(Settings)
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        settings_class(pydantic.BaseModel),
+        settings_class(msgspec.Struct),
+        settings_class(decorate=attrs.frozen),
+        settings_class(decorate=dataclasses.dataclass(frozen=True)),
+    ],
+    ids=["pydantic", "msgspec", "attrs", "dataclass"],
+)
+@pytest.mark.parametrize("bound", [True, False], ids=["bound", "unbound"])
+def test_an_override_takes_objects_and_plain_data_and_is_undone(kind, bound):
+    cluster, settings, minute = blocking.Cluster("a"), kind(), datetime.timedelta(minutes=1)
+    if bound:
+        cluster.bind("shop/", settings)
+    with override(settings, discount="15", color=Color.BLUE, colors=(Color.BLUE,), timeout=minute, pool={"size": 5}):
+        outer = kind(discount=15, color=Color.BLUE, colors=(Color.BLUE,), timeout=minute, pool=Pool(5))
+        assert outer == settings
+        with override(settings, pool=Pool(7, "other"), color="red") as same:
+            assert (15, Pool(7, "other"), Color.RED) == (same.discount, same.pool, same.color)
+        for values, message in [({"discount": "many"}, "discount: "), ({"dicsount": 1}, "dicsount: .* no such field")]:
+            with pytest.raises(SchemaError, match=message), override(settings, color="red", **values):
+                pass
+        assert outer == settings
+    assert kind() == settings
+
+
+def test_an_override_is_validated_by_the_class_without_revealing_secrets():
+    class Settings(pydantic.BaseModel):
+        discount: int = pydantic.Field(default=0, le=90)
+        token: pydantic.SecretStr = pydantic.SecretStr("")
+
+        @pydantic.field_validator("token")
+        @classmethod
+        def check(cls, token):
+            assert " " not in token.get_secret_value(), token.get_secret_value()
+            return token
+
+    with pytest.raises(SchemaError, match="discount: at most 90"), override(Settings(), discount=95):
+        pass
+    with pytest.raises(SchemaError) as caught, override(Settings(), token="open sesame"):
+        pass
+    assert "sesame" not in repr(caught.value)
+
+
+def test_an_override_hides_the_map_only_for_its_fields_and_writes_nothing():
+    cluster = blocking.Cluster("a")
+    shop = cluster.bind("shop/", Shop())
+    with override(shop, discount=15), cluster:
+        assert (Shop(15), []) == (shop, list(cluster.store))
+    with cluster:
+        with override(shop, discount=15):
+            cluster.store.update({"shop/discount": 5, "shop/banner": "sale"})
+            assert Shop(15, "sale") == shop
+        assert Shop(5, "sale") == shop
+
+
+# -- whole test runs ---------------------------------------------------------------------------------------------------
+
+APPLICATION = """
+from dataclasses import dataclass
+from pathlib import Path
+from replikv.blocking import Cluster
+from replikv.blocking.recipes import Schedule
+
+@dataclass
+class Settings:
+    discount: int = 0
+
+cluster = Cluster.from_env()
+settings = cluster.bind("shop/", Settings())
+schedule = Schedule(cluster)
+
+@schedule.every(days=1)
+def send_invoices():
+    Path("sent").touch()
+    cluster.store["invoices"] = 1
+
+def price():
+    return 100 - settings.discount
+
+cluster.start()
+"""
+
+USERS_TESTS = """
+import os, subprocess, sys, time
+from shop import cluster, settings
+from replikv.blocking import Cluster
+
+def test_the_data_is_this_processes_own():
+    assert (0, 1) == (settings.discount, cluster.store.increment("runs"))
+    subprocess.run([sys.executable, "-m", "replikv", "put", "shop/discount", "50"], check=True)
+    assert 50 == cluster.store.get("shop/discount")
+    time.sleep(1.2)  # long enough for a job to start
+
+def test_a_directory_of_its_own_is_used(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("REPLIKV_JOIN", raising=False)
+    with Cluster.from_env(), Cluster.from_env(data_dir="state"):
+        assert {".replikv", "state"} == set(os.listdir())
+"""
+
+UNITTEST = """
+import unittest
+import shop
+from replikv.testing import isolated
+
+class ShopTest(unittest.TestCase):
+    def test_at_import(self):
+        self.assertEqual(shop.price(), 100)
+
+    def test_isolated(self):
+        self.enterContext(isolated())
+        shop.cluster.store["shop/discount"] = 50
+        self.assertEqual(shop.price(), 50)
+"""
+
+
+@pytest.fixture
+def server(project):  # noqa: F811
+    Path("shop.py").write_text(APPLICATION, "utf-8")
+    with blocking.Cluster.from_env(settings=SMALL) as cluster:
+        cluster.store["shop/discount"] = 15
+        yield cluster
+        assert {"shop/discount": 15} == dict(cluster.store)
+    assert not Path(".replikv/local/workers/2").exists(), "another process has joined"
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("server")
+@pytest.mark.parametrize("options", [["--basetemp=scratch"], ["-n2", "--dist=each"]], ids=["plain", "xdist"])
+def test_pytest_never_touches_the_development_cluster(options, tmp_path_factory):
+    Path("test_shop.py").write_text(USERS_TESTS, "utf-8")
+    Path("conftest.py").write_text("import shop\n", "utf-8")
+    temporary = tmp_path_factory.mktemp("temporary")
+    done = python("-m", "pytest", *options, TMPDIR=str(temporary), REPLIKV_JOIN="127.0.0.1:1")
+    assert (0, "") == (done.returncode, done.stderr), done.stdout
+    assert ([], False) == (list(temporary.glob("replikv-*")), Path("sent").exists())
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("server")
+def test_unittest_never_touches_the_development_cluster():
+    Path("test_shop.py").write_text(UNITTEST, "utf-8")
+    done = python("-m", "unittest")
+    assert 0 == done.returncode, done.stderr
+
+
+def examples_from_the_manual():
+    page = (ROOT / "docs" / "testing.md").read_text("utf-8")
+    return re.findall(r"^```python\n# (\w+\.py)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("server")
+def test_the_manuals_tests_pass_and_a_failure_on_trio_names_the_remedy():
+    anyio_test = "import asyncio, pytest\n@pytest.mark.anyio\nasync def test_sleep():\n    await asyncio.sleep(0.01)\n"
+    Path("test_anyio.py").write_text(anyio_test, "utf-8")
+    assert "def anyio_backend():" in python("-m", "pytest", "-p", "no:trio").stdout
+    for name, code in examples_from_the_manual():
+        Path(name).write_text(code, "utf-8")
+    done = python("-m", "pytest", "-p", "no:trio")
+    assert (0, "5 passed") == (done.returncode, re.findall(r"\d+ passed", done.stdout)[0]), done.stdout
