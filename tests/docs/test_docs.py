@@ -42,6 +42,11 @@ class Block:
     def is_program(self) -> bool:
         return any(text in self.code for text in ("trio.run(", "asyncio.run(", "from replikv.blocking import"))
 
+    @property
+    def is_file(self) -> bool:
+        """Whether it is a file of the reader's project. tests/testing/test_isolation.py runs those."""
+        return re.match(r"# \w+\.py\n", self.code) is not None
+
     def compiled(self) -> CodeType:
         """Compile the block as the body of a coroutine, so that it may use ``await``."""
         code: CodeType = compile(self.code, str(self), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
@@ -102,6 +107,7 @@ STORED = {"accounts/alice": 100, "lock": "somebody", "users/ann": {"schema-versi
 
 ONLY_COMPILED = {
     "docs/environment.md": "its programs need their servers: tests/multiprocess/test_shop.py",
+    "docs/commands.md": "it imports the reader's application: tests/cluster/test_connect.py",
     "docs/etcd.md": "it listens at a port that another program may have, and takes certificates",
     "docs/backup.md": "it writes files in threads, which no mock clock waits for",
     "docs/recovery.md": "it takes the directory of a peer that has lost its majority",
@@ -165,7 +171,8 @@ def test_a_program_runs(block: Block, tmp_path: Path) -> None:
 @pytest.mark.parametrize("page", sorted({block.page for block in BLOCKS} - set(ONLY_COMPILED)))
 async def test_the_fragments_of_a_page_are_true(page: str, tmp_path: Path, autojump_clock: MockClock) -> None:
     """In the order of the page, the fragments have valid names and arguments, and the shown results."""
-    await run_fragments([block for block in BLOCKS if block.page == page and not block.is_program], tmp_path)
+    blocks = [block for block in BLOCKS if block.page == page and not block.is_program and not block.is_file]
+    await run_fragments(blocks, tmp_path)
 
 
 PARTS = ["backup", "errors", "leases", "locks", "map", "queues", "state-machines", "typed-maps", "watches"]
