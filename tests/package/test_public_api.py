@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import functools
 import inspect
 import re
 import subprocess
@@ -102,8 +103,10 @@ import replikv.aio.recipes, replikv.blocking.recipes, replikv.cli, replikv.recip
 # -- layers ------------------------------------------------------------------------------------------------------------
 
 
-def imports_of(path: Path) -> set[str]:
+@functools.cache
+def imports_of(module: str) -> set[str]:
     """The full names of the modules that a module imports at run time, anywhere in its code."""
+    path = PACKAGE / module
     found: set[str] = set()
     pending: list[ast.AST] = [ast.parse(path.read_text("utf-8"))]
     while pending:
@@ -117,12 +120,13 @@ def imports_of(path: Path) -> set[str]:
             assert node.level == 0, f"{path}: a relative import"
             assert node.module is not None
             found |= {node.module, *(f"{node.module}.{alias.name}" for alias in node.names)}
-        pending += ast.iter_child_nodes(node)
+        # An expression cannot contain an import statement.
+        pending += [child for child in ast.iter_child_nodes(node) if not isinstance(child, ast.expr)]
     return found
 
 
-MODULES = {path.relative_to(PACKAGE).as_posix(): imports_of(path) for path in sorted(PACKAGE.rglob("*.py"))}
-"""Module, as a path in the package -> what it imports."""
+MODULES = [path.relative_to(PACKAGE).as_posix() for path in sorted(PACKAGE.rglob("*.py"))]
+"""Each module, as a path in the package. None is read here, because every worker collects every test."""
 
 
 def layers() -> dict[str, int]:
@@ -142,21 +146,21 @@ def forwarders() -> set[str]:
     return {importer.removeprefix("replikv.").replace(".", "/") + ".py" for importer in importers}
 
 
-@pytest.mark.parametrize("module", sorted(MODULES.keys() - {"__init__.py"} - forwarders()))
+@pytest.mark.parametrize("module", sorted(set(MODULES) - {"__init__.py"} - forwarders()))
 def test_a_module_imports_only_from_lower_layers(module: str) -> None:
     """It may also import from its own package. ``lint-imports`` checks the same and more."""
     layer_of = layers()
     own = module.split("/", maxsplit=1)[0].removesuffix(".py")
-    parts = {name.split(".")[1] for name in MODULES[module] if name.startswith("replikv.")} & set(layer_of)
+    parts = {name.split(".")[1] for name in imports_of(module) if name.startswith("replikv.")} & set(layer_of)
     assert set() == {other for other in parts - {own} if layer_of[other] >= layer_of[own]}
-    assert "replikv" not in MODULES[module] or layer_of[own] > layer_of["cluster"], "the public names are above it"
+    assert "replikv" not in imports_of(module) or layer_of[own] > layer_of["cluster"], "the public names are above it"
 
 
 @pytest.mark.parametrize("module", [module for module in MODULES if module.startswith("recipes/")])
 def test_recipes_import_only_public_names(module: str) -> None:
     """Recipes import only public names of ``replikv`` and other recipes, except for a few utilities that know
     nothing of peers. So applications can write their own."""
-    own = {name for name in MODULES[module] if name.split(".")[0] == "replikv"}
+    own = {name for name in imports_of(module) if name.split(".")[0] == "replikv"}
     own -= {
         "replikv.process.logs",
         "replikv.process.logs.get_logger",
@@ -188,7 +192,7 @@ def test_52_input_is_never_executed(module: str) -> None:
         "yaml",
         "ctypes",
     }
-    imported = MODULES[module]
+    imported = imports_of(module)
     if module == "cli/importing/yaml_files.py":
         assert {"SafeLoader", "CSafeLoader"} == {name[5:] for name in imported if name.endswith("Loader")}
         assert "import yaml" not in (PACKAGE / module).read_text("utf-8")
