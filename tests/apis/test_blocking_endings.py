@@ -78,6 +78,7 @@ thread.start()
 """
 
 
+@pytest.mark.slow
 def test_a_daemon_thread_that_waits_for_changes_prints_no_error_at_the_end() -> None:
     command = [sys.executable, "-c", WATCHING_IN_A_DAEMON]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
@@ -95,6 +96,7 @@ def test_control_c_ends_a_program_wherever_it_is(program: str, cluster: Cluster)
     assert [] == left_behind(cluster)
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_stop_on_signal_ends_the_block_without_an_error(number: int, cluster: Cluster) -> None:
     """The program continues after the block, and its lock is released."""

@@ -82,6 +82,7 @@ def test_the_switch_interval_is_short_while_settings_are_bound():
     wait_for_interval(0.004)
 
 
+@pytest.mark.slow
 def test_a_job_that_reads_sees_changes_although_the_interval_must_stay():
     """Its reads give the peer turns, in which the lease of a key expires."""
     with blocking.Cluster("a", settings=Settings(shorten_switch_interval=False)) as cluster:

@@ -32,23 +32,27 @@ def run(api: str, program: str) -> str:
     return done.stdout
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("api", ["aio", "blocking"])
 def test_every_call_in_a_forked_child_raises_with_advice(api: str) -> None:
     """This includes plain reads, and blocks, watches and recipes that were made before the fork."""
     assert set() == {*run(api, "calls").split()} - SILENT
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("api", ["aio", "blocking"])
 def test_a_cluster_made_before_the_fork_starts_in_each_child(api: str) -> None:
     """One that was started before the fork refuses to start in a child."""
     assert "True\n" == run(api, "made_before")
 
 
+@pytest.mark.slow
 def test_a_child_leaves_the_blocks_of_its_parent() -> None:
     """It ends by its own exception, and the parent still holds its lock."""
     assert "3 True\n" == run("blocking", "leave")
 
 
+@pytest.mark.slow
 def test_a_fork_at_any_moment_blocks_no_child() -> None:
     """Threads of the parent may hold any lock during the fork: each child starts a cluster of its own."""
     assert "{0}\n" == run("blocking", "busy")

@@ -3,6 +3,7 @@
 import signal
 import threading
 
+import pytest
 from support.programs import run_program
 
 from replikv.blocking import Cluster, stop_on_signal
@@ -53,6 +54,7 @@ claim = cluster.lock("job").__enter__()
 """
 
 
+@pytest.mark.slow
 def test_a_lock_that_the_end_of_the_program_releases_is_lost(tmp_path):
     """A daemon thread may still work under it."""
     assert "True\n" == run_program(AT_EXIT, tmp_path)

@@ -51,6 +51,7 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
         yield cluster.store
 
 
+@pytest.mark.slow
 def test_an_ascii_locale_is_taken_for_utf_8(store: Store, tmp_path: Path) -> None:
     """That holds for keys, values, names of files, and the output."""
     replikv(ASCII, "put", TEXT, TEXT)

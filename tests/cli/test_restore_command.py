@@ -186,6 +186,7 @@ def test_import_of_lines_that_are_wrong_fails(tmp_path: Path, capsys: pytest.Cap
     assert [lines] == list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_export_ends_quietly_on_a_closed_pipe(tmp_path: Path) -> None:
     """When the reader closes the pipe, as ``head`` does, there is no traceback."""
     path = tmp_path / "large.backup"

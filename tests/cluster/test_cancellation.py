@@ -40,6 +40,7 @@ async def test_a_put_cancelled_in_the_turn_of_its_call_is_never_applied(autojump
         assert {"warm": 1, "other": 1} == dict(cluster.store.local)
 
 
+@pytest.mark.slow
 async def test_cancelled_increments_do_not_disturb_exactly_once_for_other_calls(autojump_clock: trio.abc.Clock) -> None:
     """Hundreds of calls are cancelled at any moment, beside hundreds that are not: more than the window of a
     session."""

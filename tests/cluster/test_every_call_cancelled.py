@@ -30,7 +30,7 @@ def test_the_cases_cover_every_public_call() -> None:
     assert sorted(public_names()) == sorted(tested | OTHERWHERE)
 
 
-@pytest.mark.sampled(every=8)
+@pytest.mark.sampled(every=16)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 async def test_a_call_can_be_cancelled_at_any_checkpoint(
     autojump_clock: trio.abc.Clock, tmp_path: Path, case: Case

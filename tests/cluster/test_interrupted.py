@@ -10,6 +10,7 @@ from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any
 
+import pytest
 import trio
 
 import replikv
@@ -57,6 +58,7 @@ def free_addresses(count: int) -> list[str]:
         return [f"127.0.0.1:{each.getsockname()[1]}" for each in sockets]
 
 
+@pytest.mark.slow
 async def test_no_task_of_a_peer_can_be_interrupted(tmp_path: Path) -> None:
     """This covers elections, puts, snapshots, leases, a joining peer and a stop, on disk and over TCP. Only a callback
     can be interrupted."""

@@ -61,6 +61,7 @@ def leftovers(directory: Path) -> list[object]:
     return left
 
 
+@pytest.mark.slow
 def test_the_demo_prints_its_steps_and_leaves_nothing(tmp_path: Path) -> None:
     """It ends by itself with exit code 0; each step is printed; no process and no file is left."""
     with start_demo(tmp_path) as demo:

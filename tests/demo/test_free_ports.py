@@ -8,6 +8,8 @@ import socket
 import subprocess
 import sys
 
+import pytest
+
 from replikv.demo.ports import HOST, free_ports
 
 
@@ -28,6 +30,7 @@ def test_ports_in_use_are_left_out() -> None:
         assert set(bound).isdisjoint(free_ports(5))
 
 
+@pytest.mark.slow
 def test_processes_get_different_ports() -> None:
     """Processes that ask at the same time get different ports, although none of them has bound its ports yet."""
     # The ports depend on the process id, and a busy machine does not give close ids.

@@ -268,6 +268,7 @@ async def test_the_application_adds_host_names():
             assert status == (await http.call("/version", method="GET", host=host))[0]
 
 
+@pytest.mark.slow
 async def test_clients_do_not_make_the_leader_hand_over(autojump_clock):
     """The same processor time does, when it is the application's."""
     async with running() as peers, connected(leader := await peers.leader()) as client:

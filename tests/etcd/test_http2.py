@@ -122,6 +122,7 @@ async def test_a_client_that_does_not_read_holds_up_only_itself(autojump_clock):
         assert len((await call.receive(RangeResponse)).kvs[0].value) == 1_000_000
 
 
+@pytest.mark.slow
 async def test_a_client_that_reads_nothing_is_not_read_either(autojump_clock):
     """Errors are sent without flow control: the server stops reading before they fill its memory."""
     async with serving(SERVICES) as listener:
@@ -175,6 +176,7 @@ async def test_a_flood_of_frames_ends_the_connection(flood, autojump_clock):
         assert client.terminated == CALM
 
 
+@pytest.mark.slow
 async def test_a_flood_of_resets_ends_the_connection(autojump_clock):
     """Calls that are cancelled at once cost the client nothing (CVE-2023-44487)."""
     async with connected() as client:

@@ -62,6 +62,7 @@ def test_further_peers_join_and_serve_the_same_map(tmp_path):
             assert [b"v"] == trio.run(get, second, b"k")
 
 
+@pytest.mark.slow
 def test_a_taken_port_is_named(tmp_path, capsys):
     """The command ends with 1 and a sentence."""
     with running_peer("--data-dir", tmp_path / "a") as (_, address):

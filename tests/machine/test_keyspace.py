@@ -494,7 +494,7 @@ def restored(keyspace: Keyspace) -> Keyspace:
     return restorer.finish()
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("build", [grown, lambda count: restored(grown(count))], ids=["grown", "restored"])
 def test_the_garbage_collector_has_nothing_to_walk(build: Callable[[int], Keyspace]) -> None:
     """The number of objects that it tracks does not grow with keys or retained changes."""

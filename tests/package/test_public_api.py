@@ -82,6 +82,7 @@ def test_a_public_name_is_documented(package: types.ModuleType, name: str) -> No
     assert [] == [member for member, found in own_members(value).items() if not inspect.getdoc(found)]
 
 
+@pytest.mark.slow
 def test_the_library_imports_without_extras() -> None:
     """Without any extra, all three faces, the recipes, the tools for tests and the command line can be imported."""
     extras = tomllib.loads((PACKAGE.parent / "pyproject.toml").read_text("utf-8"))["project"]["optional-dependencies"]
@@ -176,6 +177,7 @@ def test_recipes_import_only_public_names(module: str) -> None:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", MODULES)
 def test_52_input_is_never_executed(module: str) -> None:
     """No module unpickles or compiles text, so data from a disk or the network is never executed. Of PyYAML's loaders,

@@ -108,7 +108,7 @@ def test_a_forked_worker_has_no_open_files_and_its_calls_raise(program: Run) -> 
     assert (["held []", "the parent goes on"], "") == program(child)
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.sampled(every=6)
 @pytest.mark.parametrize(
     ("end", "status", "told"),
     [
@@ -128,6 +128,7 @@ def test_the_parent_survives_any_exit_of_a_child(program: Run, end: str, status:
     assert told or not errors
 
 
+@pytest.mark.slow
 def test_a_child_has_a_cluster_of_its_own(program: Run) -> None:
     """A child that was forked by a thread without an event loop can run a cluster."""
     child = """
@@ -147,6 +148,7 @@ def test_a_child_has_a_cluster_of_its_own(program: Run) -> None:
     assert (["own 3", "the parent goes on"], "") == program(child)
 
 
+@pytest.mark.slow
 def test_a_child_that_calls_into_the_loop_of_its_parent_is_refused(program: Run) -> None:
     """A call by trio.from_thread raises an error, because it would never get an answer. A worker thread of trio ends
     normally."""
@@ -169,6 +171,7 @@ def test_a_child_that_calls_into_the_loop_of_its_parent_is_refused(program: Run)
     assert (["refused True", "refused True", "the parent goes on"], "") == program(child)
 
 
+@pytest.mark.slow
 def test_a_worker_is_ended_by_the_signal_that_ends_the_block_of_its_parent(program: Run) -> None:
     """The signal ends the worker at any moment after the fork, and the parent still handles it."""
     child = """
@@ -210,6 +213,7 @@ trio.run(main)
 """
 
 
+@pytest.mark.slow
 async def test_a_peer_starts_again_while_a_worker_of_its_last_process_lives(tmp_path: Path) -> None:
     """After the parent was killed, its directory and port are free at once."""
     [port] = free_ports(1)

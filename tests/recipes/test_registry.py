@@ -391,6 +391,7 @@ async def test_a_watch_yields_the_endpoints_and_each_change(autojump_clock: trio
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_a_slow_reader_gets_only_the_newest_endpoints(autojump_clock: trio.abc.Clock) -> None:
     """This holds after a thousand changes that the history no longer has. A cancelled step loses nothing."""
     with trio.fail_after(600.0):

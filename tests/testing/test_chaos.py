@@ -83,6 +83,7 @@ async def test_a_directory_of_another_run_is_refused(tmp_path: Path) -> None:
         await run(Options(directory=tmp_path))
 
 
+@pytest.mark.slow
 async def test_an_unexpected_end_is_reported(tmp_path: Path) -> None:
     """The end of a process that was neither killed nor removed is a failure."""
     nodes = Nodes(Options(directory=tmp_path), lease_reads=False)

@@ -380,6 +380,7 @@ def test_a_violation_gives_its_reasons(history: list[Operation], reason: str) ->
 # -- speed and limits --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_long_history_takes_no_recursion() -> None:
     """The history is longer than Python's recursion limit, on one key, with one operation in progress all the time."""
     moments = itertools.count(1)
@@ -407,6 +408,7 @@ def test_equal_unknown_increments_are_searched_by_count() -> None:
     assert "violation" == check([*unknown, *reads, get((100, 101), "x", 41)]).outcome
 
 
+@pytest.mark.slow
 def test_a_search_that_takes_too_long_has_an_unknown_verdict() -> None:
     """Finding the subset of different increments that gives a sum takes too long: the verdict is unknown, with the
     keys.

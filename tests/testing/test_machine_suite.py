@@ -84,6 +84,10 @@ class TestTwoLedger(LedgerSuite):
     def commands(self) -> Sequence[bytes]:
         return [*super().commands(), b"close ann", b"close nobody", b"ann 1"]
 
+    @pytest.mark.slow
+    def test_another_process_comes_to_the_same(self) -> None:
+        super().test_another_process_comes_to_the_same()
+
 
 # -- flaws -------------------------------------------------------------------------------------------------------------
 

@@ -85,7 +85,7 @@ def described(report: Report) -> str:
     return f"{report.failure}\n{command_of(report.options)}"
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize("first", SEEDS[::BLOCK])
 def test_all_invariants_hold(first: int) -> None:
     """With every seed, all invariants hold, and the cluster recovers after the faults."""

@@ -26,6 +26,7 @@ QUICK = (
 """Bugs that are detected fast enough for the short run."""
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("name", QUICK)
 def test_a_planted_bug_is_detected(name: str) -> None:
     """A planted bug is detected, and removed afterwards."""

@@ -270,6 +270,7 @@ def no_such_event(trace: list[Event]) -> Falsified:
     return trace, index + 1
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     "falsify",
     [

@@ -100,6 +100,7 @@ async def test_the_page_can_be_mounted_in_an_application(tmp_path):
         status_page(tmp_path, token="short")
 
 
+@pytest.mark.slow
 def test_the_command_explains_its_errors(capsys, monkeypatch):
     """Without a directory, with a port that is not free, and without the extra."""
     monkeypatch.delenv("REPLIKV_DATA_DIR", raising=False)

@@ -163,6 +163,7 @@ def test_a_founding_under_faults_gives_one_cluster(seed):
     assert report.counts["clusters bootstrapped with expect="]
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("cut_off", [False, True])
 def test_older_answers_of_the_name_service_cause_no_second_founding(cut_off):
     """All five have agreed. Then the last three get a list from before the start of the first two."""

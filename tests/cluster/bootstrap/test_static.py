@@ -204,6 +204,7 @@ async def test_a_member_that_was_removed_while_it_was_down_joins_at_once(autojum
         assert {"c"} == set(peers.removed)
 
 
+@pytest.mark.slow
 async def test_the_doctor_reports_a_lost_majority_of_disks(autojump_clock, tmp_path) -> None:
     """Members that have lost their disks report the answer of the last voter."""
     async with running("abc", absent="abc", disks=tmp_path) as peers:

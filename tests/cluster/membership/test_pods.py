@@ -90,7 +90,7 @@ async def test_a_durable_member_keeps_its_vote_when_it_stops(autojump_clock, tmp
         assert "abc" == pods.voters()
 
 
-@pytest.mark.sampled(every=12)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 async def test_pods_that_stop_together_leave_the_vote_to_the_one_that_stays(autojump_clock, tmp_path, seed):
     """Learners that are shutting down get no vote. Odd seeds keep the data in memory."""

@@ -185,6 +185,7 @@ async def counting(peers: Peers, *node_ids: str) -> AsyncIterator[list[int]]:
     assert max(counted) <= total <= len(counted) + unknown + len(node_ids)  # those cancelled may have been done
 
 
+@pytest.mark.slow
 async def test_three_voters_are_replaced_in_one_change(autojump_clock: trio.abc.Clock) -> None:
     """This holds with any of them as the leader, and puts continue."""
     async with running("abc") as peers:

@@ -60,6 +60,7 @@ async def test_the_zone_of_a_gone_voter_is_filled_again(autojump_clock: trio.abc
         await peers.roles("aef", "bcd", within_s=REPLACED_S)
 
 
+@pytest.mark.slow
 async def test_a_voter_that_was_replaced_comes_back_as_a_learner(
     autojump_clock: trio.abc.Clock, tmp_path: Path
 ) -> None:

@@ -117,6 +117,7 @@ async def test_a_cancelled_step_consumes_no_buffered_change(store: Store, replic
         assert [("a", 3, 3)] == await take(changes, 1)
 
 
+@pytest.mark.slow
 async def test_a_thousand_readers_take_turns(store: Store, replicator: LocalReplicator) -> None:
     """Each has its first change before any has read all of its changes."""
     order: list[int] = []
