@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import json
 import os
 import subprocess
@@ -119,8 +118,11 @@ def test_two_clusters_from_one_manifest_are_upgraded(tmp_path: Path, commit: str
 @pytest.mark.parametrize(
     ("commit", "upgraded"),
     [
-        *itertools.product(RELEASES_WITHOUT_ORIGINS, ["a", "ab"]),
+        ("2ebc7ca", "a"),
+        ("ff5da4e", "ab"),
         ("9b14919", "a"),
+        pytest.param("2ebc7ca", "ab", marks=pytest.mark.long),
+        pytest.param("ff5da4e", "a", marks=pytest.mark.long),
         pytest.param("9b14919", "ab", marks=pytest.mark.long),
     ],
 )
