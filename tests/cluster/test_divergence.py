@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 import trio
 from support.clusters import HEALED_S, Peers, id_of, peer_of, running
-from support.tiers import slow
 
 from replikv import Cluster, InternalError, Settings, StateMachine
 from replikv.machine.digests import DIGESTS_MAX, INTERVAL
@@ -158,7 +157,7 @@ async def churn(peers: Peers, chance: random.Random, writers: Iterable[str]) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, slow(1), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 10))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))])
 async def test_no_false_alarm_on_a_bad_network(autojump_clock: trio.abc.Clock, seed: int) -> None:
     """Frames are lost, repeated, late and reordered, and disconnected peers return by snapshots."""
     chance = random.Random(seed)

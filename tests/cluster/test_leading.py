@@ -10,7 +10,6 @@ import pytest
 import trio
 from support.clusters import id_of, running
 from support.faults import disturb
-from support.tiers import slow
 
 from replikv import Cluster, ClusterClosedError, ConfigurationError, Leadership, LeaseExpiredError
 from replikv.store.leadership import PREFIX
@@ -298,7 +297,7 @@ async def test_leadership_does_not_depend_on_callers_clocks(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, slow(1), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 10))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))])
 async def test_leaders_never_overlap_on_a_faulty_network(autojump_clock: trio.abc.Clock, seed: int) -> None:
     """Peers are disconnected under competing processes, most often the cluster's leader. No two blocks overlap, tokens
     grow, and every process leads in the end."""

@@ -15,7 +15,6 @@ import trio.testing
 from support.clusters import HEALED_S, id_of, peer_of, running
 from support.disks import use_disk
 from support.faults import disturb
-from support.tiers import slow
 
 from replikv import Cluster, LeaseExpiredError, MemoryNetwork, MemoryTransport, Settings
 from replikv.storage.disk import DiskStorage
@@ -293,7 +292,7 @@ async def test_a_cluster_of_one_renews_and_expires_leases(autojump_clock: trio.a
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, slow(1), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 10))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))])
 async def test_holders_of_a_leased_key_never_overlap(autojump_clock: trio.abc.Clock, seed: int) -> None:
     """Tasks compete for a key with a lease, while peers are disconnected and leaders change. No two holders overlap by
     their own blocks."""

@@ -33,12 +33,10 @@ from replikv.testing.simulator.world import InvariantViolationError, World
 from replikv.testing.watch_validation import read_streams
 from replikv.testing.watch_validation.__main__ import main as validate_files
 
-SEEDS = range(1, 9)
+SEEDS = range(1, 3)
 """Few, since .ci/run simulates 128 larger clusters."""
 LONG_SEEDS = range(1, 1001)
 SHORT = {"chaos_s": "3", "clients": "3", "think_s": "0.2", "disaster": "none", "late_starts": "0"}
-BLOCK = 2
-"""Seeds per test in the short run."""
 
 ENOUGH = {
     "operations ok": 20_000,
@@ -85,11 +83,9 @@ def described(report: Report) -> str:
     return f"{report.failure}\n{command_of(report.options)}"
 
 
-@pytest.mark.sampled(every=4)
-@pytest.mark.parametrize("first", SEEDS[::BLOCK])
-def test_all_invariants_hold(first: int) -> None:
+def test_all_invariants_hold() -> None:
     """With every seed, all invariants hold, and the cluster recovers after the faults."""
-    for seed in range(first, first + BLOCK):
+    for seed in SEEDS:
         report = run(Options.draw(seed).with_values(SHORT))
         assert report.failure is None, described(report)
 

@@ -165,7 +165,7 @@ async def test_a_crash_during_recovery_founds_no_cluster(autojump_clock: trio.ab
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 6))])
 async def test_disks_set_back_in_turn_lose_no_acknowledged_put(
     autojump_clock: trio.abc.Clock, tmp_path: Path, seed: int
 ) -> None:

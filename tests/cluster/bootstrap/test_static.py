@@ -363,7 +363,7 @@ async def test_clusters_of_different_names_stay_apart(autojump_clock, tmp_path) 
 
 
 @pytest.mark.sampled(every=12)
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", [*range(6), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(6, 12))])
 async def test_no_second_cluster_takes_writes(autojump_clock, tmp_path, seed) -> None:
     """Peers with constant arguments are killed, emptied, removed and started at random. As long as a majority of the
     disks is kept at each moment, no acknowledged write is lost."""
