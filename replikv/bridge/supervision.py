@@ -12,7 +12,7 @@ import trio
 
 from replikv.cluster.cluster import Cluster
 from replikv.errors import ClusterClosedError
-from replikv.process.exits import hook_into_server, server_is_stopping
+from replikv.process.exits import hook_into_server, reraise_at_exit, server_is_stopping
 from replikv.process.roles import Role, current_role, may_become_supervisor
 
 __all__ = ["ServerStoppingError", "Supervision"]
@@ -52,6 +52,7 @@ class Supervision:
         while self._role is not Role.RELOADER or self._cluster._peer is None:
             elapsed_s, is_starting = trio.current_time() - self._started_at, self._cluster._peer is None
             if is_starting and elapsed_s >= STARTUP_GRACE_S and server_is_stopping():
+                reraise_at_exit()
                 stop(ServerStoppingError("the server was told to stop while the cluster was starting"))
                 return
             shortest_s, longest_s = POLL_INTERVALS_S

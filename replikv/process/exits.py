@@ -13,10 +13,13 @@ from typing import Any, Final
 
 from replikv.process import uwsgi
 
-__all__ = ["call_at_exit", "hook_into_server", "server_is_stopping", "stop_server"]
+__all__ = ["call_at_exit", "hook_into_server", "reraise_at_exit", "server_is_stopping", "stop_server"]
 
 _functions: Final[dict[Callable[[], object], int]] = {}
 """Maps each function to call at exit to the pid of the process that registered it."""
+
+_connected_pids: Final[set[int]] = set()
+_patched_servers: Final[set[type]] = set()
 
 
 def call_at_exit(function: Callable[[], object]) -> Callable[[], object]:
@@ -56,37 +59,52 @@ def _signal_owner(package: str) -> Any:
 def hook_into_server() -> None:
     """Make the server run the functions registered with :func:`call_at_exit`. Idempotent.
 
-    Call this periodically, because the server may start after the cluster.
+    Call this periodically, because the server may be imported after the cluster has started.
     """
-    # Celery's pool children finish with os._exit. Receivers run in order, so the application's own run first.
-    if (shutdown := getattr(sys.modules.get("celery.signals"), "worker_process_shutdown", None)) is not None:
+    # Celery's pool children finish with os._exit. Connecting takes a lock, and a child that was forked meanwhile would
+    # inherit it in the locked state, so each process connects only once.
+    shutdown = getattr(sys.modules.get("celery.signals"), "worker_process_shutdown", None)
+    if shutdown is not None and os.getpid() not in _connected_pids:
+        _connected_pids.add(os.getpid())
+        shutdown.disconnect(_run_all)  # receivers run in order, and the application's own may still need the cluster
         shutdown.connect(_run_all, weak=False)
-    server = _signal_owner("uvicorn")
-    if hasattr(server, "_captured_signals") and "shutdown" not in vars(server):
-        _delay_reraise(server)
+    # Patch the class, because the instance may be created and told to stop between two calls of this function.
+    server_class = getattr(sys.modules.get("uvicorn.server"), "Server", None)
+    if server_class is not None and server_class not in _patched_servers:
+        _patched_servers.add(server_class)
+        _delay_reraise(server_class)
 
 
-def _delay_reraise(server: Any) -> None:
+def _delay_reraise(server_class: Any) -> None:
     """Run the exit functions before uvicorn kills its own process.
 
     After a graceful shutdown, uvicorn restores the previous SIGTERM handler and raises the signal again. This takes
     over that last step, and performs it one loop iteration later.
     """
-    shut_down = server.shutdown
+    shut_down = server_class.shutdown
 
-    async def shutdown(*args: Any, **kwargs: Any) -> None:
-        await shut_down(*args, **kwargs)
-        if signal.SIGTERM in server._captured_signals:
+    async def shutdown(server: Any, *args: Any, **kwargs: Any) -> None:
+        await shut_down(server, *args, **kwargs)
+        if signal.SIGTERM in getattr(server, "_captured_signals", ()):  # older versions do not raise it again
             server._captured_signals.clear()
             asyncio.get_running_loop().call_soon(_reraise)
 
-    server.shutdown = shutdown
+    server_class.shutdown = shutdown
 
 
 def _reraise() -> None:
     if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         _run_all()
     signal.raise_signal(signal.SIGTERM)
+
+
+def reraise_at_exit() -> None:
+    """If uvicorn has received SIGTERM, make the process die from that signal even though its startup fails.
+
+    Otherwise it would exit with the status for a boot error, which makes a supervisor stop all of its other workers.
+    """
+    if signal.SIGTERM in getattr(_signal_owner("uvicorn"), "_captured_signals", ()):
+        call_at_exit(_reraise)
 
 
 def server_is_stopping() -> bool:

@@ -15,8 +15,6 @@ from replikv.errors import ConfigurationError
 
 __all__ = ["call_after_fork", "check_threads", "forks_without_hooks", "is_loaded", "will_fork"]
 
-FORK_HOOK_OPTIONS: Final = ("py-call-uwsgi-fork-hooks", "py-call-fork-hooks")
-
 _after_fork: Final[list[Callable[[], object]]] = []
 _application_hook: Final[list[Callable[[], object]]] = []
 """The application's own ``uwsgi.post_fork_hook``, if it has one."""
@@ -43,7 +41,15 @@ def will_fork() -> bool:
 
 def forks_without_hooks() -> bool:
     """Return whether this process will be forked without Python's fork hooks being called."""
-    return will_fork() and not any(option in _server().opt for option in FORK_HOOK_OPTIONS)
+    return will_fork() and not _is_enabled("py-call-uwsgi-fork-hooks")
+
+
+def _is_enabled(option: str) -> bool:
+    """Return the value of a boolean option. ``uwsgi.opt`` holds the unparsed text, or a list if it was repeated."""
+    value = _server().opt.get(option, False)
+    if isinstance(value, list):
+        value = value[-1]
+    return value.lower() not in (b"false", b"off", b"no", b"0") if isinstance(value, bytes) else bool(value)
 
 
 def check_threads() -> None:
@@ -68,8 +74,12 @@ def call_after_fork(function: Callable[[], object]) -> None:
 
 
 def _run_hooks() -> None:
-    for function in (*_after_fork, *_application_hook):
-        function()
+    try:
+        for function in (*_after_fork, *_application_hook):
+            function()
+    except KeyboardInterrupt:
+        # The master stops workers with SIGINT. uWSGI would only log this exception, and then serve requests.
+        raise SystemExit(0) from None
 
 
 class _ModuleWithSharedHook(types.ModuleType):
