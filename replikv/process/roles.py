@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import enum
 import gc
+import operator
 import os
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any, Final
 
@@ -120,14 +121,12 @@ def _module(frame: FrameType) -> str:
 def _main_stack() -> Iterator[FrameType]:
     """Yield the frames of the main thread, innermost first."""
     # Before Python 3.11.9, a garbage collection inside sys._current_frames can deadlock (CPython issue 106883).
-    pauses_gc = sys.version_info < (3, 11, 9) and gc.isenabled()
-    try:
-        if pauses_gc:
-            gc.disable()
-        frame = sys._current_frames().get(threading.main_thread().ident or 0)
-    finally:
-        if pauses_gc:
-            gc.enable()
+    calls: list[Callable[[], Any]] = [sys._current_frames]
+    if sys.version_info < (3, 11, 9) and gc.isenabled():
+        calls = [gc.disable, *calls, gc.enable]
+    # The loop and every call run in C, so no other thread can fork while the collector is disabled.
+    (frames,) = filter(None, list(map(operator.call, calls)))
+    frame = frames.get(threading.main_thread().ident)
     while frame is not None:
         yield frame
         frame = frame.f_back
