@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from replikv import recipes
 from replikv.aio.base import Wrapper
+from replikv.process.results import capture
 from replikv.recipes.jobs import Job
 from replikv.recipes.manual_runs import claim_run, is_open, unfenced_run
 from replikv.recipes.runs import Awaiter, Run
@@ -64,18 +65,21 @@ class ScheduleBase(Wrapper[recipes.Schedule]):
             if is_open(schedule._cluster):
                 async with self._block(lambda: claim_run(job, schedule._cluster, schedule._ttl_s)) as run:
                     return await _call(job, run)
-        return await _call(job, unfenced_run(job))
+        with self._cluster._run.unfenced():
+            return await _call(job, unfenced_run(job))
 
 
 async def _call(job: Job, run: Run) -> Any:
     if job.is_async:
         result = job.call(run)
     else:
-        thread = asyncio.ensure_future(asyncio.to_thread(job.call, run))
+        # A future cannot carry every exception: with StopIteration, it would never finish.
+        thread = asyncio.ensure_future(asyncio.to_thread(capture, job.call, run))
         try:
-            result = await asyncio.shield(thread)
+            outcome = await asyncio.shield(thread)
         except asyncio.CancelledError:
             run.lost.set()
             await asyncio.wait([thread])  # no other run may start while the function is running
             raise
+        result = outcome.unwrap()
     return await result if inspect.isawaitable(result) else result

@@ -135,7 +135,8 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         twin = self._caller.twin
         if self._wrapped._is_isolated or not (self._connections or (twin is not None and twin.has_users)):
             if not self._wrapped._running:  # a command that never asked for jobs would abort one when it exits
-                self._wrapped._background_tasks.hold_jobs("command", hold=not self._caller.is_child and is_command())
+                hold = bool(self._run.unfenced_runs) or (not self._caller.is_child and is_command())
+                self._wrapped._background_tasks.hold_jobs("command", hold=hold)
             self._start(timeout_s)
 
     def _continue_in_child(self) -> None:

@@ -65,7 +65,8 @@ class ScheduleBase(Wrapper[recipes.Schedule]):
                     lambda _, run, lost: dataclasses.replace(run, lost=lost),
                 ) as run:
                     return _call(job, run)
-        return _call(job, unfenced_run(job))
+        with self._cluster._run.unfenced():
+            return _call(job, unfenced_run(job))
 
 
 def _call(job: Job, run: Run) -> Any:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Iterator
 from typing import Final
 
 import trio
@@ -52,6 +52,17 @@ class SharedRun:
         self._run: _Run | None = None
         self.is_inherited = False
         """Whether a forked child restarts the cluster."""
+        self.unfenced_runs: list[object] = []
+        """The ``run_now`` calls that found no cluster. If their function starts it, that must not start the jobs."""
+
+    @contextlib.contextmanager
+    def unfenced(self) -> Iterator[None]:
+        """Record an entry in ``unfenced_runs`` for the duration of a ``with`` block. Thread-safe."""
+        self.unfenced_runs.append(None)
+        try:
+            yield
+        finally:
+            self.unfenced_runs.pop()
 
     def forget_parent(self) -> object:
         """Discard the parent's run in a forked child, and return it."""

@@ -24,6 +24,8 @@ __all__ = ["arguments_from_env", "can_create", "has_data_dir", "is_sandboxed", "
 
 PREFIX: Final = "REPLIKV_"
 
+current_sandbox()  # under unittest, open it now, so that it also covers the processes that tests start
+
 
 def _node_id(text: str) -> str:
     check_node_id(text)
@@ -113,7 +115,7 @@ function that parses it. REPLIKV_SECRET and REPLIKV_JOBS are not listed, because
 
 
 @contextlib.contextmanager
-def arguments_from_env(**given: Any) -> Iterator[dict[str, Any]]:
+def arguments_from_env(variables: Mapping[str, str], /, **given: Any) -> Iterator[dict[str, Any]]:
     """Yield the arguments for a Cluster. Explicit values override environment variables, which override defaults.
 
     Raises ConfigurationError. If the ``with`` block raises a ConfigurationError, the environment variables that were
@@ -121,7 +123,7 @@ def arguments_from_env(**given: Any) -> Iterator[dict[str, Any]]:
     """
     _check_spelling(given)
     jobs_enabled(None)  # report an invalid value now, rather than at startup
-    arguments, origins, variables = dict(given), [], _variables(given["data_dir"])
+    arguments, origins = dict(given), []
     for name, (argument, read) in VARIABLES.items():
         if arguments[argument] is None and (text := variables.get(PREFIX + name, "").strip()):
             try:
@@ -136,13 +138,6 @@ def arguments_from_env(**given: Any) -> Iterator[dict[str, Any]]:
         if not origins:
             raise
         raise ConfigurationError(f"{exc} ({', '.join(origins)})") from None
-
-
-def _variables(data_dir: object) -> dict[str, str]:
-    """Return the environment. In a test run's sandbox, omit the variables that describe the development cluster."""
-    sandbox = current_sandbox()
-    hidden = sandbox.inherited if sandbox and not has_data_dir(data_dir) and sandbox.covers(Path.cwd()) else {}
-    return {name: value for name, value in os.environ.items() if hidden.get(name) != value}
 
 
 def is_sandboxed(data_dir: Path | None) -> bool:

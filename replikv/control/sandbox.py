@@ -9,6 +9,7 @@ pytest imports this module on every run, so it has no heavy imports.
 from __future__ import annotations
 
 import atexit
+import itertools
 import json
 import os
 import sys
@@ -20,10 +21,8 @@ __all__ = ["Sandbox", "current_sandbox", "open_sandbox"]
 
 VARIABLE: Final = "REPLIKV_TEST_SANDBOX"
 
-CLUSTER_VARIABLES: Final = tuple(
-    f"REPLIKV_{name}" for name in ("NODE", "MEMBERS", "JOIN", "EXPECT", "ADDRESS", "LISTEN", "EPHEMERAL", "BACKUP")
-)
-"""The variables that could lead a sandboxed peer to the development cluster or its backups."""
+_opened: Final[list[str]] = []
+"""The sandboxes that this process has opened, in case a test clears the environment."""
 
 
 class Sandbox(NamedTuple):
@@ -34,8 +33,6 @@ class Sandbox(NamedTuple):
     """The project's root and the directory in which the test run started."""
     temporary: list[Path]
     """The directories in which tests create working directories of their own."""
-    inherited: dict[str, str]
-    """The ``CLUSTER_VARIABLES`` that were set when the test run started, which describe the development cluster."""
 
     def covers(self, directory: Path) -> bool:
         """Return whether a ``.replikv`` in this directory would hold the project's data, rather than one test's."""
@@ -51,18 +48,26 @@ def current_sandbox() -> Sandbox | None:
 
     pytest opens one through replikv's plugin. Test runners without plugins get one on the first call.
     """
-    if VARIABLE not in os.environ and _is_test_runner():
-        open_sandbox([Path.cwd()])
-    if not (text := os.environ.get(VARIABLE)):
+    if not _opened and (roots := _roots_of_test_runner()):
+        open_sandbox(roots)
+    if not (text := _opened[-1] if _opened else os.environ.get(VARIABLE)):
         return None
-    directory, roots, temporary, inherited = json.loads(text)
-    return Sandbox(Path(directory), [*map(Path, roots)], [*map(Path, temporary)], inherited)
+    directory, roots, temporary = json.loads(text)
+    return Sandbox(Path(directory), [*map(Path, roots)], [*map(Path, temporary)])
 
 
-def _is_test_runner() -> bool:
-    """Return whether this process is ``python -m unittest`` or Django's ``manage.py test``."""
+def _roots_of_test_runner() -> list[Path]:
+    """Return the project's directories if this process is ``python -m unittest`` or Django's ``manage.py test``.
+
+    A test may have changed the working directory by now. However, Python and the test runner put the directory that
+    they started in at the front of ``sys.path``, ahead of the standard library's zip file.
+    """
     main = getattr(getattr(sys.modules.get("__main__"), "__spec__", None), "name", None)
-    return main == "unittest.__main__" or (sys.argv[1:2] == ["test"] and "django.core.management" in sys.modules)
+    if main != "unittest.__main__" and not (sys.argv[1:2] == ["test"] and "django.core.management" in sys.modules):
+        return []
+    front = itertools.takewhile(lambda entry: not entry.endswith(".zip"), sys.path)
+    # ``django-admin`` is a script in the virtual environment, so its working directory is not on the path.
+    return [*map(Path, front), *([Path.cwd()] if "django-admin" in sys.argv[0] else [])] or [Path.cwd()]
 
 
 def open_sandbox(roots: Iterable[Path], temporary: Iterable[Path] = ()) -> Callable[[], None]:
@@ -88,11 +93,13 @@ def open_sandbox(roots: Iterable[Path], temporary: Iterable[Path] = ()) -> Calla
             directory,
             [os.path.realpath(root) for root in roots],
             [os.path.realpath(one) for one in (Path(tempfile.gettempdir()), *temporary)],
-            {name: os.environ[name] for name in CLUSTER_VARIABLES if name in os.environ},
         ]
     )
 
+    _opened.append(os.environ[VARIABLE])
+
     def close() -> None:
+        _opened.pop()
         os.environ.pop(VARIABLE, None)
         if previous is not None:
             os.environ[VARIABLE] = previous

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import replikv
 from replikv import aio, blocking
 from replikv.cluster.instances import instances, observers
 from replikv.errors import ConfigurationError, ReplikvError
+from replikv.store.bound.objects import clone, update_in_place
 
 __all__ = ["isolated"]
 
@@ -89,8 +90,20 @@ class isolated:  # noqa: N801  # used like a function, as contextlib.suppress is
         caller.lazy_start = cluster._start_on_first_use
 
     def _replace(self, cluster: replikv.Cluster) -> None:
-        self._undo.callback(_switch, cluster, cluster._is_isolated)
+        was_isolated = cluster._is_isolated
         _switch(cluster, True)
+        for binding in cluster._bindings:  # the test may also change the object directly
+            saved = clone(binding.settings)
+            self._undo.callback(update_in_place, binding.settings, saved, saved)
+            for value in (binding.value_at(path) for path in binding.paths.values()):
+                if type(value) in (list, dict, set):
+                    self._undo.callback(_refill, value, value.copy())
+        self._undo.callback(_switch, cluster, was_isolated)
+
+
+def _refill(collection: Any, contents: Any) -> None:
+    collection.clear()
+    (collection.extend if isinstance(collection, list) else collection.update)(contents)
 
 
 def _shut_down(cluster: blocking.Cluster) -> None:

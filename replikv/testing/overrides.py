@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar, cast
 
 from replikv.cluster.cluster import Cluster
 from replikv.cluster.instances import instances
 from replikv.store.bound.binding import Binding
 from replikv.store.bound.bindings import Bindings
+from replikv.store.bound.fields import library_of
 
 __all__ = ["override"]
 
@@ -39,23 +40,30 @@ class override(Generic[T]):  # noqa: N801  # used like a function, as contextlib
         self._undo: list[Callable[[], None]] = []
 
     def __enter__(self) -> T:
-        bindings, binding = _binding_of(self._settings)
+        bindings, binding, path = _binding_of(self._settings)
         values = dict(self._values)
+        for name in reversed(path):
+            values = {name: values}
         _call(bindings, lambda: binding.add_override(values))
         self._undo.append(lambda: _call(bindings, lambda: binding.remove_override(values)))
-        return self._settings
+        return cast("T", binding.value_at(path))
 
     def __exit__(self, *_: object) -> None:
         self._undo.pop()()
 
 
-def _binding_of(settings: object) -> tuple[Bindings | None, Binding]:
-    """Return the object's binding, preferring that of a running cluster. An unbound object gets a temporary one."""
+def _binding_of(settings: object) -> tuple[Bindings | None, Binding, tuple[str, ...]]:
+    """Return the binding that contains the object, preferring that of a running cluster, and the path within it.
+
+    An unbound object gets a temporary binding.
+    """
     clusters = [each for each in list(instances) if isinstance(each, Cluster)]
     for cluster in sorted(clusters, key=lambda each: not each._running):
-        if (binding := cluster._bindings.find(settings)) is not None:
-            return cluster._bindings, binding
-    return None, Binding("/", settings)
+        for binding in cluster._bindings:
+            for path in ((), *binding.paths.values()):
+                if binding.value_at(path) is settings and library_of(type(settings)):
+                    return cluster._bindings, binding, path
+    return None, Binding("/", settings), ()
 
 
 def _call(bindings: Bindings | None, function: Callable[[], None]) -> None:

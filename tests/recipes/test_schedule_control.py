@@ -225,6 +225,25 @@ def test_run_now_in_a_command_connects_and_runs_nothing_else():
     assert (2, [], False) == (schedule.run_now("count"), others, cluster.healthy())
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("project")
+def test_a_manual_run_that_starts_the_cluster_by_using_it_does_not_start_the_jobs():
+    cluster, scheduled = blocking.Cluster.from_env(settings=SMALL), threading.Event()
+    schedule = blocking_recipes.Schedule(cluster)
+    schedule.every(days=1, name="count")(lambda: cluster.store.increment("count"))
+    schedule.every(days=1, name="other")(scheduled.set)
+    assert (1, False) == (schedule.run_now("count"), scheduled.wait(1.5))
+    with cluster:
+        assert scheduled.wait(30)
+    cluster.close()
+
+
+@pytest.mark.parametrize("run_now", [run_on_trio, run_on_asyncio])
+def test_a_job_that_raises_stop_iteration_does_not_hang(run_now):
+    with pytest.raises(RuntimeError, match="StopIteration"):
+        run_now(lambda: next(iter([])), True)
+
+
 def test_start_and_stop_on_asyncio_and_threads():
     async def main():
         cluster, began, ended = aio.Cluster("a"), asyncio.Event(), []

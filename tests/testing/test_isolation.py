@@ -47,8 +47,17 @@ def test_each_block_has_a_fresh_cluster_without_jobs_files_or_members():
                 cluster.propose(b"command")
             schedule.start()
             assert (15, 15, False) == (shop.discount, cluster.store["shop/discount"], ran.wait(0.1))
-        assert (1, False) == (shop.discount, cluster.healthy())
+            shop.banner = "assigned"
+        assert (Shop(1), False) == (shop, cluster.healthy())
     assert [] == os.listdir()
+
+
+def test_changes_to_a_list_in_the_settings_do_not_reach_the_next_test():
+    cluster = blocking.Cluster("a")
+    settings = cluster.bind("shop/", pydantic.create_model("Settings", hosts=(list[str], ["a"]))())
+    with isolated(cluster):
+        settings.hosts.append("b")
+    assert ["a"] == settings.hosts
 
 
 def test_a_cluster_that_started_at_import_is_set_aside_and_comes_back():
@@ -163,6 +172,7 @@ def settings_class(base=object, decorate=lambda kind: kind):
         colors: tuple[Color, ...] = ()
         timeout: datetime.timedelta = datetime.timedelta(seconds=1)
         pool: Pool = Pool()
+        uploads: Path = Path("uploads")
 
     return decorate(Settings)
 
@@ -190,6 +200,8 @@ def test_an_override_takes_objects_and_plain_data_and_is_undone(kind, bound):
         for values, message in [({"discount": "many"}, "discount: "), ({"dicsount": 1}, "dicsount: .* no such field")]:
             with pytest.raises(SchemaError, match=message), override(settings, color="red", **values):
                 pass
+        with override(settings, uploads=Path("other")):
+            assert Path("other") == settings.uploads
         assert outer == settings
     assert kind() == settings
 
@@ -224,6 +236,15 @@ def test_an_override_hides_the_map_only_for_its_fields_and_writes_nothing():
         assert Shop(5, "sale") == shop
 
 
+def test_an_override_of_a_nested_object_survives_changes_to_its_other_fields():
+    with blocking.Cluster("a") as cluster:
+        settings = cluster.bind("shop/", settings_class(decorate=dataclasses.dataclass)())
+        with override(settings.pool, size=9) as pool:
+            cluster.store["shop/pool/name"] = "other"
+            assert (9, Pool(9, "other")) == (pool.size, settings.pool)
+        assert Pool(1, "other") == settings.pool
+
+
 # -- whole test runs ---------------------------------------------------------------------------------------------------
 
 APPLICATION = """
@@ -253,6 +274,7 @@ cluster.start()
 
 USERS_TESTS = """
 import os, subprocess, sys, time
+from unittest import mock
 from shop import cluster, settings
 from replikv.blocking import Cluster
 
@@ -262,15 +284,27 @@ def test_the_data_is_this_processes_own():
     assert 50 == cluster.store.get("shop/discount")
     time.sleep(1.2)  # long enough for a job to start
 
+def test_neither_a_cleared_environment_nor_a_dotenv_file_leads_outside():
+    variables = {"REPLIKV_JOIN": "127.0.0.1:1", "REPLIKV_ADDRESS": "127.0.0.1:2", "REPLIKV_BACKUP": "backups"}
+    with mock.patch.dict(os.environ, variables, clear=True), Cluster.from_env(expect=3) as other:
+        assert 1 == other.store["runs"]
+    assert not os.path.exists("backups")
+
 def test_a_directory_of_its_own_is_used(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.delenv("REPLIKV_JOIN", raising=False)
+    monkeypatch.delenv("REPLIKV_BACKUP")
     with Cluster.from_env(), Cluster.from_env(data_dir="state"):
         assert {".replikv", "state"} == set(os.listdir())
 """
 
 UNITTEST = """
-import unittest
+import contextlib, os, tempfile, unittest
+
+with tempfile.TemporaryDirectory() as own, contextlib.chdir(own):
+    from replikv.blocking import Cluster
+    with Cluster.from_env():
+        assert os.listdir() == [".replikv"]
+
 import shop
 from replikv.testing import isolated
 
@@ -302,7 +336,7 @@ def test_pytest_never_touches_the_development_cluster(options, tmp_path_factory)
     Path("test_shop.py").write_text(USERS_TESTS, "utf-8")
     Path("conftest.py").write_text("import shop\n", "utf-8")
     temporary = tmp_path_factory.mktemp("temporary")
-    done = python("-m", "pytest", *options, TMPDIR=str(temporary), REPLIKV_JOIN="127.0.0.1:1")
+    done = python("-m", "pytest", *options, TMPDIR=str(temporary), REPLIKV_BACKUP="backups")
     assert (0, "") == (done.returncode, done.stderr), done.stdout
     assert ([], False) == (list(temporary.glob("replikv-*")), Path("sent").exists())
 

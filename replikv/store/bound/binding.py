@@ -6,6 +6,7 @@ If some of the stored values are invalid, this module also decides which values 
 from __future__ import annotations
 
 import contextlib
+import functools
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, TypeAlias
@@ -150,6 +151,10 @@ class Binding:
         self._made = made
         with contextlib.suppress(SchemaError):  # the new values conflict with an override, so they have to wait
             self._update()
+
+    def value_at(self, path: tuple[str, ...]) -> Any:
+        """Return the current value at an attribute path of the application's object, or None if there is none."""
+        return functools.reduce(lambda parent, name: getattr(parent, name, None), path, self.settings)
 
     def reset(self) -> None:
         """Restore the values that the object had when it was bound."""

@@ -56,22 +56,21 @@ class Bindings:
         self._keyspace: Keyspace | None = None
         self._revision = 0
 
+    def __iter__(self) -> Iterator[Binding]:
+        return iter(list(self._all))
+
     def __len__(self) -> int:
         return len(self._all)
 
     def add(self, prefix: str, settings: object) -> None:
         """Implement :meth:`Cluster.bind`."""
-        bound = self.find(settings)
+        bound = next((each for each in self._all if each.settings is settings), None)
         if bound is None:
             self._all.append(Binding(prefix, settings))
         elif bound.prefix != prefix:
             raise ConfigurationError(f"this object is already bound to {bound.prefix!r}: bind another {bound.name}")
         # If the cluster is closed or the process has forked, the object is populated when the cluster next starts.
         self.call_in_loop(self._read)
-
-    def find(self, settings: object) -> Binding | None:
-        """Return the binding of this object, if it has one."""
-        return next((each for each in self._all if each.settings is settings), None)
 
     def call_in_loop(self, function: Callable[[], object]) -> bool:
         """Call a function in the thread that updates the objects. If there is none, only return False."""

@@ -12,6 +12,7 @@ import decimal
 import enum
 import importlib
 import json
+import pathlib
 import types
 import typing
 from collections.abc import Callable, Iterator
@@ -109,7 +110,7 @@ def _choose(choices: tuple[Any, ...], value: Any) -> Any:
 
 
 def _atom(kind: Any, value: Any) -> Any:
-    if type(value) is kind:
+    if type(value) is kind or (isinstance(value, pathlib.PurePath) and isinstance(value, kind)):
         return value
     if kind is datetime.timedelta and type(value) in (int, float):
         return datetime.timedelta(seconds=value)
