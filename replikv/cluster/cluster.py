@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 import trio
 
 from replikv.cluster.config import ClusterConfig, check_address, check_node_id
-from replikv.cluster.environment import arguments_from_env, can_create, has_data_dir, is_sandboxed
+from replikv.cluster.environment import arguments_from_env, can_create, has_data_dir
 from replikv.cluster.instances import created_from_env, instances
 from replikv.cluster.runner import Runner
 from replikv.cluster.workers.reports import PeerReport, collect_reports, local_report, worker_sockets
@@ -43,7 +43,6 @@ from replikv.storage.locations import BackupLocation
 from replikv.store.leadership import Leadership, LeadershipRound, lead
 from replikv.store.store import Store
 from replikv.transport.base import Transport
-from replikv.transport.memory import MemoryTransport
 
 if TYPE_CHECKING:
     from replikv.recipes import Lock
@@ -200,42 +199,35 @@ class Cluster(Runner):
         Raises:
             ConfigurationError: A variable has an invalid value. The message names the variable.
         """
-        given = {
-            "node_id": node_id,
-            "members": members,
-            "address": address,
-            "listen": listen,
-            "join": join,
-            "data_dir": data_dir,
-            "secret": secret,
-            "expect": expect,
-            "ephemeral": ephemeral,
-            "backup": backup,
-        }
-        common = {"machine": machine, "settings": settings}
-        cluster = cls._from_variables(os.environ, given, workers, learner=learner, transport=transport, **common)
-        in_sandbox = not has_data_dir(data_dir) and is_sandboxed(cluster._startup.data_dir)
-        if in_sandbox and not isinstance(transport, MemoryTransport):
-            # The configuration is valid, but its addresses lead to the development cluster and its backups.
-            cluster = cls._from_variables({}, dict.fromkeys(given) | {"node_id": node_id}, workers, **common)
-        created_from_env(cluster)
-        return cluster
-
-    @classmethod
-    def _from_variables(
-        cls, variables: Mapping[str, str], given: Mapping[str, Any], workers: bool, **options: Any
-    ) -> Self:
-        with arguments_from_env(variables, **given) as arguments:
+        with arguments_from_env(
+            node_id=node_id,
+            members=members,
+            address=address,
+            listen=listen,
+            join=join,
+            data_dir=data_dir,
+            secret=secret,
+            expect=expect,
+            ephemeral=ephemeral,
+            backup=backup,
+        ) as arguments:
             local = not arguments["address"] and not arguments["members"]
             if local and not workers and arguments["node_id"] is None:
                 arguments["node_id"] = socket.gethostname()
-            uses_default_dir = not has_data_dir(given["data_dir"])
-            if arguments["expect"] is not None and uses_default_dir and arguments["ephemeral"] is not False:
+            if arguments["expect"] is not None and not has_data_dir(data_dir) and arguments["ephemeral"] is not False:
                 arguments["ephemeral"] = True  # the default directory is on the pod's own file system
                 if not workers and not can_create(arguments["data_dir"]):
                     arguments["data_dir"] = None
-            cluster = cls(**arguments, workers=workers and not local, **options)
+            cluster = cls(
+                **arguments,
+                learner=learner,
+                workers=workers and not local,
+                transport=transport,
+                machine=machine,
+                settings=settings,
+            )
         cluster._is_local, cluster._is_from_env = local and workers, True
+        created_from_env(cluster)
         return cluster
 
     @staticmethod

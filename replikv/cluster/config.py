@@ -126,6 +126,10 @@ class ClusterConfig:
         """Whether this peer is allowed to bootstrap a new cluster, as one of its initial members."""
         return self.members is not None and self.node_id in self.members if self.join else True
 
+    def without_network(self) -> ClusterConfig:
+        """Return the configuration of a single peer with the same data, which reaches no other peer and no backup."""
+        return ClusterConfig(node_id=self.node_id, data_dir=self.data_dir, machine=self.machine, settings=self.settings)
+
     @property
     def other_addresses(self) -> list[str]:
         """The addresses from ``members`` and ``join``, excluding this peer's own."""

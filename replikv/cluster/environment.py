@@ -115,7 +115,7 @@ function that parses it. REPLIKV_SECRET and REPLIKV_JOBS are not listed, because
 
 
 @contextlib.contextmanager
-def arguments_from_env(variables: Mapping[str, str], /, **given: Any) -> Iterator[dict[str, Any]]:
+def arguments_from_env(**given: Any) -> Iterator[dict[str, Any]]:
     """Yield the arguments for a Cluster. Explicit values override environment variables, which override defaults.
 
     Raises ConfigurationError. If the ``with`` block raises a ConfigurationError, the environment variables that were
@@ -125,7 +125,7 @@ def arguments_from_env(variables: Mapping[str, str], /, **given: Any) -> Iterato
     jobs_enabled(None)  # report an invalid value now, rather than at startup
     arguments, origins = dict(given), []
     for name, (argument, read) in VARIABLES.items():
-        if arguments[argument] is None and (text := variables.get(PREFIX + name, "").strip()):
+        if arguments[argument] is None and (text := os.environ.get(PREFIX + name, "").strip()):
             try:
                 arguments[argument] = read(text)
             except ConfigurationError as exc:

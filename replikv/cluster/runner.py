@@ -56,6 +56,7 @@ from replikv.store.orphaned_leases import revoke_orphaned_leases
 from replikv.store.seqlock import check_interpreter_lock
 from replikv.store.store import Store
 from replikv.store.watches.hub import WatchHub
+from replikv.transport.memory import MemoryTransport
 
 __all__ = ["Runner"]
 
@@ -179,6 +180,8 @@ class Runner(ProcessLocal):
             self._scope = trio.CancelScope()
             raise ClusterClosedError("this cluster was shut down before it started")
         self._unstarted_warning.disarm()
+        if self._is_from_env and not self._is_isolated and is_sandboxed(self._startup.data_dir):
+            self._stay_in_sandbox()
         disabled = self._is_isolated or not jobs_enabled(self._startup.data_dir)
         self._startup.prepare()
         self._reset()
@@ -186,6 +189,19 @@ class Runner(ProcessLocal):
         self._background_tasks.hold_jobs("disabled", hold=disabled)
         self._background_tasks.hold_jobs("connected", hold=self._is_connection)
         self._thread = LoopThread()
+
+    def _stay_in_sandbox(self) -> None:
+        """In a test run, drop the addresses and the backup location, which belong to the development cluster."""
+        config = self._config
+        if (config.address or config.members or config.backup) and not isinstance(config.transport, MemoryTransport):
+            reason = (
+                "a test runs a single-host cluster, so that it cannot change development data; to use the configured"
+                " addresses and backups, choose a data directory"
+            )
+            get_logger("startup").warning("cluster configuration ignored in a test", reason=reason)
+            self._is_local = self._is_local or config.workers
+            self._config = config.without_network()
+            self._startup = Startup(self._config)
 
     async def _run(self, task_status: trio.TaskStatus[None]) -> None:
         try:

@@ -67,6 +67,7 @@ EVENTS = [
     "changing voters",
     "channel lost",
     "cluster bootstrapped empty",
+    "cluster configuration ignored in a test",
     "connected to peer",
     "connected without a quorum",
     "connection closed",

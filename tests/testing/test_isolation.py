@@ -287,7 +287,7 @@ def test_the_data_is_this_processes_own():
 def test_neither_a_cleared_environment_nor_a_dotenv_file_leads_outside():
     variables = {"REPLIKV_JOIN": "127.0.0.1:1", "REPLIKV_ADDRESS": "127.0.0.1:2", "REPLIKV_BACKUP": "backups"}
     with mock.patch.dict(os.environ, variables, clear=True), Cluster.from_env(expect=3) as other:
-        assert 1 == other.store["runs"]
+        assert (1, None) == (other.store.increment("others"), other.store.get("shop/discount"))
     assert not os.path.exists("backups")
 
 def test_a_directory_of_its_own_is_used(tmp_path, monkeypatch):
@@ -337,7 +337,8 @@ def test_pytest_never_touches_the_development_cluster(options, tmp_path_factory)
     Path("conftest.py").write_text("import shop\n", "utf-8")
     temporary = tmp_path_factory.mktemp("temporary")
     done = python("-m", "pytest", *options, TMPDIR=str(temporary), REPLIKV_BACKUP="backups")
-    assert (0, "") == (done.returncode, done.stderr), done.stdout
+    assert 0 == done.returncode, done.stdout
+    assert all(line.startswith("cluster configuration ignored in a test") for line in done.stderr.splitlines())
     assert ([], False) == (list(temporary.glob("replikv-*")), Path("sent").exists())
 
 
