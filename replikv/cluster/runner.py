@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import errno
 import math
 from collections.abc import AsyncGenerator, Callable
 from functools import partial
@@ -35,6 +36,7 @@ from replikv.cluster.workers.waiting import start_worker
 from replikv.control.project import LOCAL_NODE_DIR, STATE_DIR
 from replikv.control.protocol import control_path
 from replikv.errors import (
+    AddressError,
     ClusterClosedError,
     ConfigurationError,
     DataDirInUseError,
@@ -77,6 +79,8 @@ class Runner(ProcessLocal):
         self._is_hosted = False
         # Each task's open ``async with`` blocks, innermost last. None marks a block that did not start the peer.
         self._blocks: dict[trio.lowlevel.Task, list[RunningBlock | None]] = {}
+        # The first worker slot to try at the next start. It moves past a slot whose port another program has taken.
+        self._first_slot = 1
         self._is_from_env = False
         # Whether a test has replaced this cluster with an in-memory one (see ``replikv.testing.isolated``).
         self._is_isolated = False
@@ -287,17 +291,23 @@ class Runner(ProcessLocal):
     async def _run_worker(self, task_status: trio.TaskStatus[None]) -> None:
         data_dir = self._startup.data_dir
         assert data_dir is not None
+        first, self._first_slot = self._first_slot, 1
         with contextlib.ExitStack() as held:
             if self._is_local:
-                slot, local = await run_in_thread(acquire_local_slot, data_dir, self._config.node_id, held)
+                slot, local = await run_in_thread(acquire_local_slot, data_dir, self._config.node_id, held, first)
             else:
-                slot, local = await run_in_thread(acquire_slot, data_dir, held), None
+                slot, local = await run_in_thread(acquire_slot, data_dir, held, first), None
             if control_path(data_dir, self._settings.control_socket) is not None:
                 self._socket = worker_socket(data_dir, slot)
             slots, self._host_runner = self._for_workers(local)
             hosted = HostedPeer(self._host_runner.run, self._host_runner._open_peer, self._wait_disconnected)
             async with slots.work(slot, hosted) as startup:
-                await self._open_and_run(startup, task_status)
+                try:
+                    await self._open_and_run(startup, task_status)
+                except AddressError as exc:
+                    if exc.errno == errno.EADDRINUSE:
+                        self._first_slot = slot + 1
+                    raise
 
     async def _wait_disconnected(self, node_id: str) -> None:
         if self._created_peer is not None:

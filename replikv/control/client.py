@@ -59,6 +59,7 @@ class ControlClient:
             self._file = self._socket.makefile("rb")
             greeting = self._receive()
         except NoPeerError:
+            self._file.close()
             self._socket.close()
             raise
         except OSError as exc:

@@ -378,17 +378,20 @@ FORKING_SERVERS = [slow(f"{GUNICORN} --preload", 2, id="gunicorn"), long(f"{UWSG
 
 
 @pytest.mark.parametrize(("command", "slot"), FORKING_SERVERS)
-def test_a_forked_worker_retries_until_its_port_is_free(project, command, slot):
+def test_a_forked_worker_whose_port_is_taken_retries_on_the_next_one(project, command, slot):
     with take_worker_port(project, slot, retry_delays_s=[0.2] * 300):
         project.start(command)
         worker = project.get()["pid"]
         wait_for(lambda: "the peer has failed" in project.log)
-    assert {worker} == project.wait_for_notes("run")
+        assert {worker} == project.wait_for_notes("run")
 
 
 @pytest.mark.parametrize(("command", "slot"), FORKING_SERVERS)
 def test_a_forked_worker_that_keeps_failing_is_replaced(project, command, slot):
-    with take_worker_port(project, slot, retry_delays_s=[0.2]):
+    with (
+        take_worker_port(project, slot, retry_delays_s=[0.2]) as taken,
+        socket.create_server((HOST, taken.getsockname()[1] + 1)),
+    ):
         project.start(command)
         worker = project.get()["pid"]
         wait_for(lambda: project.get()["pid"] != worker)

@@ -49,7 +49,9 @@ class LocalCluster:
         )
 
 
-def acquire_local_slot(data_dir: Path, node_id: str | None, held: contextlib.ExitStack) -> tuple[int, LocalCluster]:
+def acquire_local_slot(
+    data_dir: Path, node_id: str | None, held: contextlib.ExitStack, first: int = 1
+) -> tuple[int, LocalCluster]:
     """Lock a worker slot, and return its number and the cluster's details. Blocks. Cleanup is pushed onto ``held``."""
     path = data_dir / "workers" / "local.json"
     try:
@@ -62,7 +64,9 @@ def acquire_local_slot(data_dir: Path, node_id: str | None, held: contextlib.Exi
                 address = f"{HOST}:{_reserve_range(data_dir, held) + 1}"
                 _write(path, {"format": FORMAT, "node_id": name, "address": address, "secret": secrets.token_hex(32)})
             found = json.loads(path.read_bytes())
-            return acquire_slot(data_dir, held), LocalCluster(found["node_id"], found["address"], found["secret"])
+            return acquire_slot(data_dir, held, first), LocalCluster(
+                found["node_id"], found["address"], found["secret"]
+            )
     except StorageError:
         raise
     except (OSError, ValueError, KeyError) as exc:

@@ -222,9 +222,9 @@ def open_lock(slot: Path) -> File:
     return files.open(slot / "lock", create=True)
 
 
-def acquire_slot(data_dir: Path, held: contextlib.ExitStack) -> int:
-    """Lock the first free slot and return its number. Closing ``held`` releases the lock."""
-    for number in itertools.count(1):
+def acquire_slot(data_dir: Path, held: contextlib.ExitStack, first: int = 1) -> int:
+    """Lock the first free slot, counting from ``first``, and return its number. Closing ``held`` releases the lock."""
+    for number in itertools.count(first):
         slot = open_lock(data_dir / "workers" / str(number))
         if slot.try_lock():
             held.callback(slot.close)
