@@ -91,11 +91,11 @@ def _read_role() -> Role:
         "uvicorn.supervisors.basereload:run",
     ):
         return Role.RELOADER
-    if runs("gunicorn.workers", "billiard.process:_bootstrap", "uvicorn.server:run"):
+    if runs("billiard.process:_bootstrap", "uvicorn.server:run"):
         return Role.WORKER
     if runs("uvicorn.supervisors.multiprocess:run"):
         return Role.MASTER
-    if runs("gunicorn."):
+    if runs("gunicorn."):  # the master runs code from gunicorn.workers too, so only the pid tells the two apart
         arbiter = _gunicorn_arbiter()
         if getattr(arbiter, "pid", os.getpid()) != os.getpid():
             return Role.WORKER

@@ -1,5 +1,6 @@
 """Jobs and live settings belong to a server's workers, not to the master or reloader that also imports the app."""
 
+import contextlib
 import os
 import signal
 import socket
@@ -46,6 +47,10 @@ GUNICORN_IMPORT = f"""{LONGER_SETTLING}
 
 GUNICORN_SCRIPT = """
     from gunicorn.app.base import BaseApplication
+    from gunicorn.workers import base
+
+    # The master constructs each worker. Linger there, so that it is seen running code from gunicorn.workers.
+    base.WorkerTmp = lambda *arguments, make=base.WorkerTmp: time.sleep(1) or make(*arguments)
 
     class Server(BaseApplication):
         def load_config(self):
@@ -390,8 +395,10 @@ def test_a_forked_worker_whose_port_is_taken_retries_on_the_next_one(project, co
 def test_a_forked_worker_that_keeps_failing_is_replaced(project, command, slot):
     with (
         take_worker_port(project, slot, retry_delays_s=[0.2]) as taken,
-        socket.create_server((HOST, taken.getsockname()[1] + 1)),
+        contextlib.ExitStack() as others,
     ):
+        for step in range(1, 4 - slot):  # every port that the worker will try; under uWSGI, it makes one more attempt
+            others.enter_context(socket.create_server((HOST, taken.getsockname()[1] + step)))
         project.start(command)
         worker = project.get()["pid"]
         wait_for(lambda: project.get()["pid"] != worker)
