@@ -23,6 +23,7 @@ from replikv.bridge.supervision import ServerStoppingError
 from replikv.cluster.instances import created_from_env, instances
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.process import uwsgi
+from replikv.process.logs import get_logger
 from replikv.process.roles import Role, current_role, is_command
 from replikv.store.leadership import LeadershipRound
 
@@ -162,7 +163,8 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         self._caller.is_child = True
         try:
             self._caller.ensure_started()
-        except (ReplikvError, OSError):
+        except (ReplikvError, OSError) as exc:
+            get_logger("cluster").error("the peer has failed", reason=str(exc))
             start_in_background(self._caller.ensure_started)
 
     def _for_read(self) -> replikv.Cluster:
