@@ -141,13 +141,14 @@ async def test_a_trio_cluster_is_fresh_each_time_it_is_entered(autojump_clock):
 
 @pytest.mark.slow
 def test_isolating_starting_writing_and_stopping_takes_under_50_ms():
+    """This measures CPU time, because other tests compete for the cores."""
     cluster, times = blocking.Cluster.from_env(), []
     cluster.bind("shop/", Shop())
     for _ in range(21):
-        began = time.perf_counter()
+        began = time.process_time()
         with isolated(cluster):
             cluster.store["shop/discount"] = 15
-        times.append(time.perf_counter() - began)
+        times.append(time.process_time() - began)
     assert statistics.median(times) < 0.05
 
 
