@@ -61,7 +61,7 @@ def current_role() -> Role:
 
 def is_command() -> bool:
     """Return whether this process is running a Django or Flask command, other than the development server."""
-    calls = {f"{_module(frame)}:{frame.f_code.co_name}" for frame in _main_stack()}
+    calls = _main_calls()
     if "django.core.management:execute" in calls:
         return "runserver" not in " ".join(sys.argv[1:2])
     return "flask.cli:main" in calls and "flask.cli:run_command" not in calls
@@ -80,7 +80,7 @@ def worker_owner() -> tuple[int, int] | None:
 
 
 def _read_role() -> Role:
-    calls = {f"{_module(frame)}:{frame.f_code.co_name}" for frame in _main_stack()}
+    calls = _main_calls()
 
     def runs(*prefixes: str) -> bool:
         return any(call.startswith(prefixes) for call in calls)
@@ -107,6 +107,11 @@ def _read_role() -> Role:
     if uwsgi.is_loaded():
         return Role.WORKER if not uwsgi.will_fork() else Role.LOADING if calls else Role.MASTER
     return Role.LOADING if runs(*LAUNCHERS) and runs("importlib._bootstrap") else Role.UNKNOWN
+
+
+def _main_calls() -> set[str]:
+    """Return the functions that the main thread is executing, each as ``module:function``."""
+    return {f"{_module(frame)}:{frame.f_code.co_name}" for frame in _main_stack()}
 
 
 def _gunicorn_arbiter() -> Any:

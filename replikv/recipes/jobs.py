@@ -20,7 +20,7 @@ from typing import Final, Literal, TypeAlias
 
 import trio
 
-from replikv import Cluster, ClusterClosedError, Compare, Leadership, Put, ReplikvError, Store, Transaction
+from replikv import Cluster, ClusterClosedError, Compare, Leadership, Lease, Put, ReplikvError, Store, Transaction
 from replikv.process.expiring import ExpiringEvent
 from replikv.process.logs import get_logger
 from replikv.recipes.changes import wait_changed
@@ -28,7 +28,7 @@ from replikv.recipes.job_state import JobKeys, JobState, time_of_day
 from replikv.recipes.runs import Attempt, Awaiter, Run
 from replikv.recipes.triggers import Cron, Every
 
-__all__ = ["CutOff", "Job", "JobRunner", "Missed", "record_outcome"]
+__all__ = ["CutOff", "Job", "JobRunner", "Missed", "read_state", "record_outcome"]
 
 Missed: TypeAlias = Literal["once", "all", "skip"]
 CutOff: TypeAlias = Literal["skip", "repeat"]
@@ -68,6 +68,12 @@ class Job:
     def call(self, run: Run) -> object:
         """Call the function, and return its result, which may be awaitable."""
         return self.function(run) if self.takes_run else self.function()
+
+    def claimed_run(self, state: JobState, revision: int, lease: Lease) -> Run:
+        """Return the Run for the claim that stored this state at this revision."""
+        due = datetime.datetime.fromtimestamp(state.due, datetime.UTC)
+        fence = Compare.create_revision(JobKeys(self.name).running, "==", revision)
+        return Run(self.name, due, revision, fence, ExpiringEvent(lambda: lease.remaining_s), lease)
 
     def owes_run(self, state: JobState, now: float) -> bool:
         """Return whether the last run has to be started again."""
@@ -147,8 +153,7 @@ class JobRunner:
         if keys.running in store:
             await wait_changed(store, keys.prefix, since=store.revision)
             return
-        state = JobState.of(store.local.get(keys.state))
-        revision = store.entry(keys.state).mod_revision if keys.state in store else 0
+        state, revision = read_state(store, keys)
         unchanged = [leadership.fence, Compare.mod_revision(keys.state, "==", revision)]
         if (planned := self._job.planned(state, now)) != state:
             if await store.txn(unchanged, [Put(keys.state, planned.stored())]) and state.outcome == "running":
@@ -171,10 +176,7 @@ class JobRunner:
             claim = await self._store.txn(unchanged, [Put(keys.state, running), Put(keys.running, attempt.id, lease)])
         await trio.lowlevel.checkpoint_if_cancelled()
         if claim:
-            due = datetime.datetime.fromtimestamp(state.due, datetime.UTC)
-            fence = Compare.create_revision(keys.running, "==", claim.revision)
-            lost = ExpiringEvent(lambda: lease.remaining_s)
-            await attempt.call(Run(job.name, due, claim.revision, fence, lost, lease), self._awaiter())
+            await attempt.call(job.claimed_run(state, claim.revision, lease), self._awaiter())
         await self._end_run()
         if attempt.outcome == "cut off":  # avoid a busy loop if the job aborts on every run
             await trio.sleep(RETRY_S)
@@ -191,6 +193,12 @@ class JobRunner:
         self._attempt = None
         if attempt.outcome == "cut off":
             self._log.warning("a run was cut off", on=self._node)
+
+
+def read_state(store: Store, keys: JobKeys) -> tuple[JobState, int]:
+    """Return a job's state in the local replica, and the revision for a claim to compare (0 if the job is new)."""
+    revision = store.entry(keys.state).mod_revision if keys.state in store else 0
+    return JobState.of(store.local.get(keys.state)), revision
 
 
 async def record_outcome(store: Store, keys: JobKeys, attempt: Attempt) -> None:

@@ -13,10 +13,9 @@ import threading
 from collections.abc import AsyncGenerator
 
 from replikv import Cluster, ClusterClosedError, Compare, Lease, Put, ReplikvError
-from replikv.process.expiring import ExpiringEvent
 from replikv.recipes.changes import wait_changed
-from replikv.recipes.job_state import JobKeys, JobState, time_of_day
-from replikv.recipes.jobs import Job, record_outcome
+from replikv.recipes.job_state import JobKeys, time_of_day
+from replikv.recipes.jobs import Job, read_state, record_outcome
 from replikv.recipes.runs import Attempt, Run
 
 __all__ = ["claim_run", "is_open", "unfenced_run"]
@@ -58,8 +57,8 @@ async def _claim(job: Job, cluster: Cluster, attempt: Attempt, lease: Lease) -> 
         if keys.running in store:
             await wait_changed(store, keys.prefix, since=store.revision)
             continue
-        now, revision = time_of_day(), store.entry(keys.state).mod_revision if keys.state in store else 0
-        state = JobState.of(store.local.get(keys.state))
+        now = time_of_day()
+        state, revision = read_state(store, keys)
         if not state.when:  # the job is new, and its first scheduled run needs a due time that differs from this one's
             state = job.planned(state, now + 0.001)
         if state.outcome == "running":  # but its ``running`` key is gone
@@ -68,6 +67,4 @@ async def _claim(job: Job, cluster: Cluster, attempt: Attempt, lease: Lease) -> 
             state = dataclasses.replace(state, due=now)
         puts = [Put(keys.state, state.running(attempt.id, node, now)), Put(keys.running, attempt.id, lease)]
         if claim := await store.txn([Compare.mod_revision(keys.state, "==", revision)], puts):
-            due = datetime.datetime.fromtimestamp(state.due, datetime.UTC)
-            fence = Compare.create_revision(keys.running, "==", claim.revision)
-            return Run(job.name, due, claim.revision, fence, ExpiringEvent(lambda: lease.remaining_s), lease)
+            return job.claimed_run(state, claim.revision, lease)
