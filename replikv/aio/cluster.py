@@ -267,9 +267,10 @@ class Cluster(ClusterBase):
         """Return a message for each problem this peer has detected, most important first, or an empty list.
 
         The findings explain why there is no leader or quorum, and report lagging members, clock jumps, stuck snapshots,
-        and disks that are full or nearly full. Transient conditions are not reported: a startup or election that takes
-        a few seconds, or a member that has been unreachable for less than ``settings.voter_replace_after_s``, as during
-        a restart. During a slow startup, the findings say what the peer is waiting for.
+        disks that are full or nearly full, and jobs that have failed or are behind schedule. Transient conditions are
+        not reported: a startup or election that takes a few seconds, or a member that has been unreachable for less
+        than ``settings.voter_replace_after_s``, as during a restart. During a slow startup, the findings say what the
+        peer is waiting for.
 
         Can be called from any thread as soon as startup has begun. Outside the peer's own thread, it also reports when
         the peer's event loop is blocked.

@@ -15,7 +15,7 @@ from replikv.aio.cluster import Cluster
 from replikv.aio.scheduling import ScheduleBase
 from replikv.aio.store import Claim, Store
 from replikv.recipes import DeadItem, Endpoint, Leader, NoEndpointError, Passage, QueueStatistics, Run
-from replikv.recipes.jobs import CutOff, Missed
+from replikv.recipes.jobs.job import CutOff, Missed
 from replikv.recipes.schedule import JobFunction
 
 __all__ = [
@@ -845,8 +845,8 @@ class Schedule(ScheduleBase):
 
     Declare the same jobs in every process, either before or after the cluster starts. A job function takes either no
     arguments or a :class:`Run`. Async functions run in the application's event loop, and regular functions run in a
-    separate thread. If a job raises an exception, the error is logged, and the next run takes place as scheduled. See
-    docs/jobs.md.
+    separate thread. A job that fails is logged and reported by :meth:`Cluster.doctor`, and its next run takes place as
+    scheduled. See docs/jobs.md.
 
     Args:
         cluster: The cluster, which does not have to be running yet.
@@ -880,6 +880,9 @@ class Schedule(ScheduleBase):
         name: str | None = None,
         missed: Missed = "once",
         cut_off: CutOff = "skip",
+        timeout_s: float | None = None,
+        retries: int = 0,
+        grace_s: float | None = None,
     ) -> Callable[[JobFunction], JobFunction]:
         """Return a decorator that runs a function at a fixed interval.
 
@@ -894,13 +897,29 @@ class Schedule(ScheduleBase):
             missed: What to do about runs that could not start on time. ``"once"`` performs a single run in place of all
                 of them, ``"all"`` performs each one, and ``"skip"`` drops any run that is more than a minute late.
             cut_off: What to do about a run that was aborted because its process stopped, died or lost its lease.
-                ``"repeat"`` starts the run again, and ``"skip"`` does not.
+                ``"repeat"`` starts the run again, with backoff and up to a limit, and ``"skip"`` does not.
+            timeout_s: How many seconds a run may take. After that, the run is aborted: ``run.fence`` fails and
+                ``run.lost`` is set. The next run may start once the function has stopped, or else after the schedule's
+                ``ttl_s``. By default, there is no limit.
+            retries: How many more times to try a run that raises an exception or times out. The delay starts at about a
+                second and doubles each time.
+            grace_s: How many seconds a shutdown waits for a run in progress before aborting it. Defaults to
+                ``settings.shutdown_timeout_s``.
 
         Raises:
             ConfigurationError: An argument is invalid, or the function cannot be used as a job.
         """
         return self._for_read().every(
-            days=days, hours=hours, minutes=minutes, seconds=seconds, name=name, missed=missed, cut_off=cut_off
+            days=days,
+            hours=hours,
+            minutes=minutes,
+            seconds=seconds,
+            name=name,
+            missed=missed,
+            cut_off=cut_off,
+            timeout_s=timeout_s,
+            retries=retries,
+            grace_s=grace_s,
         )
 
     def cron(
@@ -911,6 +930,9 @@ class Schedule(ScheduleBase):
         name: str | None = None,
         missed: Missed = "once",
         cut_off: CutOff = "skip",
+        timeout_s: float | None = None,
+        retries: int = 0,
+        grace_s: float | None = None,
     ) -> Callable[[JobFunction], JobFunction]:
         """Return a decorator that runs a function on a cron schedule. Requires the ``replikv[cron]`` extra.
 
@@ -920,8 +942,20 @@ class Schedule(ScheduleBase):
             name: The job's cluster-wide name. Defaults to the function's name.
             missed: What to do about runs that could not start on time. See :meth:`every`.
             cut_off: What to do about a run that was aborted. See :meth:`every`.
+            timeout_s: How many seconds a run may take. See :meth:`every`.
+            retries: How many more times to try a run that raises an exception or times out. See :meth:`every`.
+            grace_s: How many seconds a shutdown waits for a run in progress. See :meth:`every`.
 
         Raises:
             ConfigurationError: An argument is invalid, or the function cannot be used as a job.
         """
-        return self._for_read().cron(line, zone=zone, name=name, missed=missed, cut_off=cut_off)
+        return self._for_read().cron(
+            line,
+            zone=zone,
+            name=name,
+            missed=missed,
+            cut_off=cut_off,
+            timeout_s=timeout_s,
+            retries=retries,
+            grace_s=grace_s,
+        )

@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 from replikv import recipes
 from replikv.aio.base import Wrapper
-from replikv.process.results import capture
-from replikv.recipes.jobs import Job
-from replikv.recipes.manual_runs import claim_run, is_open, unfenced_run
-from replikv.recipes.runs import Awaiter, Run
+from replikv.recipes.jobs.attempts import Awaiter
+from replikv.recipes.jobs.job import Job
+from replikv.recipes.jobs.manual import claim_run, is_open, traced, unfenced_run
+from replikv.recipes.jobs.threads import call_in_new_thread
+from replikv.recipes.runs import Run
 
 if TYPE_CHECKING:
     from replikv.aio.cluster import Cluster
@@ -37,8 +38,8 @@ class ScheduleBase(Wrapper[recipes.Schedule]):
     async def stop(self) -> None:
         """Stop running jobs in this process until the next :meth:`start`. Other processes take them over.
 
-        Runs in progress are cancelled, and this call waits for them. For a regular function, ``run.lost`` is set, and
-        the wait is limited to ``settings.shutdown_timeout_s``. If this call is cancelled, the jobs still stop.
+        This call waits for the runs in progress, as a shutdown does: each gets its job's grace period to finish, and is
+        then aborted. If this call is cancelled, the jobs still stop.
         """
         self._wrapped._switch.turn(on=False)
         if is_open(self._wrapped._cluster):
@@ -58,6 +59,7 @@ class ScheduleBase(Wrapper[recipes.Schedule]):
         Raises:
             ConfigurationError: This schedule has no job with that name.
             LeaseExpiredError: The run lost its lease, so another run may have started.
+            TimeoutError: The run exceeded the job's ``timeout_s``. The job's ``retries`` do not apply to this call.
         """
         schedule = self._wrapped
         job = schedule._job(name)
@@ -70,16 +72,18 @@ class ScheduleBase(Wrapper[recipes.Schedule]):
 
 
 async def _call(job: Job, run: Run) -> Any:
-    if job.is_async:
-        result = job.call(run)
-    else:
-        # A future cannot carry every exception: with StopIteration, it would never finish.
-        thread = asyncio.ensure_future(asyncio.to_thread(capture, job.call, run))
-        try:
-            outcome = await asyncio.shield(thread)
-        except asyncio.CancelledError:
-            run.lost.set()
-            await asyncio.wait([thread])  # no other run may start while the function is running
-            raise
-        result = outcome.unwrap()
-    return await result if inspect.isawaitable(result) else result
+    with traced(job, run):
+        result = job.call(run) if job.is_async else await _call_in_thread(job, run)
+        return await result if inspect.isawaitable(result) else result
+
+
+async def _call_in_thread(job: Job, run: Run) -> object:
+    # The result is captured, because a future cannot carry every exception: with StopIteration, it would never finish.
+    thread = asyncio.ensure_future(asyncio.to_thread(call_in_new_thread, job.name, lambda: job.call(run)))
+    try:
+        outcome = await asyncio.shield(thread)
+    except asyncio.CancelledError:
+        run.lost.set()
+        await asyncio.wait([thread])  # no other run may start while the function is running
+        raise
+    return outcome.unwrap()

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 from replikv import recipes
 from replikv.blocking.base import Wrapper
-from replikv.recipes.jobs import Job
-from replikv.recipes.manual_runs import claim_run, is_open, unfenced_run
-from replikv.recipes.runs import Run, finish_by_clock
+from replikv.recipes.jobs.job import Job
+from replikv.recipes.jobs.manual import claim_run, finish_by_clock, is_open, traced, unfenced_run
+from replikv.recipes.runs import Run
 
 if TYPE_CHECKING:
     from replikv.blocking.cluster import Cluster
@@ -32,8 +32,8 @@ class ScheduleBase(Wrapper[recipes.Schedule]):
     def stop(self, *, timeout_s: float | None = None) -> None:
         """Stop running jobs in this process until the next :meth:`start`. Other processes take them over.
 
-        Runs in progress are told to stop through ``run.lost``, and this call waits for them for at most
-        ``settings.shutdown_timeout_s``.
+        This call waits for the runs in progress, as a shutdown does: each gets its job's grace period to finish, and is
+        then told to stop through ``run.lost``.
 
         Args:
             timeout_s: The maximum number of seconds to wait before raising TimeoutError. The jobs stop regardless.
@@ -54,6 +54,7 @@ class ScheduleBase(Wrapper[recipes.Schedule]):
         Raises:
             ConfigurationError: This schedule has no job with that name.
             LeaseExpiredError: The run lost its lease, so another run may have started.
+            TimeoutError: The run exceeded the job's ``timeout_s``. The job's ``retries`` do not apply to this call.
         """
         schedule = self._wrapped
         job = schedule._job(name)
@@ -70,5 +71,11 @@ class ScheduleBase(Wrapper[recipes.Schedule]):
 
 
 def _call(job: Job, run: Run) -> Any:
-    result = job.call(run)
-    return asyncio.run(finish_by_clock(run, result)) if inspect.isawaitable(result) else result
+    try:
+        with traced(job, run):
+            result = job.call(run)
+            return asyncio.run(finish_by_clock(run, result)) if inspect.isawaitable(result) else result
+    except asyncio.CancelledError:
+        if run.remaining_s:
+            raise
+        return None  # the enclosing block raises the reason for the cancellation

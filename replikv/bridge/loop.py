@@ -20,7 +20,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, Protocol, TypeVar, cast
 
 import trio
@@ -30,7 +30,7 @@ from replikv.bridge.switching import LATE_S, SwitchIntervalTuner
 from replikv.errors import ClusterClosedError, ConfigurationError, OutcomeUnknownError, ReplikvError, UnavailableError
 from replikv.peer.snapshots.continuous import ContinuousBackup
 from replikv.process import uwsgi
-from replikv.process.exits import call_at_exit
+from replikv.process.exits import call_at_exit, call_before_thread_pools_close
 from replikv.process.forked import forked_error
 from replikv.process.forks import register_at_fork
 from replikv.process.results import Result, Returned, capture, resume
@@ -113,6 +113,17 @@ class _SyncCall(Call):
             self.ended.release()
 
 
+class _AwaitedCall(Call):
+    """A call whose result does not matter. The ``ended`` event is set when it has finished."""
+
+    def __init__(self, function: Callable[[], Awaitable[None]]) -> None:
+        super().__init__(function, (), NO_ARGUMENTS, math.inf)
+        self.ended = threading.Event()
+
+    def answer(self, value: Any, error: BaseException | None) -> None:  # noqa: ARG002
+        self.ended.set()
+
+
 class PeerLoop:
     """A trio loop in a dedicated thread. It exits when its last user releases it."""
 
@@ -136,6 +147,8 @@ class PeerLoop:
         self._unregister_at_exit: Callable[[], object] = lambda: None
         self.exiting = False
         """Whether the process is exiting, in which case context managers exit without waiting for their bodies."""
+        self.before_exit: dict[object, Callable[[], Awaitable[None]]] = {}
+        """The functions to await when the process exits, while the loop still serves calls. Each must be bounded."""
         self.awaited_bodies: set[trio.Event] = set()
         """An event for each ``with`` body that is still running after its context manager was cancelled.
 
@@ -170,6 +183,7 @@ class PeerLoop:
             if loop is None:
                 loop = cls._shared = cls()
                 loop._unregister_at_exit = call_at_exit(loop._exit)
+                call_before_thread_pools_close(_prepare_shared_loop_for_exit)
             loop._users.add(user)
             return loop
 
@@ -195,12 +209,29 @@ class PeerLoop:
         Otherwise Python would kill the thread at an arbitrary point, possibly while it holds a lock. Peers of clusters
         that were never closed still shut down gracefully.
         """
+        with contextlib.suppress(KeyboardInterrupt):  # Ctrl-C cuts the wait short
+            self._prepare_exit()
         self.exiting = True
         self.call_soon(self.nursery.cancel_scope.cancel)
         self.call_soon(self._leave_bodies)
         self._thread.join(EXIT_TIMEOUT_S)
         while ContinuousBackup.finishing and self._thread.is_alive():  # each backup step has its own timeout
             self._thread.join(POLL_INTERVAL_S)
+
+    def _prepare_exit(self) -> None:
+        """Run the functions in ``before_exit``, and wait for them unless the loop is stalled."""
+
+        async def run_all() -> None:
+            async with trio.open_nursery() as nursery:
+                for function in self.before_exit.values():
+                    nursery.start_soon(function)
+
+        if self.before_exit and not self._ended:
+            call = _AwaitedCall(run_all)
+            self.submit(call)
+            while not call.ended.wait(POLL_INTERVAL_S) and not self._ended:
+                if self.stall_detector.late_s > EXIT_TIMEOUT_S:
+                    return
 
     def _leave_bodies(self) -> None:
         for left in self.awaited_bodies:
@@ -463,6 +494,11 @@ def _check_select() -> None:
             "a cluster cannot run in this process: gevent or eventlet has patched parts of Python's standard library;"
             " use a server with real threads, such as gunicorn with --worker-class gthread"
         )
+
+
+def _prepare_shared_loop_for_exit() -> None:
+    if (loop := PeerLoop._shared) is not None:
+        loop._prepare_exit()
 
 
 def _forget_shared_loop() -> None:

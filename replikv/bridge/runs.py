@@ -103,6 +103,7 @@ class SharedRun:
         except BaseException as exc:  # re-raised below, unless it was caused by the peer's failure
             error = exc
         run.bodies.remove(body)
+        self._cluster._background_tasks.exits += 1
         if not run.bodies and not (self._cluster._is_isolated and run.has_opened):  # the test stops an isolated cluster
             run.scope.cancel()
             with trio.CancelScope(shield=True):
@@ -139,6 +140,7 @@ class SharedRun:
         run.peer_loop.retain(run)  # callers may stop waiting before the peer has shut down
         _runs.set((*_runs.get(), run))
         cluster, supervising = self._cluster, trio.CancelScope()
+        run.peer_loop.before_exit[run] = cluster._background_tasks.finish_jobs
         try:
             supervision = Supervision(cluster, is_inherited=self.is_inherited)
             run.peer_loop.nursery.start_soon(self._supervise, run, supervision, supervising)
@@ -155,6 +157,7 @@ class SharedRun:
                 body.cancel()
         finally:
             supervising.cancel()
+            del run.peer_loop.before_exit[run]
             _runs.set(tuple(other for other in _runs.get() if other is not run))
             run.peer_loop.release(run)
             run.opened_or_ended.set()

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from typing import Literal
+from typing import Literal, TypeAlias
 
 import trio
 
@@ -15,6 +15,8 @@ from replikv.process.loop_thread import LoopThread
 from replikv.process.switch import Switch
 
 __all__ = ["BackgroundTasks"]
+
+Hold: TypeAlias = Literal["disabled", "connected", "command", "supervisor", "stopping"]
 
 
 class BackgroundTasks:
@@ -29,6 +31,10 @@ class BackgroundTasks:
         # Jobs run only while there is no reason to hold them back.
         self._holds: set[str] = set()
         self._jobs = Switch(on=True)
+        # An event for each run of a job that is in progress, which is set when the run has finished or been aborted.
+        self._runs: dict[trio.Event, None] = {}
+        self.exits = 0
+        """How often the application has exited the cluster or stopped it. A job can be redeclared after each exit."""
 
     def add(self, name: str, function: Callable[[], Awaitable[object]], *, is_job: bool) -> None:
         """Implement :meth:`Cluster.accompany`."""
@@ -39,7 +45,33 @@ class BackgroundTasks:
         with contextlib.suppress(ClusterClosedError):  # raised in a forked child that has not started the cluster yet
             self._wake()
 
-    def hold_jobs(self, reason: Literal["disabled", "connected", "command", "supervisor"], *, hold: bool) -> None:
+    def remove(self, name: str) -> None:
+        """Do not start a function again. If it is running, it continues."""
+        del self._functions[name]
+
+    def begin(self) -> None:
+        """Discard the state of the previous shutdown, or of the parent process. Call this before each start."""
+        self._runs = {}
+        self.hold_jobs("stopping", hold=False)
+
+    @contextlib.contextmanager
+    def delaying_shutdown(self) -> Iterator[None]:
+        """Keep the peer running during a job's run. Once it is cancelled, the block must exit within a bounded time."""
+        runs, finished = self._runs, trio.Event()
+        runs[finished] = None
+        try:
+            yield
+        finally:
+            del runs[finished]
+            finished.set()
+
+    async def finish_jobs(self) -> None:
+        """Start no more runs, and wait for those in progress. This is the first step of a graceful shutdown."""
+        self.hold_jobs("stopping", hold=True)
+        while self._runs:
+            await next(iter(self._runs)).wait()
+
+    def hold_jobs(self, reason: Hold, *, hold: bool) -> None:
         """Add or remove a reason not to run jobs in this process. Thread-safe."""
         (self._holds.add if hold else self._holds.discard)(reason)
         while self._jobs.is_on != (may_run := not self._holds):  # another thread may change the reasons meanwhile
@@ -50,18 +82,19 @@ class BackgroundTasks:
         """Run each function once, including functions added later, until cancelled."""
         thread, waiting = LoopThread(), trio.lowlevel.ParkingLot()
         self._wake = lambda: thread.call_soon(waiting.unpark_all)
-        started = 0
+        started: set[str] = set()
         async with trio.open_nursery() as nursery:
             while True:
-                for name in list(self._functions)[started:]:
-                    nursery.start_soon(self._run_one, name, name=name)
-                    started += 1
+                for name, function in list(self._functions.items()):
+                    if name not in started:
+                        started.add(name)
+                        nursery.start_soon(self._run_one, name, function, name=name)
                 await waiting.park()
 
     @trio.lowlevel.enable_ki_protection
-    async def _run_one(self, name: str) -> None:
+    async def _run_one(self, name: str, function: Callable[[], Awaitable[object]]) -> None:
         try:
-            await self._functions[name]()
+            await function()
         except* ClusterClosedError:
             pass
         except* Exception as group:

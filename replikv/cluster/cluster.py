@@ -17,9 +17,11 @@ from replikv.cluster.environment import arguments_from_env, can_create, has_data
 from replikv.cluster.instances import created_from_env, instances
 from replikv.cluster.runner import Runner
 from replikv.cluster.workers.reports import PeerReport, collect_reports, local_report, worker_sockets
+from replikv.control.job_status import job_findings
 from replikv.control.protocol import control_path
 from replikv.control.server import serve_control
 from replikv.errors import (
+    ClusterClosedError,
     ConfigurationError,
     EncodingError,
     UnavailableError,
@@ -406,9 +408,10 @@ class Cluster(Runner):
         """Return a message for each problem this peer has detected, most important first, or an empty list.
 
         The findings explain why there is no leader or quorum, and report lagging members, clock jumps, stuck snapshots,
-        and disks that are full or nearly full. Transient conditions are not reported: a startup or election that takes
-        a few seconds, or a member that has been unreachable for less than ``settings.voter_replace_after_s``, as during
-        a restart. During a slow startup, the findings say what the peer is waiting for.
+        disks that are full or nearly full, and jobs that have failed or are behind schedule. Transient conditions are
+        not reported: a startup or election that takes a few seconds, or a member that has been unreachable for less
+        than ``settings.voter_replace_after_s``, as during a restart. During a slow startup, the findings say what the
+        peer is waiting for.
 
         Can be called from any thread as soon as startup has begun. Outside the peer's own thread, it also reports when
         the peer's event loop is blocked.
@@ -417,7 +420,11 @@ class Cluster(Runner):
             problems = self._created_peer.monitor.doctor()
             if self._host_runner is not None and self._host_runner._created_peer is not None:
                 problems += self._host_runner._created_peer.monitor.doctor()
-            return list(dict.fromkeys(problems + self._bindings.problems()))
+            problems += self._bindings.problems()
+            if self._peer is not None:
+                with contextlib.suppress(ClusterClosedError):
+                    problems += job_findings(self.store)
+            return list(dict.fromkeys(problems))
         if self._running and not self._forked:
             return []  # the data directory is being opened
         raise self._closed_error()

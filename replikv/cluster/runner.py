@@ -33,6 +33,7 @@ from replikv.cluster.workers.slots import (
     is_taken_over,
 )
 from replikv.cluster.workers.waiting import start_worker
+from replikv.control.job_status import log_stuck_jobs
 from replikv.control.project import LOCAL_NODE_DIR, STATE_DIR
 from replikv.control.protocol import control_path
 from replikv.errors import (
@@ -166,7 +167,7 @@ class Runner(ProcessLocal):
 
         Start it with ``await nursery.start(cluster.run)``, which returns at the point where an ``async with`` block
         would be entered. When stopped, the peer shuts down gracefully, shielded from cancellation for at most
-        ``settings.shutdown_timeout_s``.
+        ``settings.shutdown_timeout_s``, after any job that is running has had its grace period.
 
         If the peer fails, this raises the cause: StorageError, CorruptionError, DataDirInUseError, WrongClusterError,
         RemovedError, UpgradeRequiredError, or InternalError if the replica has diverged. It raises ConfigurationError
@@ -190,6 +191,7 @@ class Runner(ProcessLocal):
         self._startup.prepare()
         self._reset()
         self._is_connection = bool(self._connects)
+        self._background_tasks.begin()
         self._background_tasks.hold_jobs("disabled", hold=disabled)
         self._background_tasks.hold_jobs("connected", hold=self._is_connection)
         self._thread = LoopThread()
@@ -228,6 +230,7 @@ class Runner(ProcessLocal):
                 if not self._is_hosted:
                     await self._finish_shutdown()
             finally:
+                self._background_tasks.exits += 1
                 self._opened.set()
                 self._ended.set()
 
@@ -321,6 +324,7 @@ class Runner(ProcessLocal):
             storage.close()
             raise
         self._created_peer, peer.needs_check = peer, self._bindings.may_concern
+        peer.supervisor.before_shutdown = self._background_tasks.finish_jobs
         try:
             with current_stall_detector().watched(peer.node_id):
                 await self._run_peer(peer, task_status)
@@ -358,6 +362,7 @@ class Runner(ProcessLocal):
                 if self._socket is not None:
                     await nursery.start(self._serve_control, self._socket)
                 nursery.start_soon(self._background_tasks.run)
+                nursery.start_soon(log_stuck_jobs, self._store, peer.node_id, lambda: peer.monitor.is_leader)
                 self._opened.set()
                 task_status.started()
         except BaseExceptionGroup as group:
@@ -419,6 +424,7 @@ class Runner(ProcessLocal):
         if task not in self._blocks:
             raise RuntimeError("this task has not entered the cluster; with trio, the task that enters it must exit it")
         block = self._blocks[task].pop()
+        self._background_tasks.exits += 1
         if not self._blocks[task]:
             del self._blocks[task]
         return block is not None and await block.leave(kind, error, traceback)

@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 
 import trio
 
+from replikv.control.job_state import CANDIDATES
 from replikv.machine.json_values import to_json
 from replikv.machine.record import Record, unpack_record
 from replikv.machine.values import decode_value
@@ -81,7 +82,7 @@ async def holders(store: Store) -> list[dict[str, Any]]:
     found = []
     for kind, prefix in KINDS.items():
         queues: dict[str, list[tuple[int, str, Any]]] = {}
-        for key, record in _first(records(store, prefix), CONTENDERS_MAX):
+        for key, record in _contenders(store, prefix):
             name, _, contender = key.removeprefix(prefix).rpartition("/")
             value, created, _, _, lease = unpack_record(record)
             if name and lease and value is not None:
@@ -100,6 +101,16 @@ async def holders(store: Store) -> list[dict[str, Any]]:
                 }
             )
     return found
+
+
+def _contenders(store: Store, prefix: str) -> Iterator[tuple[str, Record]]:
+    """Iterate over the first keys under a prefix, without the candidates for scheduled jobs, which hold nothing."""
+    key = ""
+    for key, record in _first(records(store, prefix), CONTENDERS_MAX):
+        if not (key.startswith(CANDIDATES) and "." in key.rpartition("/")[2]):
+            yield key, record
+    if key.startswith(CANDIDATES):  # there may be thousands, which must not crowd out the keys that follow them
+        yield from _first(records(store, prefix, start=f"{CANDIDATES}\U0010ffff"), CONTENDERS_MAX)
 
 
 def _first(items: Iterator[T], count: int) -> Iterator[T]:

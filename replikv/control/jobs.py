@@ -1,4 +1,4 @@
-"""Listing and controlling scheduled jobs through their keys in the map, which ``recipes/job_state.py`` describes."""
+"""Listing and controlling scheduled jobs through their keys in the map, which ``job_state.py`` describes."""
 
 from __future__ import annotations
 
@@ -7,53 +7,60 @@ from typing import Any, Final
 
 import trio
 
+from replikv.control import job_state
+from replikv.control.job_state import PREFIX, JobKeys, PastRun
+from replikv.control.job_status import JobStatus, job_names, job_statuses
 from replikv.errors import ConfigurationError
-from replikv.store.leadership import candidates
 from replikv.store.store import Store
 from replikv.store.transact import Transaction
 
-__all__ = ["describe_jobs", "steer_job"]
-
-PREFIX: Final = "_replikv/jobs/"
+__all__ = ["describe_job", "describe_jobs", "steer_job"]
 
 _ACTIONS: Final = {"run": {"asked": True}, "pause": {"paused": True}, "resume": {"paused": False, "resumed": True}}
-
-
-def _names(store: Store) -> list[str]:
-    return [key[len(PREFIX) : -len("/state")] for key in store.keys(PREFIX) if key.endswith("/state")]
 
 
 async def describe_jobs(store: Store) -> list[dict[str, Any]]:
     """Describe each job, based on the local replica."""
     found = []
-    for name in _names(store):
+    for job in job_statuses(store):
+        found.append(_described(job))
         await trio.lowlevel.checkpoint()
-        if isinstance(state := store.local.get(f"{PREFIX}{name}/state"), dict):
-            found.append(_described(store, name, state))
     return found
 
 
-def _described(store: Store, name: str, state: dict[str, Any]) -> dict[str, Any]:
-    def field(field: str, kind: type) -> Any:
-        return state[field] if type(state.get(field)) is kind else kind()
+def describe_job(store: Store, name: str) -> dict[str, Any]:
+    """Describe one job along with its recent runs, newest first. Raise ConfigurationError for an unknown job."""
+    if not isinstance(store.local.get(f"{PREFIX}{name}/state"), dict):
+        raise _unknown(store, name)
+    job = JobStatus(store, name)
+    return _described(job) | {"runs": [_described_run(run) for run in reversed(job.runs)]}
 
-    outcome, duration_s = field("outcome", str), field("duration_s", float)
-    last = {
-        "due": field("due", float),
-        "started": field("started", float),
-        "node": field("node", str),
-        "outcome": "cut off" if outcome == "running" and f"{PREFIX}{name}/running" not in store else outcome,
-        "duration_s": duration_s if duration_s >= 0 else None,
-        "error": field("error", str) or None,
-    }
+
+def _described(job: JobStatus) -> dict[str, Any]:
+    state = job.state
     return {
-        "name": name,
-        "when": field("when", str),
-        "next": None if field("paused", bool) else field("next", float),
-        "paused": field("paused", bool),
-        "asked": field("asked", bool),
-        "processes": store.count(candidates(f"job {name}")),
-        "last": last if field("run", str) else None,
+        "name": job.name,
+        "when": state.when,
+        "next": None if state.paused else state.next,
+        "retry_at": state.retry_at or None,
+        "paused": state.paused,
+        "asked": state.asked,
+        "busy": job.is_running,
+        "processes": job.processes,
+        "last": _described_run(state.last_run) if state.run else None,
+        "problems": job.problems(job_state.time_of_day()),
+    }
+
+
+def _described_run(run: PastRun) -> dict[str, Any]:
+    return {
+        "due": run.due,
+        "started": run.started,
+        "node": run.node,
+        "outcome": run.outcome,
+        "duration_s": run.duration_s if run.duration_s >= 0 else None,
+        "error": run.error or None,
+        "attempt": run.attempt,
     }
 
 
@@ -64,7 +71,7 @@ async def steer_job(store: Store, name: str, action: str) -> None:
     """
     if str(action) not in _ACTIONS:
         raise ConfigurationError(f"the job action must be run, pause or resume, not {action!r:.100}")
-    key = f"{PREFIX}{name}/state"
+    key = JobKeys(name).state
 
     def steer(tx: Transaction) -> bool:
         if not isinstance(state := tx.get(key), dict):
@@ -74,7 +81,11 @@ async def steer_job(store: Store, name: str, action: str) -> None:
         return True
 
     if not await store.transact(steer):
-        nearest = difflib.get_close_matches(str(name)[:100], _names(store), n=1, cutoff=0)
-        raise ConfigurationError(
-            f"there is no job {name!r:.100}" + "".join(f"; the closest match is {n!r}" for n in nearest)
-        )
+        raise _unknown(store, name)
+
+
+def _unknown(store: Store, name: str) -> ConfigurationError:
+    nearest = difflib.get_close_matches(str(name)[:100], job_names(store), n=1, cutoff=0)
+    return ConfigurationError(
+        f"there is no job {name!r:.100}" + "".join(f"; the closest match is {n!r}" for n in nearest)
+    )

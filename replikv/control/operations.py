@@ -21,7 +21,7 @@ from typing import Any, Final
 import trio
 
 from replikv.control.inspection import describe_record, holders, search
-from replikv.control.jobs import describe_jobs, steer_job
+from replikv.control.jobs import describe_job, describe_jobs, steer_job
 from replikv.control.served import ServedCluster
 from replikv.errors import (
     ConfigurationError,
@@ -33,7 +33,7 @@ from replikv.errors import (
 from replikv.machine.json_values import from_json, to_json
 from replikv.process.threads import run_in_thread
 from replikv.storage.filesystem import TEMPORARY_SUFFIX
-from replikv.store.bound.binding import HIDDEN
+from replikv.store.bound.secrets import HIDDEN
 from replikv.store.change import Change, Kind
 from replikv.store.contenders import Contenders
 from replikv.store.entry import Entry
@@ -217,6 +217,10 @@ class Operations:
     async def jobs(self) -> Sequence[dict[str, Any]]:
         """Return the scheduled jobs with their last and next runs, from the local replica."""
         return await describe_jobs(self._cluster.store)
+
+    async def job(self, name: str) -> dict[str, Any]:
+        """Return one scheduled job along with its recent runs, from the local replica."""
+        return describe_job(self._cluster.store, name)
 
     async def steer_job(self, name: str, action: str) -> None:
         """Apply the action "run", "pause" or "resume" to a job."""

@@ -115,6 +115,10 @@ class Supervisor:
         self.listeners: list[Callable[[], None]] = []
         self.lease_holders = LeaseHolders(lambda: self.runtime.admission.recovers_after_s())  # noqa: PLW0108  # no runtime yet
         self.shutdown_deadline = ShutdownDeadline(settings.shutdown_timeout_s)
+        self.before_shutdown: Callable[[], Awaitable[None]] | None = None
+        """Awaited at the start of a graceful shutdown, while the peer still serves all requests. Must be bounded."""
+        self.is_leaving = False
+        """Whether a graceful shutdown has started."""
         self.current: Runtime | None = None if storage.identity is None else self._new_runtime()
         """The current runtime, or None until the storage has an identity."""
         self._runtimes_started = 1
@@ -291,7 +295,10 @@ class Supervisor:
                 await self.driver.membership_changed.wait()
 
     async def _shut_down(self) -> None:
-        """Release this process's leases and then transfer leadership, all within ``shutdown_timeout_s``."""
+        """Let jobs finish. Then release leases and transfer leadership, both within ``shutdown_timeout_s``."""
+        self.is_leaving = True
+        if self.before_shutdown is not None and self.runtime.running and not self.runtime.removed.is_set():
+            await self.before_shutdown()
         deadline, limit_s = self.shutdown_deadline.begin_peer_shutdown(), self._settings.shutdown_timeout_s
         if self.runtime.removed.is_set():
             # Let the runtime fail with RemovedError, which has to reach the application.

@@ -4,16 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import contextlib
+import functools
 import multiprocessing
 import os
 import signal
 import sys
+import threading
 from collections.abc import Callable
 from typing import Any, Final
 
 from replikv.process import uwsgi
 
-__all__ = ["call_at_exit", "hook_into_server", "reraise_at_exit", "server_is_stopping", "stop_server"]
+__all__ = [
+    "call_at_exit",
+    "call_before_thread_pools_close",
+    "hook_into_server",
+    "reraise_at_exit",
+    "server_is_stopping",
+    "stop_server",
+]
 
 _functions: Final[dict[Callable[[], object], int]] = {}
 """Maps each function to call at exit to the pid of the process that registered it."""
@@ -38,6 +48,19 @@ def call_at_exit(function: Callable[[], object]) -> Callable[[], object]:
         cancel = Finalize(None, run, exitpriority=0).cancel
     hook_into_server()
     return lambda: (_functions.pop(function, None), cancel())
+
+
+@functools.cache
+def call_before_thread_pools_close(function: Callable[[], object]) -> None:
+    """Register a function to run when a server's worker exits, while ``concurrent.futures`` still accepts work.
+
+    Python closes the thread pools before it runs ``atexit`` functions, as soon as the main thread has finished. Other
+    programs may go on in their remaining threads, so the function is not called for them.
+    """
+    import concurrent.futures.thread  # noqa: F401, PLC0415  # must register first, because the order is reversed
+
+    with contextlib.suppress(AttributeError, RuntimeError):  # this hook is private, and fails once shutdown has begun
+        threading._register_atexit(lambda: server_is_stopping() and function())  # type: ignore[attr-defined]
 
 
 def _run(function: Callable[[], object]) -> None:

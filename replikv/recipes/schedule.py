@@ -5,19 +5,26 @@ from __future__ import annotations
 import contextlib
 import difflib
 import inspect
+import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeVar
 
 import trio
 
 from replikv import Cluster, ConfigurationError
-from replikv.process.results import capture
 from replikv.process.switch import Switch
 from replikv.recipes.arguments import check_seconds
-from replikv.recipes.jobs import CutOff, Job, JobRunner, Missed
-from replikv.recipes.manual_runs import claim_run, is_open, unfenced_run
-from replikv.recipes.runs import Awaiter, Run
-from replikv.recipes.triggers import Cron, Every
+from replikv.recipes.jobs.attempts import Awaiter
+from replikv.recipes.jobs.declarations import Declarations
+from replikv.recipes.jobs.dispatcher import Dispatcher
+from replikv.recipes.jobs.job import CutOff, Job, Missed
+from replikv.recipes.jobs.manual import claim_run, is_open, traced, unfenced_run
+from replikv.recipes.jobs.origins import origin_of
+from replikv.recipes.jobs.runner import Process
+from replikv.recipes.jobs.threads import call_in_new_thread
+from replikv.recipes.jobs.triggers import Cron, Every
+from replikv.recipes.runs import Run
 
 __all__ = ["CutOff", "JobFunction", "Missed", "Schedule"]
 
@@ -36,8 +43,8 @@ class Schedule:
 
     Declare the same jobs in every process, either before or after the cluster starts. A job function takes either no
     arguments or a :class:`Run`. Async functions run in the application's event loop, and regular functions run in a
-    separate thread. If a job raises an exception, the error is logged, and the next run takes place as scheduled. See
-    docs/jobs.md.
+    separate thread. A job that fails is logged and reported by :meth:`Cluster.doctor`, and its next run takes place as
+    scheduled. See docs/jobs.md.
 
     Args:
         cluster: The cluster, which does not have to be running yet.
@@ -58,7 +65,7 @@ class Schedule:
             raise ConfigurationError(f"autostart must be True or False, not {autostart!r:.100}")
         self._cluster = cluster
         self._ttl_s = ttl_s
-        self._jobs: dict[str, Job] = {}
+        self._declarations = Declarations(cluster, self._serve)
         self._switch = Switch(on=autostart)
         # Returns the means of running an async job. The asyncio and threads APIs override this.
         self._awaiter: Callable[[], Awaiter | None] = lambda: lambda function: function()
@@ -74,8 +81,8 @@ class Schedule:
     async def stop(self) -> None:
         """Stop running jobs in this process until the next :meth:`start`. Other processes take them over.
 
-        Runs in progress are cancelled, and this call waits for them. For a regular function, ``run.lost`` is set, and
-        the wait is limited to ``settings.shutdown_timeout_s``. If this call is cancelled, the jobs still stop.
+        This call waits for the runs in progress, as a shutdown does: each gets its job's grace period to finish, and is
+        then aborted. If this call is cancelled, the jobs still stop.
         """
         self._switch.turn(on=False)
         await self._switch.wait_stopped()
@@ -94,6 +101,7 @@ class Schedule:
         Raises:
             ConfigurationError: This schedule has no job with that name.
             LeaseExpiredError: The run lost its lease, so another run may have started.
+            TimeoutError: The run exceeded the job's ``timeout_s``. The job's ``retries`` do not apply to this call.
         """
         job = self._job(name)
         async with self._cluster.connect():
@@ -103,9 +111,10 @@ class Schedule:
         return await _call(job, unfenced_run(job))
 
     def _job(self, name: object) -> Job:
-        if isinstance(name, str) and name in self._jobs:
-            return self._jobs[name]
-        nearest = difflib.get_close_matches(str(getattr(name, "__name__", name))[:100], self._jobs, n=1, cutoff=0)
+        jobs = self._declarations.jobs
+        if isinstance(name, str) and name in jobs:
+            return jobs[name]
+        nearest = difflib.get_close_matches(str(getattr(name, "__name__", name))[:100], jobs, n=1, cutoff=0)
         hint = f"; the closest name is {nearest[0]!r}" if nearest else ""
         raise ConfigurationError(f"this schedule has no job named {name!r:.100}{hint}")
 
@@ -119,6 +128,9 @@ class Schedule:
         name: str | None = None,
         missed: Missed = "once",
         cut_off: CutOff = "skip",
+        timeout_s: float | None = None,
+        retries: int = 0,
+        grace_s: float | None = None,
     ) -> Callable[[JobFunction], JobFunction]:
         """Return a decorator that runs a function at a fixed interval.
 
@@ -133,12 +145,27 @@ class Schedule:
             missed: What to do about runs that could not start on time. ``"once"`` performs a single run in place of all
                 of them, ``"all"`` performs each one, and ``"skip"`` drops any run that is more than a minute late.
             cut_off: What to do about a run that was aborted because its process stopped, died or lost its lease.
-                ``"repeat"`` starts the run again, and ``"skip"`` does not.
+                ``"repeat"`` starts the run again, with backoff and up to a limit, and ``"skip"`` does not.
+            timeout_s: How many seconds a run may take. After that, the run is aborted: ``run.fence`` fails and
+                ``run.lost`` is set. The next run may start once the function has stopped, or else after the schedule's
+                ``ttl_s``. By default, there is no limit.
+            retries: How many more times to try a run that raises an exception or times out. The delay starts at about
+                a second and doubles each time.
+            grace_s: How many seconds a shutdown waits for a run in progress before aborting it. Defaults to
+                ``settings.shutdown_timeout_s``.
 
         Raises:
             ConfigurationError: An argument is invalid, or the function cannot be used as a job.
         """
-        return self._decorator(Every(days, hours, minutes, seconds), name, missed, cut_off)
+        return self._decorator(
+            Every(days, hours, minutes, seconds),
+            name,
+            missed,
+            cut_off,
+            timeout_s=timeout_s,
+            retries=retries,
+            grace_s=grace_s,
+        )
 
     def cron(
         self,
@@ -148,6 +175,9 @@ class Schedule:
         name: str | None = None,
         missed: Missed = "once",
         cut_off: CutOff = "skip",
+        timeout_s: float | None = None,
+        retries: int = 0,
+        grace_s: float | None = None,
     ) -> Callable[[JobFunction], JobFunction]:
         """Return a decorator that runs a function on a cron schedule. Requires the ``replikv[cron]`` extra.
 
@@ -157,19 +187,38 @@ class Schedule:
             name: The job's cluster-wide name. Defaults to the function's name.
             missed: What to do about runs that could not start on time. See :meth:`every`.
             cut_off: What to do about a run that was aborted. See :meth:`every`.
+            timeout_s: How many seconds a run may take. See :meth:`every`.
+            retries: How many more times to try a run that raises an exception or times out. See :meth:`every`.
+            grace_s: How many seconds a shutdown waits for a run in progress. See :meth:`every`.
 
         Raises:
             ConfigurationError: An argument is invalid, or the function cannot be used as a job.
         """
-        return self._decorator(Cron(line, zone), name, missed, cut_off)
+        return self._decorator(
+            Cron(line, zone), name, missed, cut_off, timeout_s=timeout_s, retries=retries, grace_s=grace_s
+        )
 
     def _decorator(
-        self, trigger: Every | Cron, name: str | None, missed: Missed, cut_off: CutOff
+        self,
+        trigger: Every | Cron,
+        name: str | None,
+        missed: Missed,
+        cut_off: CutOff,
+        *,
+        timeout_s: float | None,
+        retries: int,
+        grace_s: float | None,
     ) -> Callable[[JobFunction], JobFunction]:
         if missed not in ("once", "all", "skip"):
             raise ConfigurationError(f"missed must be 'once', 'all' or 'skip', not {missed!r:.100}")
         if cut_off not in ("skip", "repeat"):
             raise ConfigurationError(f"cut_off must be 'skip' or 'repeat', not {cut_off!r:.100}")
+        if timeout_s is not None:
+            check_seconds("timeout_s", timeout_s)
+        if type(retries) is not int or retries < 0:
+            raise ConfigurationError(f"retries must be an int of at least 0, not {retries!r:.100}")
+        if grace_s is not None:
+            check_seconds("grace_s", grace_s, or_zero=True)
 
         def declare(function: JobFunction) -> JobFunction:
             job_name = getattr(function, "__name__", None) if name is None else name
@@ -177,15 +226,36 @@ class Schedule:
                 raise ConfigurationError(
                     f"a job needs a name= of 1 to 200 characters without '/', not {job_name!r:.100}"
                 )
-            job = Job(str.__str__(job_name), function, _takes_run(function), trigger, missed, cut_off)
-            self._cluster.accompany(f"job {job.name!r}", lambda: self._serve(job), is_job=True)
-            self._jobs[job.name] = job
+            job = Job(
+                name=str.__str__(job_name),
+                function=function,
+                takes_run=_takes_run(function),
+                trigger=trigger,
+                missed=missed,
+                cut_off=cut_off,
+                timeout_s=math.inf if timeout_s is None else timeout_s,
+                retries=retries,
+                grace_s=self._cluster._settings.shutdown_timeout_s if grace_s is None else grace_s,
+                origin=origin_of(function) if name is None else None,
+                redact=self._cluster._bindings.redact,
+            )
+            self._declarations.add(job)
             return function
 
         return declare
 
-    async def _serve(self, job: Job) -> None:
-        await self._switch.run_while_on(lambda: JobRunner(job, self._cluster, self._awaiter).run(self._ttl_s))
+    async def _serve(self) -> None:
+        cluster, declarations = self._cluster, self._declarations
+        async with trio.open_nursery() as nursery:
+            node_id = cluster.status().node_id
+            process = Process(cluster, node_id, self._ttl_s, self._awaiter, nursery, declarations.abandoned)
+
+            async def dispatch() -> None:
+                dispatcher = Dispatcher(declarations.jobs, process)
+                declarations.on_change = dispatcher.declared
+                await dispatcher.run()
+
+            await self._switch.run_while_on(dispatch)
 
 
 def _takes_run(function: object) -> bool:
@@ -206,16 +276,17 @@ def _takes_run(function: object) -> bool:
 
 async def _call(job: Job, run: Run) -> Any:
     """Call the job's function on behalf of ``run_now``."""
-    if job.is_async:
-        result = job.call(run)
-    else:
-        async with trio.open_nursery() as nursery:
-            finished = trio.Event()
-            nursery.start_soon(_signal_cancellation, run, finished)
-            outcome = await trio.to_thread.run_sync(capture, job.call, run)
-            finished.set()
-        result = outcome.unwrap()
-    return await result if inspect.isawaitable(result) else result
+    with traced(job, run):
+        if job.is_async:
+            result = job.call(run)
+        else:
+            async with trio.open_nursery() as nursery:
+                finished = trio.Event()
+                nursery.start_soon(_signal_cancellation, run, finished)
+                outcome = await trio.to_thread.run_sync(call_in_new_thread, job.name, partial(job.call, run))
+                finished.set()
+            result = outcome.unwrap()
+        return await result if inspect.isawaitable(result) else result
 
 
 async def _signal_cancellation(run: Run, finished: trio.Event) -> None:

@@ -187,6 +187,16 @@ class Lease(ProcessLocal):
         finally:
             self._replicator.lease_holders.remove(self.id)
 
+    def _abandon(self) -> None:
+        """Leave the lease to expire, because a thread that relies on it cannot be stopped.
+
+        Neither the block's exit nor the next process in this data directory revokes it, and shutdown does not wait.
+        """
+        self._ended = True
+        self._keep_alive_scope.cancel()
+        self._replicator.lease_revoked(self.id)
+        self._replicator.lease_holders.remove(self.id)
+
     def cleanup(self) -> trio.CancelScope:
         """Return a shielded cancel scope for cleanup calls that must run even if the body was cancelled.
 

@@ -168,10 +168,13 @@ def test_recipes_import_only_public_names(module: str) -> None:
         "replikv.process.expiring",
         "replikv.process.expiring.ExpiringEvent",
         "replikv.process.results",
+        "replikv.process.results.Result",
         "replikv.process.results.capture",
         "replikv.process.switch",
         "replikv.process.switch.Switch",
     }
+    if module.startswith("recipes/jobs/"):  # the format of their keys is shared with doctor() and the CLI
+        own = {name for name in own if not f"{name}.".startswith("replikv.control.job_state.")} - {"replikv.control"}
     assert set() == {name for name in own if not name.startswith("replikv.recipes.") and name != "replikv"} - {
         f"replikv.{name}" for name in replikv.__all__
     }

@@ -15,10 +15,10 @@ from support.clusters import id_of, running
 from replikv import Cluster, ConfigurationError, Put, aio, blocking
 from replikv.aio import recipes as aio_recipes
 from replikv.blocking import recipes as blocking_recipes
+from replikv.control.job_state import JobKeys, JobState, time_of_day
 from replikv.control.jobs import describe_jobs, steer_job
 from replikv.recipes import Schedule
-from replikv.recipes.job_state import JobKeys, JobState, time_of_day
-from replikv.recipes.triggers import Cron
+from replikv.recipes.jobs.triggers import Cron
 
 
 class Work:
@@ -275,7 +275,7 @@ def test_jobs_on_threads():
     cluster, seen = blocking.Cluster("a", settings=blocking.Settings(shutdown_timeout_s=60)), queue.Queue()
     schedule = blocking_recipes.Schedule(cluster, ttl_s=60)
 
-    @schedule.every(hours=1)
+    @schedule.every(hours=1, grace_s=0)
     def plain(run):
         seen.put("begun")
         run.lost.wait()
@@ -283,7 +283,7 @@ def test_jobs_on_threads():
 
     with cluster:
 
-        @schedule.every(hours=1)
+        @schedule.every(hours=1, grace_s=0)
         async def waiting():
             seen.put("begun")
             try:
@@ -330,10 +330,10 @@ async def test_a_plain_job_that_raises_a_cancellation_ends_nothing():
 
 
 @pytest.mark.parametrize(
-    ("days", "missed", "dues"), [(365, "once", [0, 2]), (365, "skip", [0, 2]), (365, "all", []), (1, "once", [])]
+    ("days", "missed", "dues"), [(365, "once", [0, 2]), (365, "skip", [0, 2]), (365, "all", []), (1, "once", [0, 2])]
 )
 async def test_a_job_goes_on_after_a_clock_was_far_ahead(days, missed, dues, autojump_clock):
-    """The plan of a clock that is up to a day ahead holds, so that no run begins twice."""
+    """With ``missed="all"``, the runs up to that time have been made, so the plan holds."""
     async with Cluster("a") as cluster:
         then = time_of_day() + days * 86_400
         await cluster.store.put(JobKeys("work").state, JobState("every 2 s", then + 2, due=then).stored())

@@ -42,6 +42,7 @@ class Monitor:
         if (
             not self._access.is_open
             or not self._supervisor.caught_up
+            or self._supervisor.is_leaving
             or self._supervisor.shutdown_deadline.peer_is_stopping
         ):
             return False

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import re
-from collections.abc import Iterator, Mapping
+from collections import deque
+from collections.abc import Mapping
 from typing import Any, Final, TypeAlias
 
 from replikv.errors import ConfigurationError, SchemaError
@@ -19,15 +19,13 @@ from replikv.machine.values import decode_value
 from replikv.store.bound.conversion import interpretations
 from replikv.store.bound.fields import InvalidValueError, fields_of, is_secret, library_of
 from replikv.store.bound.objects import update_in_place
+from replikv.store.bound.secrets import HIDDEN, quotes, texts_of
 from replikv.store.bound.templates import template_of
 
-__all__ = ["HIDDEN", "LAST_VALID_PREFIX", "Binding", "EffectiveValues", "Values"]
+__all__ = ["LAST_VALID_PREFIX", "Binding", "EffectiveValues", "Values"]
 
 Values: TypeAlias = Mapping[str, bytes | None]
 """Maps each key to its encoded value, or to None if the key is absent."""
-
-HIDDEN: Final = "**********"
-"""The placeholder displayed instead of a secret, as in pydantic."""
 
 LAST_VALID_PREFIX: Final = "_replikv/last-right/"
 """The key prefix for saved copies. While a key holds an invalid value, a copy of its last valid value is kept under
@@ -38,8 +36,8 @@ VERSIONS_MAX: Final = 32
 
 REASON_CHARACTERS_MAX: Final = 300
 
-SHORT_CHARACTERS_MAX: Final = 3
-"""The maximum length of a "short" secret. Such secrets are likely to appear inside other words or numbers by chance."""
+FORMER_SECRETS_MAX: Final = 64
+"""How many replaced secrets are remembered for redaction. A connection pool may still be using an old password."""
 
 
 class Binding:
@@ -77,6 +75,7 @@ class Binding:
             ) from None
         # The object built from the map's values, and the one that was last copied into the application's object.
         self._made = self._shown = self._template.original
+        self._former_secrets: deque[object] = deque(maxlen=FORMER_SECRETS_MAX)
         # The values that tests have overridden, outermost first.
         self._overrides: list[dict[str, Any]] = []
 
@@ -142,7 +141,7 @@ class Binding:
         """Return the validator's error message, or a generic message if the original contains a secret."""
         secrets = [*self.secrets.values(), *(plain.get(key) for key in self.secrets)]
         with contextlib.suppress(RecursionError):
-            if not any(_quotes(reason, text) for text in _texts(secrets)):
+            if not any(quotes(reason, text) for text in texts_of(secrets)):
                 return reason[:REASON_CHARACTERS_MAX]
         return f"{self.name} rejected the value; the reason is hidden because it may contain a secret"
 
@@ -186,30 +185,20 @@ class Binding:
                 value = HIDDEN if self.prefix + key in self.secrets else values.get(key)
                 raise SchemaError(f"{field or ', '.join(values)}: {reason}", key, field, value) from None
         if made is not self._shown:
+            before = self._current_secrets()
             update_in_place(self.settings, made, self._shown)
             self._shown = made
+            for old, new in zip(before, self._current_secrets(), strict=True):
+                with contextlib.suppress(Exception):  # comparisons run the application's code
+                    if old is not new and old != new:
+                        self._former_secrets.append(old)
 
+    def _current_secrets(self) -> list[object]:
+        return [self.value_at(self.paths[key]) for key in self.secrets]
 
-def _quotes(reason: str, secret: str) -> bool:
-    if len(secret) <= SHORT_CHARACTERS_MAX and secret.isascii() and (secret.isdigit() or secret.isalpha()):
-        return secret in re.findall("[0-9]+|[A-Za-z]+", reason) or ("\\" in reason and secret in reason)
-    return bool(secret) and (secret in reason or repr(secret)[1:-1] in reason)
-
-
-def _texts(value: Any) -> Iterator[str]:
-    if hasattr(value, "get_secret_value"):
-        value = value.get_secret_value()
-    if isinstance(value, str):
-        yield value.strip()
-        *_, value = interpretations(value)
-    if isinstance(value, dict | list | tuple | set):
-        for item in value.values() if isinstance(value, dict) else value:
-            yield from _texts(item)
-    elif isinstance(value, bytes):
-        yield repr(value)[2:-1]
-    elif isinstance(value, str | int | float):
-        with contextlib.suppress(ValueError):  # str() rejects an int with thousands of digits
-            yield str(value)
+    def known_secrets(self) -> list[object]:
+        """Return the original, recent and current values of the secret fields. Thread-safe."""
+        return [*self.secrets.values(), *self._current_secrets(), *self._former_secrets.copy()]
 
 
 class EffectiveValues:

@@ -19,6 +19,7 @@ from replikv.process.logs import get_logger
 from replikv.process.loop_thread import LoopThread
 from replikv.store.bound.binding import LAST_VALID_PREFIX, Binding, EffectiveValues, Values
 from replikv.store.bound.copies import LastValidCopies
+from replikv.store.bound.secrets import redact
 from replikv.store.bound.writes import writes_of
 from replikv.store.replicator import Propose, Replicator
 
@@ -136,6 +137,10 @@ class Bindings:
             key.replace(GATEWAY_TEXTS, "", 1).removeprefix(LAST_VALID_PREFIX) in binding.secrets
             for binding in self._all
         )
+
+    def redact(self, text: str) -> str:
+        """Return the text with the value of each secret field replaced by a placeholder. This method is thread-safe."""
+        return redact(text, [secret for binding in self for secret in binding.known_secrets()]) if text else text
 
     def describe(self) -> list[dict[str, object]]:
         """Describe each binding for the control socket."""

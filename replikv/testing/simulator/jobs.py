@@ -14,12 +14,12 @@ from typing import Final
 
 import trio
 
+from replikv.control.job_state import JobKeys, JobState, RunOutcome
 from replikv.errors import ReplikvError
 from replikv.machine.keyspace import Changes
 from replikv.machine.record import value_of
 from replikv.machine.values import decode_value
 from replikv.recipes import Run, Schedule
-from replikv.recipes.job_state import JobKeys, JobState, RunOutcome
 from replikv.recipes.schedule import CutOff, Missed
 from replikv.testing.simulator.options import SAFE_DRIFT_MAX
 from replikv.testing.simulator.oracle import Oracle

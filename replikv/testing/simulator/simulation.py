@@ -15,6 +15,7 @@ import uuid
 from collections.abc import Iterator
 from typing import Final
 
+from replikv.control import job_state
 from replikv.machine.values import decode_value
 from replikv.peer.bootstrap import seeding
 from replikv.peer.monitoring import health
@@ -22,7 +23,7 @@ from replikv.peer.requests import lease_clock
 from replikv.peer.snapshots import backup, continuous, receiving
 from replikv.process import stalls
 from replikv.process.logs import Logger
-from replikv.recipes import jobs, manual_runs, runs
+from replikv.recipes.jobs import attempts, job
 from replikv.storage import backups, generations
 from replikv.store.leadership import candidates
 from replikv.testing.linearizability import Operation, check, check_revisions
@@ -218,14 +219,13 @@ class Simulation(World):
 
         for module in (backup, continuous, generations):
             patch.set(module, "datetime", types.SimpleNamespace(now=now, strptime=datetime.datetime.strptime))
-        for module in (backups, continuous, runs):
+        for module in (backups, continuous, attempts):
             patch.set(module, "uuid", types.SimpleNamespace(uuid4=lambda: uuid.UUID(int=random.getrandbits(128))))
         for module in (health, seeding):
             patch.set(module, "time", types.SimpleNamespace(time=time_of_day))
         patch.set(lease_clock, "asleep_s", lambda: BaseProcess.current.host.asleep_s if BaseProcess.current else 0.0)
-        for module in (jobs, manual_runs):
-            patch.set(module, "time_of_day", time_of_day)
-        patch.set(jobs, "LATE_S", LATE_S)
+        patch.set(job_state, "time_of_day", time_of_day)
+        patch.set(job, "LATE_S", LATE_S)
 
     def recover(self) -> bool:
         """Check that the cluster fully recovers within the time limit. Return False if faults destroyed a majority."""
@@ -272,7 +272,7 @@ class Simulation(World):
         held = {
             lease for process in self.site.processes() for lease in process.cluster._open_peer().lease_holders.running
         }
-        return leases - ({int(key.rpartition("/")[2], 16) for key in keys} & held)
+        return leases - ({int(key.rpartition("/")[2][:16], 16) for key in keys} & held)
 
     def _unhealthy_reason(self, leader: ObservedNode, answered: dict[str, int], committed: int) -> str | None:
         """Return the reason why the cluster is not healthy yet, or None if it is."""

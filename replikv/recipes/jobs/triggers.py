@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import math
 import zoneinfo
 from typing import Final
 
@@ -32,13 +33,13 @@ class Every:
         parts = {"days": days, "hours": hours, "minutes": minutes, "seconds": seconds}
         for name, number in parts.items():
             check_seconds(name, number, or_zero=True)
-        self._period_s = sum(number * unit for number, unit in zip(parts.values(), _UNITS.values(), strict=True))
-        if not PERIOD_S_MIN <= self._period_s <= PERIOD_S_MAX:
+        self.period_s = sum(number * unit for number, unit in zip(parts.values(), _UNITS.values(), strict=True))
+        if not PERIOD_S_MIN <= self.period_s <= PERIOD_S_MAX:
             raise ConfigurationError(
                 "every() needs an interval between 1 millisecond and 100 years, such as every(minutes=5)"
             )
-        unit = next((name for name, length in _UNITS.items() if self._period_s % length == 0), "s")
-        self.description = f"every {self._period_s / _UNITS[unit]:.10g} {unit}"
+        unit = next((name for name, length in _UNITS.items() if self.period_s % length == 0), "s")
+        self.description = f"every {self.period_s / _UNITS[unit]:.10g} {unit}"
 
     def first(self, now: float, last: float) -> float:
         """Return this trigger's first run time.
@@ -46,14 +47,14 @@ class Every:
         ``last`` is the scheduled time of the job's most recent run under its previous trigger, or 0 if the job has
         never run.
         """
-        return max(now, last + self._period_s) if last else now
+        return max(now, last + self.period_s) if last else now
 
     def after(self, due: float, now: float) -> float:
         """Return the next run time after a run that was due at ``due`` and starts ``now``.
 
         If that run is late, the interval is measured from ``now``.
         """
-        return (due if now - due <= self._period_s / 10 else now) + self._period_s
+        return (due if now - due <= self.period_s / 10 else now) + self.period_s
 
 
 class Cron:
@@ -84,6 +85,8 @@ class Cron:
                 " minute, hour, day, month and weekday, as in '0 3 * * *'"
             ) from exc
         self.description = f"{self._line} {zone}"
+        # As in Debian's cron, only a job with a fixed time of day runs exactly once on the days when the clocks change.
+        self._has_fixed_time = not (fields[0].startswith("*") or fields[1].startswith("*"))
 
     def first(self, now: float, last: float) -> float:
         """Return this trigger's first run time. See :meth:`Every.first`."""
@@ -92,8 +95,29 @@ class Cron:
     def after(self, due: float, now: float) -> float:
         """Return the next run time after a run that was due at ``due`` and starts ``now``."""
         moment = max(due, now)
+        if not self._has_fixed_time:
+            return self._next_match(moment)
         times = self._times(self._line, datetime.datetime.fromtimestamp(moment, self._zone))
         # During the repeated hour at the end of daylight saving time, the first result may be in the past.
         while (found := next(times).timestamp()) <= moment:
             pass
+        return found
+
+    def _next_match(self, moment: float) -> float:
+        """Return the first instant after ``moment`` at which the local time matches the expression.
+
+        Given a time zone, cronsim assumes that clocks change by whole hours and on the hour, so it gets naive times.
+        """
+        start, tomorrow = (datetime.datetime.fromtimestamp(moment + days * 86_400, self._zone) for days in (0, 1))
+        # If the clocks are about to go back, local times that have already passed will occur again.
+        earliest = min(start.replace(tzinfo=None), tomorrow.replace(tzinfo=None) - datetime.timedelta(days=1))
+        found = math.inf
+        for local in self._times(self._line, earliest):
+            first, second = (local.replace(tzinfo=self._zone, fold=fold).timestamp() for fold in (0, 1))
+            if first > second:  # the clocks skip this local time (PEP 495)
+                continue
+            if first > moment:
+                return min(found, first)
+            if second > moment:
+                found = min(found, second)
         return found

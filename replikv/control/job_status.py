@@ -1,0 +1,179 @@
+"""The health of scheduled jobs, for ``doctor()``, the log, the dashboard and metrics.
+
+Everything is derived from the local replica, so every peer reports the same, whether or not it declares the jobs.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime
+import functools
+import shlex
+from collections.abc import Callable, Iterator
+from typing import Final
+
+import trio
+
+from replikv.control import job_state
+from replikv.control.job_state import OUTCOMES, PREFIX, JobHistory, JobKeys, JobState, PastRun
+from replikv.errors import ClusterClosedError
+from replikv.process.logs import get_logger
+from replikv.store.store import Store
+
+__all__ = ["JobStatus", "job_findings", "job_names", "job_statuses", "log_stuck_jobs"]
+
+TOLERANCE_S: Final = (10.0, 60.0)
+"""A job is overdue once it is two intervals late, limited to this range. The minimum covers a failover."""
+
+FINDINGS_MAX: Final = 10
+"""The maximum number of job problems that ``doctor()`` lists individually."""
+
+CHECK_INTERVAL_S: Final = 5.0
+"""How often the leader looks for jobs that are behind schedule."""
+
+_FAILURES: Final = {"failed": "failed", "timed out": "timed out", "cut off": "aborted"}
+"""Maps each unsuccessful outcome to the kind of problem that it is."""
+
+
+def job_names(store: Store) -> list[str]:
+    """Return the names of all jobs in the local replica."""
+    return [key[len(PREFIX) : -len("/state")] for key in store.keys(PREFIX) if key.endswith("/state")]
+
+
+def job_statuses(store: Store) -> Iterator[JobStatus]:
+    """Iterate over the jobs in the local replica, reading each one on demand. Thread-safe."""
+    return (job for name in job_names(store) if (job := JobStatus(store, name)).state.when or job.state.run)
+
+
+class JobStatus:
+    """One job, as the local replica describes it."""
+
+    def __init__(self, store: Store, name: str) -> None:
+        self.name = name
+        self._store = store
+        self._keys = keys = JobKeys(name)
+        # In another thread, the replica can change between two reads. A run's start and end both change the state.
+        stored = store.local.get(keys.state)
+        self.is_running = keys.running in store
+        state = JobState.of(stored)
+        if state.outcome == "running" and not self.is_running and store.local.get(keys.state) == stored:
+            state = dataclasses.replace(state, outcome="cut off")  # its lease has expired
+        self.state = state
+
+    @property
+    def processes(self) -> int:
+        """The number of processes that are able to run the job."""
+        return self._store.count(self._keys.candidates)
+
+    @functools.cached_property
+    def history(self) -> JobHistory:
+        """The stored history, which does not include a run that is in progress or whose end is not recorded yet."""
+        return JobHistory.of(self._store.local.get(self._keys.history))
+
+    @property
+    def runs(self) -> tuple[PastRun, ...]:
+        """The recent runs, oldest first, including one that is in progress."""
+        is_listed = not self.state.run or self.state.outcome == "not begun" or self.history.find(self.state.run)
+        return self.history.runs if is_listed else (*self.history.runs, self.state.last_run)
+
+    @property
+    def last_finished(self) -> PastRun | None:
+        """The most recent run that has an outcome."""
+        if self.state.run and self.state.outcome in OUTCOMES:
+            return self.state.last_run
+        return self.history.runs[-1] if self.history.runs else None
+
+    def problems(self, now: float) -> dict[str, str]:
+        """Return a message for each kind of problem that the job has. A message does not change as time passes."""
+        found = self.delays(now) | self._failure()
+        if self.state.conflict and self.processes > 1:
+            found["name conflict"] = (
+                f"is declared by {self.state.conflict}, and only one of them runs; unless a deploy is changing the"
+                " function, give each job its own name="
+            )
+        return {kind: f"job {self.name!r} {text}" for kind, text in found.items()}
+
+    def _failure(self) -> dict[str, str]:
+        state, last = self.state, self.last_finished
+        if last is None or last.outcome not in _FAILURES:
+            return {}
+        if last.outcome == "cut off" and state.completed and last.due == state.due:
+            return {}
+        what = "was aborted" if last.outcome == "cut off" else last.outcome
+        attempt = f"attempt {last.attempt}, " if last.attempt > 1 else ""
+        cause = last.error or "its process stopped, died or lost its lease"
+        if state.outcome == "running":
+            advice = "another run is in progress"
+        elif state.retry_at:
+            advice = "it will be tried again"
+        else:
+            advice = f"to run it again now, use: replikv jobs run {shlex.quote(self.name)}"
+        text = f"{what} on {last.node} ({attempt}started {_utc(last.started)}): {' '.join(cause.split())}; {advice}"
+        return {_FAILURES[last.outcome]: text}
+
+    def delays(self, now: float) -> dict[str, str]:
+        """Return the problems that arise from the mere passing of time. The messages lack the job's name."""
+        state, (least_s, most_s) = self.state, TOLERANCE_S
+        interval_s = max(state.interval_s, state.next - state.due if state.due else most_s)
+        tolerance_s = max(2 * interval_s, least_s)
+        if self.is_running and state.outcome == "running" and now - state.started > tolerance_s:
+            text = (
+                f"has been running on {state.node} since {_utc(state.started)}, far longer than its interval"
+                f" ({state.when}), so no other run can start; if it hangs, restart that process and set timeout_s="
+            )
+            return {"running long": text}
+        if self.is_running or state.paused:
+            return {}
+        due, free_since = state.retry_at or state.next, state.started + max(state.duration_s, 0.0)
+        if now - max(due, free_since) > min(tolerance_s, most_s):
+            if self.processes:
+                advice = "check the logs and clocks of the processes that run it"
+                return {} if state.resumed else {"overdue": f"is overdue since {_utc(due)}; {advice}"}
+            text = (
+                f"is overdue since {_utc(due)}, because no process is available to run it; start one, or if the job is"
+                f" obsolete, remove it with: replikv del {shlex.quote(self._keys.prefix)} --prefix"
+            )
+            return {"overdue": text}
+        if state.due > now + most_s:
+            text = f"last ran for {_utc(state.due)}, which is in the future, so it may be late; check the hosts' clocks"
+            return {"clock skew": text}
+        return {}
+
+
+def _utc(timestamp: float) -> str:
+    try:
+        return f"{datetime.datetime.fromtimestamp(timestamp, datetime.UTC):%Y-%m-%d %H:%M:%S} UTC"
+    except (OverflowError, ValueError, OSError):
+        return "an invalid time"
+
+
+def job_findings(store: Store) -> list[str]:
+    """Return the ``doctor()`` findings about jobs. Thread-safe."""
+    now = job_state.time_of_day()
+    found = [text for job in job_statuses(store) for text in job.problems(now).values()]
+    if len(found) > FINDINGS_MAX:
+        found[FINDINGS_MAX:] = [f"there are {len(found) - FINDINGS_MAX} more job problems; see: replikv jobs"]
+    return found
+
+
+@trio.lowlevel.enable_ki_protection
+async def log_stuck_jobs(store: Store, node_id: str, is_leader: Callable[[], bool]) -> None:
+    """Log each job that becomes overdue or runs for too long, while this peer is the leader.
+
+    The process that runs a job logs how the run ended, but these problems may have no such process.
+    """
+    logged: set[tuple[str, str]] = set()
+    log = get_logger("jobs", node=node_id)
+    while True:
+        await trio.sleep(CHECK_INTERVAL_S)
+        found = set()
+        try:
+            for job in job_statuses(store) if is_leader() else ():
+                for kind, text in job.delays(job_state.time_of_day()).items():
+                    found.add((job.name, kind))
+                    if (job.name, kind) not in logged:
+                        log.warning("job is behind schedule", job=job.name, problem=kind, reason=f"the job {text}")
+                await trio.lowlevel.checkpoint()
+        except ClusterClosedError:
+            return
+        logged = found

@@ -1,0 +1,175 @@
+"""A declared job, and the rules for when it runs. The rules are pure functions of the stored state and the time."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import zlib
+from collections.abc import Callable
+from typing import Final, Literal, TypeAlias
+
+from replikv.control.job_state import JobKeys, JobState
+from replikv.recipes.jobs.origins import Origin
+from replikv.recipes.jobs.triggers import Cron, Every
+from replikv.recipes.runs import Run
+
+__all__ = ["CutOff", "Job", "Missed"]
+
+Missed: TypeAlias = Literal["once", "all", "skip"]
+CutOff: TypeAlias = Literal["skip", "repeat"]
+
+LATE_S: Final = 60.0
+"""How late a run may start before ``missed="skip"`` drops it. Long enough to cover a failover or a restart."""
+
+SKEW_S: Final = 86_400.0
+"""The maximum tolerated clock skew.
+
+If the next run is too far ahead for this much skew to explain, it is assumed to have been scheduled by a faulty clock.
+"""
+
+CLOCK_SLACK_S: Final = 1.0
+"""How far the wall clock may fall behind the monotonic clock before an interval job stops waiting for it."""
+
+BACKOFF_S: Final = (1.0, 600.0)
+"""The delay before the second attempt, and the limit up to which it doubles."""
+
+CRASH_REPEATS: Final = 3
+"""How often a run is repeated after its process died or lost its lease, unless the job allows more retries.
+
+The run itself may be the cause, for example by exceeding a memory limit.
+"""
+
+REPEATS_MAX: Final = 20
+"""How often an aborted run is repeated in total. A rolling deploy may abort a long run in one process after another."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Job:
+    """A job as the application declared it. See :meth:`Schedule.every` for the options."""
+
+    name: str
+    function: Callable[..., object]
+    takes_run: bool
+    trigger: Every | Cron
+    missed: Missed
+    cut_off: CutOff
+    timeout_s: float
+    retries: int
+    grace_s: float
+    origin: Origin | None
+    """What distinguishes the function from others with the same name. None if the application chose the name."""
+    redact: Callable[[str], str]
+    """Removes the values of bound secrets from a text."""
+
+    @property
+    def keys(self) -> JobKeys:
+        """The job's keys in the map."""
+        return JobKeys(self.name)
+
+    @property
+    def is_async(self) -> bool:
+        """Whether the function is a coroutine function. Any other function runs in a thread."""
+        return inspect.iscoroutinefunction(self.function)
+
+    def call(self, run: Run) -> object:
+        """Call the function, and return its result, which may be awaitable."""
+        return self.function(run) if self.takes_run else self.function()
+
+    # -- before a run. ``waited_s`` is how long the state has been unchanged, on the monotonic clock. ------------------
+
+    def planned(self, state: JobState, now: float, waited_s: float = 0.0) -> JobState:
+        """Return the job's state with the next run time recomputed from the job's trigger."""
+        due = state.next
+        if state.when != self.trigger.description and not 0 < due <= now:
+            due = self.trigger.first(now, state.due)
+        elif not due or (state.resumed and due <= now):
+            due = self.trigger.after(now, now)
+        elif self.missed == "skip" and due < now - LATE_S and not state.paused:
+            # Skip to the first run that is less than LATE_S / 2 overdue. With the full LATE_S, that run could also be
+            # too late by the time it is claimed.
+            due = self.trigger.after(now - LATE_S / 2, now - LATE_S / 2)
+        elif self.missed != "all" and due > self.trigger.after(now + SKEW_S, now + SKEW_S):
+            # The next run is implausibly far in the future, so reschedule it. That would be unsafe with missed="all":
+            # if the real problem is that our own clock is behind, we would schedule the run in the past, and the next
+            # process to take over the job would repeat every run since then.
+            due = self.trigger.after(now, now)
+        elif waited_s >= self._wait_max_s and due > now + CLOCK_SLACK_S and not state.paused:
+            due = now  # a whole interval has really passed since the last run, so the clock must have been set back
+        return dataclasses.replace(state, when=self.trigger.description, next=due, resumed=False)
+
+    @property
+    def _wait_max_s(self) -> float:
+        return self.trigger.period_s if isinstance(self.trigger, Every) and self.missed != "all" else float("inf")
+
+    def owes_run(self, state: JobState, now: float) -> bool:
+        """Return whether the last run has to be started again, now or after a delay."""
+        if state.completed:
+            return False
+        if state.outcome == "not begun":
+            return self.cut_off == "repeat" or self.missed != "skip" or state.attempt > 1 or state.due >= now - LATE_S
+        return bool(state.retry_at) and (state.outcome != "cut off" or self.cut_off == "repeat")
+
+    def due_in_s(self, state: JobState, now: float, waited_s: float) -> float:
+        """Return how long to wait before a run has to be claimed or planned. The result is 0 only for a claim."""
+        if state.asked:
+            return 0.0
+        if state.paused:
+            return float("inf")
+        if self.owes_run(state, now):  # scheduled runs wait for the retries, and count as missed in the meantime
+            return max(0.0, min(state.retry_at - now, self._backoff_s(state) - waited_s))
+        if state.next - now > CLOCK_SLACK_S and waited_s < self._wait_max_s:
+            return min(state.next - now, self._wait_max_s - waited_s)
+        return max(0.0, state.next - now)
+
+    def claimed(self, state: JobState, now: float) -> JobState | None:
+        """Return the state for the next run, or None if none is due. Call this once :meth:`due_in_s` has returned 0.
+
+        A manual request is satisfied by whichever run that is.
+        """
+        is_asked, state = state.asked, dataclasses.replace(state, asked=False)
+        if not state.paused:
+            if self.owes_run(state, now):
+                return self.next_attempt(state)
+            if state.next <= now:
+                following = self.trigger.after(state.next, state.next if self.missed == "all" else now)
+                return self.first_attempt(dataclasses.replace(state, next=following), state.next)
+        return self.first_attempt(state, now) if is_asked else None
+
+    def first_attempt(self, state: JobState, due: float, *, manual: bool = False) -> JobState:
+        """Return the state for a run with a new due time."""
+        interval_s = float(self.trigger.after(state.next, state.next) - state.next)
+        return dataclasses.replace(
+            state, due=due, attempt=1, failures=0, crashes=0, completed=False, manual=manual, interval_s=interval_s
+        )
+
+    @staticmethod
+    def next_attempt(state: JobState) -> JobState:
+        """Return the state for another attempt at the last run."""
+        return dataclasses.replace(
+            state,
+            attempt=state.attempt + (state.outcome != "not begun"),
+            failures=state.failures + (state.outcome in ("failed", "timed out")),
+            crashes=state.crashes + (state.outcome == "cut off" and not state.graceful),
+        )
+
+    # -- after a run ---------------------------------------------------------------------------------------------------
+
+    def with_retry(self, state: JobState, now: float) -> JobState:
+        """Return the state with the time of the next attempt, given the outcome of the last run."""
+        if state.outcome == "cut off":
+            may_crash = state.graceful or state.crashes < max(CRASH_REPEATS, self.retries)
+            again = self.cut_off == "repeat" and may_crash and state.attempt - state.failures <= REPEATS_MAX
+        else:
+            again = state.outcome in ("failed", "timed out") and state.failures < self.retries and not state.manual
+        return dataclasses.replace(
+            state, retry_at=now + self._backoff_s(state) if again and not state.completed else 0.0
+        )
+
+    def _backoff_s(self, state: JobState) -> float:
+        if state.graceful and state.attempt == 1:
+            return 0.0
+        first_s, limit_s = BACKOFF_S
+        # Waiting for longer than the interval would make a job with retries recover later than one without.
+        limit_s = max(first_s, min(limit_s, state.interval_s or limit_s))
+        jitter = zlib.crc32(state.run.encode()) % 256 / 1024  # up to 25 %, and the same in every process
+        return min(first_s * 2.0 ** min(state.attempt - 1, 30), limit_s) * (1 + jitter)

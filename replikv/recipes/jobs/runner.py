@@ -1,0 +1,222 @@
+"""Runs one job in this process: decides on the job's next step, and supervises a run from its claim to its outcome."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import math
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final, TypeAlias
+
+import trio
+
+from replikv import Cluster, ClusterClosedError, Compare, Put, ReplikvError
+from replikv.control import job_state
+from replikv.control.job_state import JobState
+from replikv.process.logs import get_logger
+from replikv.recipes.jobs import records
+from replikv.recipes.jobs.attempts import Attempt, Awaiter
+from replikv.recipes.jobs.candidates import Candidates
+from replikv.recipes.jobs.job import Job
+from replikv.recipes.runs import Run
+
+__all__ = ["RETRY_S", "JobRunner", "Process", "Step"]
+
+RETRY_S: Final = 1.0
+"""The delay before retrying a request that failed or timed out."""
+
+CLEANUP_SHARE: Final = 0.25
+"""The least time that an aborted function gets to clean up, as a fraction of ``settings.shutdown_timeout_s``."""
+
+LEASE_POLL_INTERVAL_S: Final = 0.05
+"""How often a run that is in its grace period checks whether its lease was revoked."""
+
+ABANDONED_MAX: Final = 10
+"""How many timed-out functions of one job may still be running before this process stops running the job."""
+
+DEPLOY_S: Final = 600.0
+"""How long processes may disagree about the code of a function before they are assumed to be different services."""
+
+Step: TypeAlias = Callable[[Callable[[], None]], Awaitable[None]]
+"""A job's next action. It calls its argument once it has claimed a run, because the rest may take any time."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Process:
+    """What the jobs of one Schedule share while the cluster is running."""
+
+    cluster: Cluster
+    node_id: str
+    ttl_s: float
+    awaiter: Callable[[], Awaiter | None]
+    nursery: trio.Nursery
+    """The nursery for job functions, which may outlast ``Schedule.stop``."""
+    abandoned: dict[str, list[Attempt]]
+    """The runs of each job whose function did not stop when told to. A thread may even outlast the cluster."""
+
+
+class JobRunner:
+    """Runs one job in this process. Its steps must not overlap."""
+
+    def __init__(self, job: Job, process: Process) -> None:
+        self.job = job
+        self._process = process
+        self._store = process.cluster.store
+        self.log = get_logger("jobs", node=process.node_id, job=job.name)
+        # The latest revision of the job's state, and when this process first saw it.
+        self._revision, self._unchanged_since = -1, 0.0
+        self._code_differs_since = math.inf
+        self._conflict = ""
+
+    @property
+    def is_available(self) -> bool:
+        """Whether this process may run the job. It may not while an aborted run continues within its timeout."""
+        if abandoned := self._process.abandoned.get(self.job.name, []):
+            abandoned[:] = [attempt for attempt in abandoned if attempt.is_active]
+        return len(abandoned) < ABANDONED_MAX and all(attempt.validity.is_overdue for attempt in abandoned)
+
+    # -- deciding ------------------------------------------------------------------------------------------------------
+
+    def next_step(self, candidates: Candidates) -> Step | float:
+        """Return what to do now, or else how many seconds to wait unless one of the job's keys changes."""
+        job, now = self.job, job_state.time_of_day()
+        conflict_in_s = self._check_name(candidates)
+        if not candidates.is_owner or job.keys.running in self._store:
+            return conflict_in_s
+        state, revision = records.read_state(self._store, job)
+        if not records.is_settled(state):
+            return self._settle
+        if revision != self._revision:
+            self._revision, self._unchanged_since = revision, trio.current_time()
+        waited_s = trio.current_time() - self._unchanged_since
+        unchanged = [candidates.fence, Compare.mod_revision(job.keys.state, "==", revision)]
+        if (planned := dataclasses.replace(job.planned(state, now, waited_s), conflict=self._conflict)) != state:
+            return partial(self._plan, planned, unchanged)
+        if due_in_s := job.due_in_s(state, now, waited_s):
+            return min(due_in_s, conflict_in_s)
+        return partial(self._make_run, state, unchanged)
+
+    def _check_name(self, candidates: Candidates) -> float:
+        """Look for other functions with this job's name, and return the time until the next check is needed."""
+        functions, names_differ = candidates.functions()
+        now = trio.current_time()
+        self._code_differs_since = min(self._code_differs_since, now) if functions else math.inf
+        wait_s = 0.0 if names_differ else self._code_differs_since + DEPLOY_S - now
+        conflict = f"different functions ({', '.join(functions[:3])})" if wait_s <= 0 else ""
+        if conflict and not self._conflict:
+            self.log.warning("job name conflict", reason=f"{conflict} share this name; give each job its own name=")
+        self._conflict = conflict
+        return wait_s if wait_s > 0 else math.inf
+
+    async def _plan(self, state: JobState, unchanged: list[Compare], _: Callable[[], None]) -> None:
+        await self._store.txn(unchanged, [Put(self.job.keys.state, state.stored())])
+
+    async def _settle(self, _: Callable[[], None]) -> None:
+        was_running = records.read_state(self._store, self.job)[0].outcome == "running"
+        if (state := await records.settle(self._store, self.job)) is not None and was_running:
+            self._log_outcome(state)
+
+    # -- running -------------------------------------------------------------------------------------------------------
+
+    async def _make_run(self, state: JobState, unchanged: list[Compare], on_claimed: Callable[[], None]) -> None:
+        job, attempt, is_recorded = self.job, None, False
+        try:
+            async with self._store.lease(self._process.ttl_s) as lease:
+                await trio.lowlevel.checkpoint_if_cancelled()
+                now = job_state.time_of_day()  # granting the lease may have taken a long time
+                if job.planned(state, now) != state or (claimed := job.claimed(state, now)) is None:
+                    return
+                attempt = Attempt(job, claimed, lease, self._process.node_id, now)
+                try:
+                    await self._perform(attempt, unchanged, on_claimed)
+                    is_recorded = True
+                finally:
+                    is_recorded = is_recorded or await self._record_briefly(attempt)
+        finally:
+            if attempt is not None and (attempt.is_active or not is_recorded):
+                self._process.abandoned.setdefault(job.name, []).append(attempt)
+                self._process.nursery.start_soon(self._record_later, attempt)
+
+    async def _perform(self, attempt: Attempt, unchanged: list[Compare], on_claimed: Callable[[], None]) -> None:
+        # Shield the transaction so that shutdown waits for its result. Otherwise the claim could commit after shutdown,
+        # when this process can no longer release it. The wait is bounded, because the request fails when the peer
+        # stops.
+        with trio.CancelScope(shield=True):
+            run = await records.claim(self._store, attempt, unchanged)
+        on_claimed()
+        if run is not None:
+            await trio.lowlevel.checkpoint_if_cancelled()
+            await self._supervise(attempt, run)
+            await self._record(attempt)
+
+    async def _supervise(self, attempt: Attempt, run: Run) -> None:
+        """Call the function and wait for it. If cancelled, give the function its grace period, and then abort it."""
+        log = self.log.bind(attempt=run.attempt)
+        on_error = lambda error: log.exception("a job has failed", exc_info=error)  # noqa: E731
+        attempt.start(self._process.nursery, run, self._process.awaiter(), on_error)
+        with self._process.cluster._background_tasks.delaying_shutdown():
+            try:
+                with trio.move_on_at(attempt.validity.deadline) as timeout:
+                    await attempt.wait()
+                if attempt.timed_out or (timeout.cancelled_caught and attempt.outcome == "cut off"):
+                    log.error("job timed out", timeout_s=self.job.timeout_s)
+                    await records.time_out(self._store, attempt)
+            except trio.Cancelled:
+                with trio.CancelScope(shield=True):
+                    await self._wind_down(attempt)
+                raise
+            finally:
+                attempt.abort()
+
+    async def _wind_down(self, attempt: Attempt) -> None:
+        validity, began = attempt.validity, trio.current_time()
+        with trio.move_on_at(min(began + self.job.grace_s, validity.deadline)):
+            while attempt.is_active and (left_s := validity.until_lost_s()):
+                with trio.move_on_after(min(left_s, LEASE_POLL_INTERVAL_S)):
+                    await attempt.wait()
+        if attempt.is_active and validity.lease.remaining_s:
+            attempt.timed_out, attempt.graceful = validity.is_overdue, True
+        attempt.abort()
+        timeout_s = self._process.cluster._settings.shutdown_timeout_s
+        with trio.move_on_at(max(began + timeout_s, trio.current_time() + CLEANUP_SHARE * timeout_s)):
+            await attempt.wait()
+
+    async def _record(self, attempt: Attempt) -> None:
+        """Record a run's outcome, however long it takes until the cluster accepts it."""
+        while True:
+            try:
+                self._log_outcome(await records.record_outcome(self._store, attempt))
+            except ClusterClosedError:
+                raise
+            except ReplikvError as exc:
+                self.log.warning("a job cannot run here for now", reason=str(exc))
+                await trio.sleep(RETRY_S)
+            else:
+                return
+
+    async def _record_briefly(self, attempt: Attempt) -> bool:
+        """Try to record the outcome of a run that was interrupted, and return whether that was its final outcome."""
+        lease = attempt.validity.lease
+        if is_active := attempt.is_active:
+            lease._abandon()  # so that the next run cannot start until the lease has expired
+        with lease.cleanup(), contextlib.suppress(ReplikvError):
+            self._log_outcome(await records.record_outcome(self._store, attempt, release=not is_active))
+            return not is_active
+        return False
+
+    @trio.lowlevel.enable_ki_protection
+    async def _record_later(self, attempt: Attempt) -> None:
+        """Record how a run really ended, after it has lost its lease. If it completed, it must not be repeated."""
+        await attempt.wait()
+        with contextlib.suppress(ClusterClosedError):
+            await self._record(attempt)
+
+    def _log_outcome(self, state: JobState | None) -> None:
+        if state is None or state.completed or state.outcome in ("running", "done", "not begun"):
+            return
+        log = self.log.bind(attempt=state.attempt)
+        if state.outcome == "cut off":
+            log.warning("a run was cut off", on=state.node)
+        if state.attempt > 1 and not state.retry_at:
+            log.error("job has no attempts left")

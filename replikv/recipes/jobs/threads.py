@@ -1,0 +1,63 @@
+"""Runs a job's function in a new thread, so that no run inherits the database connections of an earlier one."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import sys
+import threading
+from collections.abc import Callable
+from typing import Any, Final, TypeVar
+
+import trio
+
+from replikv.process.results import Result, capture
+
+__all__ = ["call_in_new_thread", "drop_broken_connections"]
+
+T = TypeVar("T")
+
+DJANGO_TIMEOUT_S: Final = 1.0
+"""How long to wait for the thread in which Django runs the queries of all async code."""
+
+
+def call_in_new_thread(name: str, function: Callable[[], T]) -> Result[T]:
+    """Call a function in a new thread, and block until that thread has exited.
+
+    Call this in a worker thread of trio or asyncio. The new thread inherits that worker's context variables, and its
+    ability to use ``trio.from_thread``.
+    """
+    # Trio reuses its threads, and has no public way to attach a different thread to the task that is waiting.
+    parent_task = getattr(getattr(trio, "_threads", None), "PARENT_TASK_DATA", threading.local())
+    inherited, context = vars(parent_task).copy(), contextvars.copy_context()
+    results: list[Result[T]] = []
+
+    def main() -> None:
+        vars(parent_task).update(inherited)
+        try:
+            results.append(context.run(capture, function))
+        finally:
+            # Django's connections are in reference cycles, so they would stay open until the next garbage collection.
+            if (database := _django_database()) is not None:
+                with contextlib.suppress(Exception):
+                    context.run(database.connections.close_all)
+
+    thread = threading.Thread(target=main, name=f"replikv job {name}", daemon=True)
+    thread.start()
+    thread.join()
+    return results.pop()
+
+
+async def drop_broken_connections() -> None:
+    """After an async job has failed, make Django reconnect if necessary, as it does at the end of a request."""
+    if (database := _django_database()) is not None and asyncio._get_running_loop() is not None:
+        with contextlib.suppress(Exception):
+            close = sys.modules["asgiref.sync"].sync_to_async(database.close_old_connections)
+            await asyncio.wait([asyncio.ensure_future(close())], timeout=DJANGO_TIMEOUT_S)
+
+
+def _django_database() -> Any:
+    """Return ``django.db`` if the application has configured Django, and otherwise None."""
+    settings = getattr(sys.modules.get("django.conf"), "settings", None)
+    return sys.modules.get("django.db") if getattr(settings, "configured", False) else None

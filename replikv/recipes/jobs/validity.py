@@ -1,0 +1,134 @@
+"""Tracks how long a run may keep working, and whether the job's function knows that its time is up.
+
+A function that returns has normally completed its work, even if the run was given up on in the meantime. The exception
+is a function that may have stopped early: one that saw ``run.lost`` or a ``run.remaining_s`` of 0, or one whose fenced
+writes may have been refused.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import datetime
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+import trio
+
+from replikv import Compare, Lease
+from replikv.control.job_state import JobState
+from replikv.process.expiring import ExpiringEvent
+from replikv.recipes.jobs.job import Job
+from replikv.recipes.runs import Run
+
+__all__ = ["FENCE_S", "Validity", "cancelled_by_clock"]
+
+FENCE_S: Final = 0.5
+"""How long ``run.lost`` waits after a timeout, so that the fence is normally broken before the function sees it."""
+
+
+class Validity:
+    """The validity of one run. Every method is thread-safe."""
+
+    def __init__(self, lease: Lease, timeout_s: float) -> None:
+        self.lease = lease
+        self.now = trio.lowlevel.current_clock().current_time  # works in any thread
+        self.deadline = self.now() + timeout_s
+        self._lost = _LostEvent(self._until_lost_s, self._note_loss)
+        self._knows_loss = False
+        self._uses_fence = False
+
+    def new_run(self, job: Job, state: JobState, revision: int) -> Run:
+        """Return the Run for the claim that stored this state at this revision."""
+        due = datetime.datetime.fromtimestamp(state.due, datetime.UTC)
+        # Rewriting the key breaks this fence, but still keeps other runs from starting.
+        fence = Compare.mod_revision(job.keys.running, "==", revision)
+        return _ObservedRun(job.name, due, revision, fence, self._lost, self, state.attempt)
+
+    def end(self) -> None:
+        """Set ``run.lost``."""
+        self._lost.set()
+
+    def _until_lost_s(self) -> float:
+        return max(0.0, min(self.lease.remaining_s, self.deadline + FENCE_S - self.now()))
+
+    def until_lost_s(self) -> float:
+        """Return the time until ``run.lost`` is set, without counting that as the function having seen it."""
+        return 0.0 if ExpiringEvent.is_set(self._lost) else self._until_lost_s()
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the run's timeout has expired."""
+        return self.now() >= self.deadline
+
+    @property
+    def remaining_s(self) -> float:
+        """Implement :attr:`Run.remaining_s`."""
+        if not (remaining_s := max(0.0, min(self.lease.remaining_s, self.deadline - self.now()))):
+            self._note_loss()
+        return remaining_s
+
+    def _note_loss(self) -> None:
+        self._knows_loss = True
+
+    @property
+    def may_have_stopped_early(self) -> bool:
+        """Whether a function that returns at this moment may have left its work unfinished."""
+        return self._knows_loss or (self._uses_fence and (self.is_overdue or not self.lease.remaining_s))
+
+
+class _LostEvent(ExpiringEvent):
+    """An event that reports when a caller finds it set."""
+
+    def __init__(self, left_s: Callable[[], float], on_seen: Callable[[], None]) -> None:
+        super().__init__(left_s)
+        self._on_seen = on_seen
+
+    def is_set(self) -> bool:
+        return self._report(super().is_set())
+
+    def wait(self, timeout: float | None = None) -> bool:
+        return self._report(super().wait(timeout))
+
+    def _report(self, is_set: bool) -> bool:
+        if is_set:
+            self._on_seen()
+        return is_set
+
+
+class _ObservedRun(Run):
+    """A Run that reports when its fence is read."""
+
+    __slots__ = ()
+
+    def __getattribute__(self, name: str) -> Any:
+        if name == "fence" and isinstance(validity := self._lease, Validity):
+            validity._uses_fence = True
+        return super().__getattribute__(name)
+
+    def __repr__(self) -> str:
+        return f"Run(name={self.name!r}, due={self.due!r}, token={self.token}, attempt={self.attempt})"
+
+
+@contextlib.contextmanager
+def cancelled_by_clock(left_s: Callable[[], float]) -> Iterator[None]:
+    """Cancel the current asyncio task when ``left_s`` returns 0, even if the peer's thread cannot get the GIL."""
+    task = asyncio.current_task() if asyncio._get_running_loop() is not None else None
+    if task is None:
+        yield
+        return
+
+    timer: asyncio.TimerHandle
+
+    def check() -> None:
+        nonlocal timer
+        if wait_s := left_s():
+            timer = task.get_loop().call_later(wait_s, check)
+        elif not task.cancelling():
+            task.cancel()
+
+    timer = task.get_loop().call_later(left_s(), check)
+    try:
+        yield
+    finally:
+        timer.cancel()

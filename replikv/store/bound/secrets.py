@@ -1,0 +1,97 @@
+"""Finds the values of secret settings in a text, such as an error message."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import urllib.parse
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
+
+from replikv.store.bound.conversion import interpretations
+from replikv.store.bound.fields import fields_of, is_secret, library_of
+
+__all__ = ["HIDDEN", "quotes", "redact", "texts_of"]
+
+HIDDEN: Final = "**********"
+"""The placeholder displayed instead of a secret, as in pydantic."""
+
+SHORT_CHARACTERS_MAX: Final = 3
+"""The maximum length of a "short" secret. Such secrets are likely to appear inside other words or numbers by chance."""
+
+
+def _is_short(secret: str) -> bool:
+    return len(secret) <= SHORT_CHARACTERS_MAX and secret.isascii() and (secret.isdigit() or secret.isalpha())
+
+
+def quotes(reason: str, secret: str) -> bool:
+    """Return whether a message contains a secret."""
+    if _is_short(secret):
+        return secret in re.findall("[0-9]+|[A-Za-z]+", reason) or ("\\" in reason and secret in reason)
+    return bool(secret) and (secret in reason or repr(secret)[1:-1] in reason)
+
+
+def texts_of(value: Any) -> Iterator[str]:
+    """Iterate over the texts as which a secret value, or a part of it, may appear in a message."""
+    if hasattr(value, "get_secret_value"):
+        value = value.get_secret_value()
+    if isinstance(value, str):
+        yield value.strip()
+        *_, value = interpretations(value)
+    if isinstance(value, dict | list | tuple | set):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from texts_of(item)
+    elif isinstance(value, bytes):
+        yield repr(value)[2:-1]
+    elif isinstance(value, str | int | float):
+        with contextlib.suppress(ValueError):  # str() rejects an int with thousands of digits
+            yield str(value)
+
+
+def redact(text: str, secrets: Iterable[object]) -> str:
+    """Replace each of the secrets in a text with a placeholder, including its quoted and URL-encoded forms."""
+    try:
+        plain = {found for secret in secrets for part in _parts(secret) for found in texts_of(part) if found}
+    except RecursionError:
+        return "the error is hidden because it may contain a secret"
+    hidden = bytearray(len(text))  # marked first and replaced later, because secrets can overlap
+    for spelling in {spelling for secret in plain for spelling in _spellings(secret)}:
+        pattern = re.escape(spelling)
+        if _is_short(spelling):
+            alike = "[0-9]" if spelling.isdigit() else "[A-Za-z]"
+            pattern = f"(?<!{alike}){pattern}(?!{alike})"
+        for match in re.finditer(pattern, text) if spelling in text else ():
+            hidden[match.start() : match.end()] = b"\1" * len(spelling)
+    return "".join(
+        HIDDEN if hidden[run.start()] else text[run.start() : run.end()] for run in re.finditer(b"\0+|\1+", hidden)
+    )
+
+
+def _parts(value: Any) -> Iterator[object]:
+    """Iterate over the plain values in a secret, which may be an object such as a URL, or a list of objects."""
+    if hasattr(value, "get_secret_value"):
+        yield from _parts(value.get_secret_value())
+    elif isinstance(value, dict | list | tuple | set | frozenset):
+        for item in list(value.values() if isinstance(value, dict) else value):
+            yield from _parts(item)
+    elif library_of(type(value)):
+        for name, field in fields_of(value.__class__).items():
+            if not field.shown or is_secret(field.annotation):
+                yield from _parts(getattr(value, name, None))
+    elif value is not None and not isinstance(value, bool):
+        yield value if isinstance(value, bytes | int) else str(value)
+        if isinstance(value, bytes):
+            yield value.decode(errors="replace")
+
+
+def _spellings(secret: str) -> set[str]:
+    found = {secret}
+    with contextlib.suppress(ValueError):
+        if password := urllib.parse.urlsplit(secret).password:
+            found |= {password, urllib.parse.unquote(password)}
+    for each in found.copy():
+        data = each.encode(errors="replace")
+        found |= {repr(each)[1:-1], repr(f'"{each}')[2:-1], repr(data)[2:-1], json.dumps(each)[1:-1]}
+        found |= {urllib.parse.quote(data), urllib.parse.quote(data, safe=""), urllib.parse.quote_plus(data)}
+    return found
