@@ -10,6 +10,7 @@ from random import Random
 from typing import Any, Final, Literal
 
 from replikv.cluster.cluster import Cluster
+from replikv.control.job_status import job_findings
 from replikv.errors import (
     ClusterClosedError,
     CorruptionError,
@@ -181,12 +182,17 @@ class Host(BaseHost):
         return running and all(process.ready for process in self.processes.values())
 
     def doctor_findings(self) -> list[str]:
-        """Return the ``doctor()`` findings of all processes on this host."""
+        """Return the ``doctor()`` findings of all processes on this host, except for those about jobs."""
         findings: list[str] = []
+
+        def diagnose(cluster: Cluster) -> None:
+            of_jobs = [] if cluster._peer is None else job_findings(cluster.store)
+            findings.extend(finding for finding in cluster.doctor() if finding not in of_jobs)
+
         for process in self.processes.values():
             with contextlib.suppress(ClusterClosedError):
                 if not process.stalled:
-                    process.do(lambda cluster: findings.extend(cluster.doctor()), process.cluster)
+                    process.do(diagnose, process.cluster)
         return findings
 
     # -- starting ------------------------------------------------------------------------------------------------------

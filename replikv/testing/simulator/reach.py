@@ -60,6 +60,7 @@ RULES: Final = frozenset(
         *("returns: continues", "returns: rejoins", "returns: RemovedError", "returns: WrongClusterError"),
         "members that returned after their removal was forgotten",
         *("job runs", "job runs repeated", "runs recorded as cut off", "runs recorded as not begun"),
+        *("job runs retried", "runs recorded as timed out"),
     }
 )
 """The counters that ``simulate --all-rules`` requires to be nonzero."""

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from replikv.control import job_state
+from replikv.machine.record import lease_of
 from replikv.machine.values import decode_value
 from replikv.peer.bootstrap import seeding
 from replikv.peer.monitoring import health
@@ -25,7 +26,6 @@ from replikv.process import stalls
 from replikv.process.logs import Logger
 from replikv.recipes.jobs import attempts, job
 from replikv.storage import backups, generations
-from replikv.store.leadership import candidates
 from replikv.testing.linearizability import Operation, check, check_revisions
 from replikv.testing.simulator.base_process import BaseProcess, deterministic_trio
 from replikv.testing.simulator.chaos import Chaos
@@ -33,7 +33,8 @@ from replikv.testing.simulator.clients import Client
 from replikv.testing.simulator.drills import run_drills
 from replikv.testing.simulator.holders import LeaseHolder
 from replikv.testing.simulator.host import Host, Site
-from replikv.testing.simulator.jobs import LATE_S, JobError
+from replikv.testing.simulator.job_records import LATE_S
+from replikv.testing.simulator.jobs import JobError
 from replikv.testing.simulator.network import Network
 from replikv.testing.simulator.options import Options
 from replikv.testing.simulator.oracle import ObservedNode, describe
@@ -45,7 +46,7 @@ from replikv.testing.simulator.recipes import QueueLedger, RecipeUser
 from replikv.testing.simulator.recoveries import Recoveries, check_recovery
 from replikv.testing.simulator.rules import check_rules
 from replikv.testing.simulator.watchers import Watcher, history_of
-from replikv.testing.simulator.world import InvariantViolationError, World, violated
+from replikv.testing.simulator.world import BaseHost, InvariantViolationError, World, violated
 from replikv.testing.watch_validation import WatchStream, validate
 
 __all__ = ["EVERYTHING", "Report", "Simulation", "run"]
@@ -210,9 +211,12 @@ class Simulation(World):
         """
         random = self.random("names")
 
-        def time_of_day() -> float:
+        def current_host() -> BaseHost:
             assert BaseProcess.current is not None
-            return BaseProcess.current.host.time_of_day()
+            return BaseProcess.current.host
+
+        def time_of_day() -> float:
+            return current_host().time_of_day()
 
         def now(zone: datetime.tzinfo) -> datetime.datetime:
             return datetime.datetime.fromtimestamp(time_of_day(), zone)
@@ -224,7 +228,7 @@ class Simulation(World):
         for module in (health, seeding):
             patch.set(module, "time", types.SimpleNamespace(time=time_of_day))
         patch.set(lease_clock, "asleep_s", lambda: BaseProcess.current.host.asleep_s if BaseProcess.current else 0.0)
-        patch.set(job_state, "time_of_day", time_of_day)
+        patch.set(job_state, "time_of_day", lambda: self.site.jobs.time_of_day(current_host()))
         patch.set(job, "LATE_S", LATE_S)
 
     def recover(self) -> bool:
@@ -238,6 +242,7 @@ class Simulation(World):
         # The longest TTL plus a margin. The margin lets recipe clients (such as lock holders) finish, and lets the
         # leader detect and commit the expiry.
         lease_bound_s = 1.5 * options.lease_ttl_s + 2 * self.site.settings.election_timeout_s + 4.0
+        suspects: set[int] | None = None  # the leases that looked abandoned in the previous check
         self.advance(min(_QUIET_S, options.calm_s))
         while self.now < began + options.calm_s:
             committed = self.oracle.committed_index
@@ -253,7 +258,12 @@ class Simulation(World):
                 reason = f"the job {job} has not run"
             if leader is None or reason is not None:
                 continue
-            if not (abandoned := self._abandoned_leases(leader)):
+            abandoned = self._abandoned_leases(leader)
+            if self.site.jobs.jobs and suspects is not None:  # a new run's lease briefly has no key
+                abandoned, suspects = abandoned & suspects, abandoned
+            else:
+                suspects = abandoned
+            if not abandoned:
                 self.counts["seconds to recover"] += round(self.now - began)
                 return True
             healthy_since = max(healthy_since, (leader.raft.term, self.now), key=lambda since: since[0])
@@ -268,11 +278,14 @@ class Simulation(World):
         Jobs are the only lease holders that keep running after fault injection stops.
         """
         leases = node.replica.map.leases.table.keys()
-        keys = (key for key, _ in node.replica.keyspace.scan() if key.startswith(candidates("job j")[:-1]))
+        records = node.replica.keyspace.scan()
+        of_jobs = {
+            lease_of(record) for key, record in records if key.startswith((job_state.CANDIDATES, job_state.PREFIX))
+        }
         held = {
             lease for process in self.site.processes() for lease in process.cluster._open_peer().lease_holders.running
         }
-        return leases - ({int(key.rpartition("/")[2][:16], 16) for key in keys} & held)
+        return leases - (of_jobs & held)
 
     def _unhealthy_reason(self, leader: ObservedNode, answered: dict[str, int], committed: int) -> str | None:
         """Return the reason why the cluster is not healthy yet, or None if it is."""
