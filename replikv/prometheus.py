@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator
 from itertools import accumulate
 from typing import Final, NamedTuple, Protocol
 
-from replikv import Cluster, Histogram, Metrics
+from replikv import Cluster, Histogram, Metrics, ReplikvError
 from replikv.cluster.workers.reports import PeerReport, local_report
+from replikv.control import job_state
+from replikv.control.job_status import JobStatus, job_statuses
 
 try:
     from prometheus_client.core import (
@@ -16,6 +19,7 @@ try:
         HistogramMetricFamily,
         InfoMetricFamily,
         Metric,
+        SummaryMetricFamily,
     )
     from prometheus_client.registry import Collector
 except ImportError as exc:
@@ -30,6 +34,15 @@ class MetricSpec(NamedTuple):
     name: str
     text: str
     value: Callable[[Metrics], int | None]
+
+
+class JobSample(NamedTuple):
+    """One value of a metric about a scheduled job."""
+
+    family: str
+    labels: dict[str, str]
+    value: float
+    suffix: str = ""
 
 
 COUNTERS: Final = (
@@ -68,6 +81,12 @@ GAUGES: Final = (
 PER_PROCESS: Final = frozenset({"proposals", "failed_proposals", "watches"})
 """The metrics that describe a peer's callers rather than its replica. With workers, each peer has its own series."""
 
+JOB_FINDING: Final = re.compile(r"""job ['"]|there are \d+ more job problems""")
+"""Matches the ``doctor()`` findings about jobs, which other workers send as plain text.
+
+``replikv_problems`` excludes them. Every host has the same ones, so a failed job would raise an alert for each host.
+"""
+
 
 class MonitoredCluster(Protocol):
     """A cluster from ``replikv``, ``replikv.aio`` or ``replikv.blocking``."""
@@ -84,6 +103,9 @@ class ClusterCollector(Collector):
     It can be registered before or after the cluster is opened, with one cluster per registry. While the cluster is not
     open, it reports only ``replikv_healthy`` and ``replikv_ready``.
 
+    The metrics about scheduled jobs come from the replicated state, so every host reports the same values. They are
+    omitted while the peer is not ready, because its replica may be stale.
+
     With ``workers``, every worker reports the whole host, so it does not matter which one a scrape reaches. See
     docs/monitoring.md for the list of metrics.
     """
@@ -95,7 +117,7 @@ class ClusterCollector(Collector):
         """Yield a metric family with no samples for each metric, so that the registry can record the metric names."""
         yield _gauge("healthy", "Whether this process is healthy. If not, restart it.")
         yield _gauge("ready", "Whether this peer can serve requests.")
-        yield _gauge("problems", "Number of cluster.doctor() findings, each of which needs operator attention.")
+        yield _gauge("problems", "Number of cluster.doctor() findings, excluding those about scheduled jobs.")
         yield InfoMetricFamily("replikv_node", "The node id of this peer.")
         yield _histogram("commit_latency", "Time from call to result, measured for the oldest command in each batch.")
         yield _histogram("log_sync", "Time taken to write to the on-disk log, including the sync.")
@@ -108,6 +130,12 @@ class ClusterCollector(Collector):
             "Number of log entries that a member is missing. Reported only by the leader.",
             labels=["member"],
         )
+        yield CounterMetricFamily("replikv_job_runs", "Finished runs of a job in the whole cluster, by outcome.")
+        yield SummaryMetricFamily("replikv_job_duration_seconds", "Duration of a job's runs, whatever their outcome.")
+        yield _gauge("job_last_duration_seconds", "Duration of a job's last finished run.")
+        yield _gauge("job_last_success_timestamp_seconds", "When a job last succeeded, or 0 if it never has.")
+        yield _gauge("job_running_seconds", "How long a job's current run has been going, or 0 if the job is idle.")
+        yield _gauge("job_problem", "Set to 1 for each kind of problem that a job currently has.")
 
     def collect(self) -> Iterable[Metric]:
         """Return the current metrics. This can be called from any thread."""
@@ -117,11 +145,12 @@ class ClusterCollector(Collector):
             family = families[name]
             family.add_sample(family.name + ("_total" if family.type == "counter" else ""), labels, value)
 
-        add("healthy", self._cluster.healthy())
-        add("ready", self._cluster.ready())
+        add("healthy", self._is_healthy())
+        add("ready", is_ready := self._cluster.ready())
         reports = self._reports()
         if peers := [report.metrics for report in reports if report.metrics is not None]:
-            add("problems", len({problem for report in reports for problem in report.problems}))
+            findings = {problem for report in reports for problem in report.problems}
+            add("problems", sum(not JOB_FINDING.match(finding) for finding in findings))
         for peer in peers:
             labels = {"peer": peer.node_id} if len(reports) > 1 else {}
             _fill(families["commit_latency_seconds"], peer.commit_latency_s, labels)
@@ -136,13 +165,56 @@ class ClusterCollector(Collector):
                     add(spec.name, value)
             for member, lag in host.lags.items():
                 add("member_lag_entries", lag, member=member)
+        # A stale replica would report jobs as overdue, and one that is catching up would look like a counter reset.
+        for sample in self._job_samples() if is_ready else ():
+            family = families[sample.family]
+            family.add_sample(family.name + sample.suffix, sample.labels, sample.value)
         return [family for family in families.values() if family.samples]
 
-    def _reports(self) -> list[PeerReport]:
+    def _is_healthy(self) -> bool:
+        try:
+            return self._cluster.healthy()
+        except ReplikvError:
+            raise
+        except RuntimeError:  # before startup, healthy() reads a cancel scope, which fails outside trio's thread
+            return True
+
+    def _trio_cluster(self) -> Cluster | None:
         cluster = getattr(self._cluster, "_wrapped", self._cluster)  # the asyncio and blocking APIs wrap trio's
-        if isinstance(cluster, Cluster):
+        return cluster if isinstance(cluster, Cluster) else None
+
+    def _reports(self) -> list[PeerReport]:
+        if (cluster := self._trio_cluster()) is not None:
             return cluster._reports()
         return [local_report(self._cluster.metrics, self._cluster.doctor)]
+
+    def _job_samples(self) -> list[JobSample]:
+        if (cluster := self._trio_cluster()) is None:
+            return []
+        now = job_state.time_of_day()
+        try:
+            return [sample for job in job_statuses(cluster.store) for sample in _samples_of(job, now)]
+        except ReplikvError:  # the cluster closed during the scrape
+            return []
+
+
+def _samples_of(job: JobStatus, now: float) -> Iterator[JobSample]:
+    labels = {"job_name": job.name}  # Prometheus uses the label "job" for the scrape target
+    state, history, last = job.state, job.history, job.last_finished
+    for outcome in job_state.OUTCOMES:
+        yield JobSample("job_runs", labels | {"outcome": outcome}, history.counts.get(outcome, 0), "_total")
+    yield JobSample("job_duration_seconds", labels, history.timed_runs, "_count")
+    yield JobSample("job_duration_seconds", labels, history.duration_s, "_sum")
+    if last is not None and last.duration_s >= 0:
+        yield JobSample("job_last_duration_seconds", labels, last.duration_s)
+    succeeded = history.succeeded
+    if last is not None and last.outcome == "done":  # a release without history records its runs only in the state
+        succeeded = max(succeeded, last.started + max(last.duration_s, 0.0))
+    yield JobSample("job_last_success_timestamp_seconds", labels, succeeded)
+    running_s = max(now - state.started, 0.0) if state.outcome == "running" else 0.0
+    yield JobSample("job_running_seconds", labels, running_s)
+    for kind in job.problems(now):
+        yield JobSample("job_problem", labels | {"problem": kind}, 1)
 
 
 def _gauge(name: str, text: str) -> GaugeMetricFamily:

@@ -1,4 +1,4 @@
-# Prometheus alerting rules: add this file to rule_files. The rules assume one cluster per job.
+# Prometheus alerting rules: add this file to rule_files. The rules assume one cluster per Prometheus job.
 groups:
   - name: replikv
     rules:
@@ -74,3 +74,28 @@ groups:
         annotations:
           summary: "p99 fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
           description: Move data_dir to a faster disk, or to one that is not shared with other programs.
+
+      # Every host reports the same values for a scheduled job, so max() turns them into one alert per job.
+      - alert: ReplikvJobFailing
+        expr: max by (job, job_name) (replikv_job_problem{problem=~"failed|timed out|aborted"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the last run of {{ $labels.job_name }} in {{ $labels.job }} did not succeed"
+          description: It failed, timed out or was aborted. Run "replikv jobs" to see the error.
+
+      - alert: ReplikvJobBehindSchedule
+        expr: max by (job, job_name) (replikv_job_problem{problem=~"overdue|running long|clock skew"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job_name }} in {{ $labels.job }} is not running on schedule"
+          description: No process is running it, a run is stuck, or a host's clock is wrong. See cluster.doctor().
+
+      - alert: ReplikvJobNameConflict
+        expr: max by (job, job_name) (replikv_job_problem{problem="name conflict"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "different functions in {{ $labels.job }} share the job name {{ $labels.job_name }}"
+          description: Only one of them runs. Give each job its own name.

@@ -22,7 +22,13 @@ PAGE = (ROOT / "docs" / "monitoring.md").read_text("utf-8")
 ALERTS = ROOT / "examples" / "monitoring" / "alerts.yml"
 DASHBOARD = ROOT / "examples" / "monitoring" / "dashboard.json"
 
-SERIES = {"counter": ("_total",), "histogram": ("_bucket", "_count", "_sum"), "info": ("_info",), "gauge": ("",)}
+SERIES = {
+    "counter": ("_total",),
+    "gauge": ("",),
+    "histogram": ("_bucket", "_count", "_sum"),
+    "info": ("_info",),
+    "summary": ("_count", "_sum"),
+}
 """Type of a metric -> the endings of its series."""
 
 
@@ -47,7 +53,7 @@ def test_every_log_event_is_on_the_page() -> None:
 
 def test_every_metric_is_on_the_page() -> None:
     """With its type."""
-    listed = {name: kind for names, kind, _ in rows("Metrics") for name in named(names)}
+    listed = {name: kind for names, kind, _ in rows("Metrics") + rows("Job metrics") for name in named(names)}
     collector = ClusterCollector(Cluster("a"))
     endings = {"counter": "_total", "info": "_info"}
     assert listed == {family.name + endings.get(family.type, ""): family.type for family in collector.describe()}
@@ -75,6 +81,13 @@ def test_prometheus_accepts_the_alerts() -> None:
     """By its own tool."""
     done = subprocess.run(["promtool", "check", "rules", str(ALERTS)], capture_output=True, text=True, check=False)
     assert 0 == done.returncode, done.stderr
+
+
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool, a part of Prometheus, is not installed")
+def test_a_job_problem_raises_one_alert_for_the_whole_cluster() -> None:
+    command = ["promtool", "test", "rules", str(Path(__file__).with_name("job_alerts.yml"))]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert 0 == done.returncode, done.stdout + done.stderr
 
 
 async def test_the_application_on_the_page_answers(autojump_clock: trio.abc.Clock) -> None:

@@ -58,6 +58,12 @@ async def test_a_closed_cluster_is_not_ready(autojump_clock: trio.abc.Clock) -> 
         registry.register(ClusterCollector(cluster))
 
 
+def test_a_cluster_that_has_not_started_can_be_scraped_outside_an_event_loop() -> None:
+    registry = CollectorRegistry()
+    registry.register(ClusterCollector(blocking.Cluster("a")))
+    assert {"replikv_healthy": 1, "replikv_ready": 0} == scrape(registry)
+
+
 def test_clusters_of_threads_are_exported() -> None:
     """So are those of asyncio, which have the same methods."""
     registry = CollectorRegistry()
