@@ -16,7 +16,7 @@ CLIENT_COMMANDS: Final = {
     "watch": "print changes as they happen",
     "lock": "run a command while holding a lock",
     "lead": "run a command while holding a leadership",
-    "jobs": "list the scheduled jobs; run, pause or resume one",
+    "jobs": "list the scheduled jobs; show, run, pause or resume one",
     "status": "show the peer and its cluster",
     "members": "list the members",
     "doctor": "report problems and how to fix them",

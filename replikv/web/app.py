@@ -96,6 +96,7 @@ def status_page(
         Route("/api/overview", read_endpoint(endpoints.overview)),
         Route("/api/keys", read_endpoint(endpoints.keys)),
         Route("/api/key", read_endpoint(endpoints.key)),
+        Route("/api/runs", read_endpoint(endpoints.runs)),
         Route("/api/put", endpoints.put, methods=["POST"]),
         Route("/api/delete", endpoints.delete, methods=["POST"]),
         Route("/api/job", endpoints.job, methods=["POST"]),
@@ -176,6 +177,18 @@ class Endpoints:
         if entry is not None:
             entry["value"] = json.dumps(entry["value"], ensure_ascii=False, indent=2)
         return JSONResponse({"entry": entry, "history": history})
+
+    def runs(self, request: Request) -> Response:
+        """Return a job's recent runs, newest first."""
+        name = request.query_params.get("name", "")
+        with self._connect(answer_s=READ_TIMEOUT_S) as peer:
+            try:
+                return JSONResponse({"runs": peer.call("job", name=name)["runs"], "has_history": True})
+            except ConfigurationError:  # either the job is unknown, or the peer runs an earlier release
+                job = next((each for each in peer.call("jobs") if each["name"] == name), None)
+        if job is None:
+            raise ConfigurationError(f"there is no job {name!r:.100}")
+        return JSONResponse({"runs": [job["last"]] if job["last"] else [], "has_history": False})
 
     async def put(self, request: Request) -> Response:
         """Store a value, provided that the key's revision has not changed since the user loaded it."""

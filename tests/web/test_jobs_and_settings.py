@@ -44,7 +44,7 @@ def test_the_shell_shows_and_controls_jobs(runs, directory, capfd):
         return " ".join("".join(capfd.readouterr()).split())
 
     listed = jobs()
-    for words in ("rates every 5 h in 5 h", " ago a ", "s failed", "rates: ValueError: <b id=injected> no rates"):
+    for words in ("rates every 5 h in 5 h", " ago a ", "s failed", "ValueError: <b id=injected> no rates"):
         assert words in listed
     assert json.loads(jobs("pause", "rates", "--json"))["paused"]
     assert "paused" in jobs()
@@ -56,11 +56,11 @@ def test_the_shell_shows_and_controls_jobs(runs, directory, capfd):
 
 
 @pytest.mark.slow
-def test_a_private_page_needs_its_token_for_reading(cluster, directory):
+def test_a_private_page_needs_its_token_for_reading(runs, directory):
     """Without --write, the token changes nothing."""
     with served(directory, "--private") as address:
         assert address.endswith(f"#token={TOKEN}")
-        for path in ("/api/overview", "/api/keys", "/api/key?key=a"):
+        for path in ("/api/overview", "/api/keys", "/api/key?key=a", "/api/runs?name=rates"):
             tokens = [{"Replikv_Token": TOKEN}, {"Authorization": f"Bearer {TOKEN}"}, {"Replikv_Token": "x"}, {}]
             assert [200, 200, 401, 401] == [ask(address, "GET", path, **token)[0] for token in tokens]
         for path in ("/api/put", "/api/delete", "/api/job"):

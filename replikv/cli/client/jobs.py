@@ -1,9 +1,17 @@
-"""The ``replikv jobs`` command, which lists and controls scheduled jobs."""
+"""The ``replikv jobs`` command, which lists, shows and controls scheduled jobs.
+
+A peer that runs an earlier release lacks the ``job`` call, and the fields ``busy``, ``retry_at``, ``problems`` and
+``attempt``.
+"""
 
 from __future__ import annotations
 
+import datetime
+import difflib
+import shlex
+import sys
 import time
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import click
 from rich.text import Text
@@ -11,59 +19,231 @@ from rich.text import Text
 from replikv.cli.client.command import command
 from replikv.cli.client.output import console, print_if_tty, printable, styled, table, write_json
 from replikv.control.client import ControlClient
+from replikv.errors import ConfigurationError
 
 __all__ = ["jobs"]
 
+Job: TypeAlias = dict[str, Any]
+"""A job as the control socket describes it."""
+
 _CONFIRMATIONS: Final = {"run": "was triggered", "pause": "is paused", "resume": "was resumed"}
 
-_STYLES: Final = {"done": "green", "failed": "red"}
+_STYLES: Final = {"done": "green", "failed": "red", "timed out": "red"}
 
 
-@command("jobs", "jobs", "jobs run refresh_rates", "jobs pause refresh_rates", "jobs resume refresh_rates")
-@click.argument("action", type=click.Choice(list(_CONFIRMATIONS)), required=False)
-@click.argument("name", required=False)
-def jobs(peer: ControlClient, action: str | None, name: str | None, as_json: bool) -> None:
-    """List the scheduled jobs with their last and next runs, or run, pause or resume a job.
+def _check_words(context: click.Context, _: click.Parameter, words: tuple[str, ...]) -> tuple[str, ...]:
+    """Reject invalid arguments before connecting to the peer."""
+    if len(words) > 2:
+        raise click.UsageError("too many arguments: give one job name, in quotes if it contains spaces", context)
+    if len(words) < 2 or words[0] in _CONFIRMATIONS:
+        return words
+    action, name = words
+    if name in _CONFIRMATIONS:
+        advice = f"the action comes first: replikv jobs {name} {shlex.quote(action)}"
+    elif nearest := difflib.get_close_matches(action.lower(), _CONFIRMATIONS, n=1):
+        advice = f"did you mean '{nearest[0]}'?"
+    else:
+        advice = f"choose run, pause or resume, or show the job with: replikv jobs {shlex.quote(name)}"
+    raise click.UsageError(f"unknown action {action!r}; {advice}", context)
 
-    The list is read from this peer's replica, so it works without a leader. "run" does not wait for the job to finish.
+
+@command(
+    "jobs",
+    "jobs",
+    "jobs refresh_rates",
+    "jobs run refresh_rates",
+    "jobs pause refresh_rates",
+    "jobs resume refresh_rates",
+)
+@click.argument("words", nargs=-1, metavar="[[run|pause|resume] NAME]", callback=_check_words)
+def jobs(peer: ControlClient, words: tuple[str, ...], as_json: bool) -> None:
+    """List the scheduled jobs, show one job with its recent runs, or run, pause or resume a job.
+
+    Jobs are read from this peer's replica, so listing and showing them works without a leader. "run" queues a run and
+    does not wait for it. It warns if the run cannot start yet, because the job is busy or no process can run it.
     """
-    if action is not None:
-        if name is None:
-            raise click.UsageError(f"missing job name: use replikv jobs {action} NAME")
-        peer.call("steer_job", name=name, action=action)
-    found = [job for job in peer.call("jobs") if name in (None, job["name"])]
+    match words:
+        case (action, name):
+            _steer(peer, action, name, as_json=as_json)
+        case (name,):
+            _show(peer, name, as_json=as_json)
+        case _:
+            _list(peer, as_json=as_json)
+
+
+def _find(peer: ControlClient, name: str) -> Job:
+    """Return a job with its recent runs. Raise ConfigurationError if there is no such job."""
+    try:
+        job: Job = peer.call("job", name=name)
+    except ConfigurationError:  # either the job or the call is unknown
+        listed: dict[str, Job] = {each["name"]: each for each in peer.call("jobs")}
+        if name not in listed:
+            nearest = difflib.get_close_matches(name[:100], listed, n=1, cutoff=0)
+            advice = f"the closest match is {nearest[0]!r}" if nearest else "this cluster has no jobs"
+            raise ConfigurationError(f"there is no job {name!r:.100}; {advice}") from None
+        last = listed[name]["last"]
+        job = listed[name] | {"runs": [last] if last else []}
+    return job
+
+
+# -- run, pause and resume ---------------------------------------------------------------------------------------------
+
+
+def _steer(peer: ControlClient, action: str, name: str, *, as_json: bool) -> None:
+    # Look at the job first, because afterwards it may be busy with the very run that was requested.
+    warnings = _reasons_to_wait(peer, name) if action == "run" else []
+    peer.call("steer_job", name=name, action=action)
+    if as_json:
+        for job in peer.call("jobs"):
+            if job["name"] == name:
+                write_json(job)
+    elif not warnings:
+        print_if_tty(f"{name} {_CONFIRMATIONS[action]}")
+    for warning in warnings:
+        print(f"replikv jobs: {printable(warning)}", file=sys.stderr)
+
+
+def _reasons_to_wait(peer: ControlClient, name: str) -> list[str]:
+    """Return a message for each reason why a requested run cannot start immediately."""
+    try:
+        job = _find(peer, name)
+    except ConfigurationError:  # the local replica may be behind, so let the request decide whether the job exists
+        return []
+    reasons, last = [], job["last"]
+    if last and job.get("busy", last["outcome"] == "running"):
+        reasons.append(
+            f"job {name!r} is still running on {last['node']}, since {_format_time(last['started'])} UTC"
+            f" ({_format_duration(time.time() - last['started'])} ago); the requested run is queued and will start"
+            " after that run ends"
+        )
+    if not job["processes"]:
+        reasons.append(
+            f"no process is available to run job {name!r}; the requested run is queued and will start once there is one"
+        )
+    return reasons
+
+
+# -- the list ----------------------------------------------------------------------------------------------------------
+
+
+def _list(peer: ControlClient, *, as_json: bool) -> None:
+    found = peer.call("jobs")
     if as_json:
         for job in found:
             write_json(job)
-    elif action is not None:
-        print_if_tty(f"{name} {_CONFIRMATIONS[action]}")
     elif found:
-        _write_table(found)
+        _write_jobs(found)
+        _write_problems([problem for job in found for problem in _problems(job)])
     else:
         print_if_tty("There are no jobs.")
 
 
-def _write_table(found: list[dict[str, Any]]) -> None:
+def _write_jobs(found: list[Job]) -> None:
     rows, now = table("job", "when", "next run", "last run", "on", "took>", ""), time.time()
     for job in found:
         cells = [Text(printable(job["name"])), Text(printable(job["when"])), _next(job, now)]
         if last := job["last"]:
             cells += [Text(f"{_format_duration(now - last['started'])} ago"), Text(printable(last["node"]))]
-            cells.append(Text("" if last["duration_s"] is None else _format_duration(last["duration_s"])))
-            cells.append(Text(printable(last["outcome"]), _STYLES.get(last["outcome"], "yellow")))
+            is_running_long = "running long" in job.get("problems", ())
+            cells += [_took(last), Text("running long", "red") if is_running_long else _outcome(last)]
         rows.add_row(*cells)
     console().print(rows)
-    for job in found:
-        if job["last"] and job["last"]["error"]:
-            print(f"\n{printable(job['name'])}: {styled(printable(job['last']['error']), 'bad')}")
 
 
-def _next(job: dict[str, Any], now: float) -> Text:
+def _problems(job: Job) -> list[str]:
+    if "problems" in job:
+        return list(job["problems"].values())
+    return [f"{job['name']}: {job['last']['error']}"] if job["last"] and job["last"]["error"] else []
+
+
+def _write_problems(problems: list[str]) -> None:
+    for problem in problems:
+        print(f"\n{styled(printable(problem), 'bad')}")
+
+
+# -- one job -----------------------------------------------------------------------------------------------------------
+
+
+def _show(peer: ControlClient, name: str, *, as_json: bool) -> None:
+    try:
+        job = _find(peer, name)
+    except ConfigurationError:
+        if name in _CONFIRMATIONS:
+            context = click.get_current_context()
+            raise click.UsageError(f"missing job name: use replikv jobs {name} NAME", context) from None
+        raise
+    if as_json:
+        write_json(job)
+        return
+    now = time.time()
+    next_run, due = _next(job, now), job.get("retry_at") or job["next"]
+    if due and not job["paused"] and not job["asked"]:
+        next_run.append(f" (due {_format_time(due)} UTC)")
+    for label, value in (
+        ("job", Text(printable(job["name"]))),
+        ("when", Text(printable(job["when"]))),
+        ("next run", next_run),
+        ("processes", Text(str(job["processes"]))),
+    ):
+        console().print(Text.assemble((f"{label:<11}", "dim"), value), soft_wrap=True)
+    _write_problems(list(job.get("problems", {}).values()))
+    print()
+    if not job["runs"]:
+        print("There are no runs yet.")
+        return
+    _write_runs(job["runs"])
+    if "problems" not in job:
+        print("\nThis peer runs an earlier release of replikv, which reports only the last run.")
+
+
+def _write_runs(runs: list[dict[str, Any]]) -> None:
+    columns = {
+        "started (UTC)": [Text(_format_time(run["started"])) for run in runs],
+        "took>": [_took(run) for run in runs],
+        "on": [Text(printable(run["node"])) for run in runs],
+        "outcome": [_outcome(run) for run in runs],
+        "attempt>": [Text(str(run["attempt"]) if run.get("attempt", 1) > 1 else "") for run in runs],
+        "error": [Text(printable(run["error"] or "")) for run in runs],
+    }
+    columns = {heading: cells for heading, cells in columns.items() if any(cells)}
+    rows = table(*columns)
+    rows.columns[0].no_wrap = True
+    for cells in zip(*columns.values(), strict=True):
+        rows.add_row(*cells)
+    console().print(rows)
+
+
+# -- formatting --------------------------------------------------------------------------------------------------------
+
+
+def _next(job: Job, now: float) -> Text:
+    """Describe when the job's next run or retry will start."""
     if not job["processes"]:
-        return Text("no process", "red")
+        return Text("no process, paused" if job["paused"] else "no process", "red")
     if job["paused"] and not job["asked"]:
         return Text("paused", "yellow")
-    return Text("now" if job["asked"] or (job["next"] or now) <= now else f"in {_format_duration(job['next'] - now)}")
+    if "overdue" in job.get("problems", ()):
+        return Text("overdue", "red")
+    retry_at = job.get("retry_at")  # scheduled runs wait for a pending retry
+    wait_s = 0 if job["asked"] else (retry_at or job["next"] or now) - now
+    when = f"in {_format_duration(wait_s)}" if wait_s > 0 else "after this run" if job.get("busy") else "now"
+    return Text(f"retry {when}", "yellow") if retry_at and not job["paused"] else Text(when)
+
+
+def _outcome(run: dict[str, Any]) -> Text:
+    return Text(printable(run["outcome"]), _STYLES.get(run["outcome"], "yellow"))
+
+
+def _took(run: dict[str, Any]) -> Text:
+    return Text("" if run["duration_s"] is None else _format_duration(run["duration_s"]))
+
+
+def _format_time(timestamp: float) -> str:
+    """Format a time in UTC, the zone that the messages about problems use."""
+    try:
+        return f"{datetime.datetime.fromtimestamp(timestamp, datetime.UTC):%Y-%m-%d %H:%M:%S}"
+    except (OverflowError, ValueError, OSError):
+        return "an invalid time"
 
 
 def _format_duration(seconds: float) -> str:

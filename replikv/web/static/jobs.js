@@ -1,59 +1,141 @@
-// The scheduled jobs with their last and next runs, and control buttons for users who have the token.
+// The scheduled jobs with their problems and runs, and control buttons for users who have the token.
+// A peer that runs an earlier release does not report `busy`, `retry_at` or `problems`.
 
-import { byId, duration, element, readable, update, visible } from "./dom.js";
+import { byId, count, duration, element, readable, update, visible } from "./dom.js";
+import { moment, outcomeOf, pastRuns, took } from "./runs.js";
 import { change, hasToken } from "./server.js";
 
-const MARKS = { done: "good", failed: "bad" };
+const PAGE = 25;
+const MORE = 100;
 
-/** Maps each job name to its row. Rows are reused so that a button is not replaced in the middle of a click. */
+/** The latest overview. */
+let overview = { jobs: [] };
+/** Maps each listed job's name to its row. Rows are reused so that they keep the focus, and their past runs stay open. */
 let rows = new Map();
+/** The jobs that have had problems since the filter last changed. One that recovers must not vanish during a click. */
+const troubled = new Set();
+let limit = PAGE;
 
-export function show({ jobs, now, writable }) {
+export function begin() {
+  const filter = () => {
+    troubled.clear();
+    limit = PAGE;
+    show(overview);
+  };
+  byId("jobs-search").addEventListener("input", filter);
+  byId("jobs-troubled").addEventListener("change", filter);
+  byId("jobs-more").addEventListener("click", () => {
+    limit += MORE;
+    show(overview);
+  });
+}
+
+export function show(found) {
+  overview = found;
+  const { jobs, now, writable } = found;
+  const withProblems = jobs.filter((job) => problemsOf(job).length);
+  for (const { name } of withProblems) troubled.add(name);
+  const text = byId("jobs-search").value.toLowerCase();
+  const onlyTroubled = byId("jobs-troubled").checked;
+  const matches = jobs.filter(({ name }) => name.toLowerCase().includes(text) && (!onlyTroubled || troubled.has(name)));
+  const listed = matches.slice(0, limit);
+
+  rows = new Map(listed.map(({ name }) => [name, rows.get(name) ?? jobRow(name)]));
+  arrange(byId("jobs"), [...rows.values()].map((row) => row.item));
+  for (const job of listed) rows.get(job.name).show(job, now, writable && hasToken());
+
   byId("jobs-section").hidden = !jobs.length;
-  const empty = () => element("li", {}, element("div"), element("p", { class: "buttons" }));
-  rows = new Map(jobs.map(({ name }) => [name, rows.get(name) ?? empty()]));
-  update(byId("jobs"), [...rows.keys()], () => [...rows.values()]);
-  for (const job of jobs) {
-    const [facts, actions] = rows.get(job.name).children;
-    update(facts, [job, next(job, now), last(job.last, now)], described);
-    update(actions, writable && hasToken() && [job.name, job.paused], (may) => may && buttons(...may));
+  byId("jobs-more").hidden = matches.length <= limit;
+  update(byId("jobs-problems"), withProblems.length, (number) =>
+    element("span", { class: number > 0 && "bad" }, `With problems (${count(number)})`),
+  );
+  const total = `${count(matches.length)} ${matches.length === 1 ? "job" : "jobs"}`;
+  byId("jobs-found").textContent = matches.length > limit ? `the first ${count(limit)} of ${total}` : total;
+}
+
+/** Make `items` the list's children. Items that are already in place are not detached, which would drop the focus. */
+function arrange(list, items) {
+  const wanted = new Set(items);
+  for (const child of [...list.children]) if (!wanted.has(child)) child.remove();
+  let following = list.firstElementChild;
+  for (const item of items) {
+    if (item === following) following = item.nextElementSibling;
+    else list.insertBefore(item, following);
   }
 }
 
+/** Create a job's list item, along with the function that updates it. */
+function jobRow(name) {
+  let paused = false;
+  const facts = element("div", { class: "facts" });
+  const problems = element("div", { class: "problems" });
+  const waiting = element("div", { role: "status" });
+  const refusal = element("div");
+  const runs = pastRuns(name);
+  const pause = element("button", { type: "button", click: () => steer(paused ? "resume" : "pause") });
+  const run = element("button", { type: "button", click: () => steer("run") }, "Run now");
+  const buttons = element("p", { class: "buttons" }, run, pause);
+
+  async function steer(action) {
+    refusal.replaceChildren();
+    try {
+      await change("job", { name, action });
+    } catch (error) {
+      refusal.append(element("p", { class: "bad", role: "alert" }, visible(error.message)));
+    }
+  }
+
+  return {
+    item: element("li", {}, facts, problems, buttons, waiting, refusal, runs.details),
+    show(job, now, mayChange) {
+      paused = job.paused;
+      update(facts, [job, next(job, now), last(job.last, now)], described);
+      update(problems, problemsOf(job), (texts) => texts.map((text) => element("p", { class: "bad" }, readable(text))));
+      update(waiting, reasonsToWait(job), (texts) => texts.map((text) => element("p", { class: "busy" }, text)));
+      update(pause, paused ? "Resume" : "Pause", (label) => label);
+      buttons.hidden = !mayChange;
+      runs.refresh();
+    },
+  };
+}
+
+const problemsOf = (job) => (job.problems ? Object.values(job.problems) : job.last?.error ? [job.last.error] : []);
+
+const isBusy = (job) => job.busy ?? job.last?.outcome === "running";
+
+/** Explain why a requested run has not started. Starting a run clears `asked`, so a busy job is busy with another run. */
+function reasonsToWait(job) {
+  if (!job.asked) return [];
+  const reasons = [];
+  if (job.last && isBusy(job)) {
+    const running = `This job is still running on ${visible(job.last.node)}, since ${moment(job.last.started)}.`;
+    reasons.push(`${running} The requested run is queued and will start after that run ends.`);
+  }
+  if (!job.processes) {
+    reasons.push("No process is available to run this job. The requested run is queued and will start once there is one.");
+  }
+  return reasons;
+}
+
 function next(job, now) {
-  if (!job.processes) return "no process runs this job";
+  if (!job.processes) return `${job.paused ? "paused; " : ""}no process runs this job`;
   if (job.paused && !job.asked) return "paused";
-  return job.asked || (job.next ?? now) <= now ? "next run now" : `next run in ${duration(job.next - now)}`;
+  if (job.problems?.overdue) return "overdue";
+  const what = job.retry_at && !job.paused ? "retry" : "next run"; // scheduled runs wait for a pending retry
+  const wait = job.asked ? 0 : (job.retry_at ?? job.next ?? now) - now;
+  return `${what} ${wait > 0 ? `in ${duration(Math.ceil(wait))}` : isBusy(job) ? "after this run" : "now"}`;
 }
 
 function last(run, now) {
   if (!run) return "no runs yet";
-  const took = run.duration_s < 2 ? `${Math.round(run.duration_s * 1000)} ms` : duration(run.duration_s);
-  return `started ${duration(now - run.started)} ago on ${visible(run.node)}${run.duration_s === null ? "" : `, took ${took}`}`;
+  const started = `${run.attempt > 1 ? `attempt ${run.attempt} ` : ""}started ${duration(now - run.started)} ago`;
+  return `${started} on ${visible(run.node)}${run.duration_s === null ? "" : `, took ${took(run)}`}`;
 }
-
-const moment = (seconds) => (seconds ? new Date(seconds * 1000).toLocaleString() : null);
 
 function described([job, nextRun, lastRun]) {
-  const outcome = job.last && element("span", { class: MARKS[job.last.outcome] ?? "busy" }, visible(job.last.outcome));
   return [
-    element("p", {}, element("span", { class: "name" }, visible(job.name)), outcome),
-    element("small", { title: moment(job.next) }, `${visible(job.when)}; ${nextRun}`),
+    element("p", {}, element("span", { class: "name" }, visible(job.name)), job.last && outcomeOf(job.last)),
+    element("small", { title: moment(job.retry_at ?? job.next) }, `${visible(job.when)}; ${nextRun}`),
     element("small", { title: moment(job.last?.started) }, lastRun),
-    job.last?.error && element("code", {}, readable(job.last.error)),
   ];
-}
-
-function buttons(name, paused) {
-  const button = (action, words) => element("button", { type: "button", click: () => steer(name, action) }, words);
-  return [button("run", "Run now"), paused ? button("resume", "Resume") : button("pause", "Pause")];
-}
-
-async function steer(name, action) {
-  byId("jobs-error").replaceChildren();
-  try {
-    await change("job", { name, action });
-  } catch (error) {
-    byId("jobs-error").append(element("p", { class: "bad", role: "alert" }, visible(error.message)));
-  }
 }

@@ -54,6 +54,7 @@ function missing(error) {
 }
 
 document.addEventListener("visibilitychange", () => document.hidden || look());
+jobs.begin();
 keys.begin();
 key.begin();
 look();
