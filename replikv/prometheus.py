@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Iterator
 from itertools import accumulate
 from typing import Final, NamedTuple, Protocol
@@ -81,12 +80,6 @@ GAUGES: Final = (
 PER_PROCESS: Final = frozenset({"proposals", "failed_proposals", "watches"})
 """The metrics that describe a peer's callers rather than its replica. With workers, each peer has its own series."""
 
-JOB_FINDING: Final = re.compile(r"""job ['"]|there are \d+ more job problems""")
-"""Matches the ``doctor()`` findings about jobs, which other workers send as plain text.
-
-``replikv_problems`` excludes them. Every host has the same ones, so a failed job would raise an alert for each host.
-"""
-
 
 class MonitoredCluster(Protocol):
     """A cluster from ``replikv``, ``replikv.aio`` or ``replikv.blocking``."""
@@ -145,12 +138,11 @@ class ClusterCollector(Collector):
             family = families[name]
             family.add_sample(family.name + ("_total" if family.type == "counter" else ""), labels, value)
 
-        add("healthy", self._is_healthy())
+        add("healthy", self._cluster.healthy())
         add("ready", is_ready := self._cluster.ready())
         reports = self._reports()
         if peers := [report.metrics for report in reports if report.metrics is not None]:
-            findings = {problem for report in reports for problem in report.problems}
-            add("problems", sum(not JOB_FINDING.match(finding) for finding in findings))
+            add("problems", len({problem for report in reports for problem in report.problems}))
         for peer in peers:
             labels = {"peer": peer.node_id} if len(reports) > 1 else {}
             _fill(families["commit_latency_seconds"], peer.commit_latency_s, labels)
@@ -170,14 +162,6 @@ class ClusterCollector(Collector):
             family = families[sample.family]
             family.add_sample(family.name + sample.suffix, sample.labels, sample.value)
         return [family for family in families.values() if family.samples]
-
-    def _is_healthy(self) -> bool:
-        try:
-            return self._cluster.healthy()
-        except ReplikvError:
-            raise
-        except RuntimeError:  # before startup, healthy() reads a cancel scope, which fails outside trio's thread
-            return True
 
     def _trio_cluster(self) -> Cluster | None:
         cluster = getattr(self._cluster, "_wrapped", self._cluster)  # the asyncio and blocking APIs wrap trio's

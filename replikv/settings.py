@@ -61,7 +61,8 @@ class Settings:
     bootstraps the cluster without them, unless ``join=`` is also given. The wait is halved if the first member in name
     order has responded."""
     shutdown_timeout_s: float = 2.0
-    """The time limit for a graceful shutdown, which revokes leases, transfers leadership and flushes to disk."""
+    """The time limit for a graceful shutdown, which revokes leases, transfers leadership and flushes to disk.
+    Before that, a job that is running gets the same amount of time to finish, unless it has its own ``grace_s``."""
 
     lease_reads: bool = False
     """Whether the leader serves linearizable reads without a round trip while a majority has promised not to vote for

@@ -277,7 +277,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
                 ...
 
         Whether it is stopped by :meth:`shutdown` or by cancellation, the peer shuts down gracefully. This can delay a
-        cancellation by up to ``settings.shutdown_timeout_s``.
+        cancellation by up to ``settings.shutdown_timeout_s``, plus the grace period of any job that is running.
 
         If the peer fails, this raises its error: StorageError, CorruptionError, DataDirInUseError, WrongClusterError,
         RemovedError, UpgradeRequiredError, or InternalError if the replica has diverged. It raises ConfigurationError

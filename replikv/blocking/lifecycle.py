@@ -441,7 +441,8 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
     def run(self) -> None:
         """Run the peer, blocking the calling thread until another thread calls :meth:`shutdown`.
 
-        The peer shuts down gracefully before this returns, taking at most ``settings.shutdown_timeout_s``.
+        The peer shuts down gracefully before this returns, taking at most ``settings.shutdown_timeout_s``, plus the
+        grace period of any job that is running.
 
         If the peer fails, this raises its error: StorageError, CorruptionError, DataDirInUseError, WrongClusterError,
         RemovedError, UpgradeRequiredError, or InternalError if the replica has diverged. It raises ConfigurationError

@@ -355,7 +355,7 @@ class Cluster(Runner):
         if self._forked:
             raise forked_error()
         if self._thread is None:
-            return not self._scope.cancel_called
+            return not self._is_shut_down_early
         return self._running and self._thread.is_responsive(self._settings.request_timeout_s)
 
     def ready(self) -> bool:
@@ -395,13 +395,15 @@ class Cluster(Runner):
 
     def _reports(self) -> list[PeerReport]:
         """Return a report for each peer on this host, starting with the one that holds the data. Blocks briefly."""
-        own, host, data_dir = local_report(self.metrics, self.doctor), self._host_runner, self._startup.data_dir
+        own, host, data_dir = local_report(self.metrics, self._peer_findings), self._host_runner, self._startup.data_dir
         if host is None or data_dir is None or self._socket is None or not self._running:
             return [own]
         host_socket = control_path(data_dir, self._settings.control_socket)
         assert host_socket is not None
         assert isinstance(host, Cluster)
-        local = {self._socket: own} | ({host_socket: local_report(host.metrics, host.doctor)} if host._running else {})
+        local = {self._socket: own} | (
+            {host_socket: local_report(host.metrics, host._peer_findings)} if host._running else {}
+        )
         return collect_reports([host_socket, *worker_sockets(data_dir)], local)
 
     def doctor(self) -> list[str]:
@@ -416,15 +418,24 @@ class Cluster(Runner):
         Can be called from any thread as soon as startup has begun. Outside the peer's own thread, it also reports when
         the peer's event loop is blocked.
         """
+        findings = self._peer_findings()
+        if self._peer is not None:
+            with contextlib.suppress(ClusterClosedError):
+                findings += job_findings(self.store, is_current=self._is_current)
+        return findings
+
+    @property
+    def _is_current(self) -> bool:
+        """Whether this peer has a leader and has caught up with it."""
+        return (peer := self._created_peer) is not None and peer.supervisor.caught_up
+
+    def _peer_findings(self) -> list[str]:
+        """Return the findings of :meth:`doctor`, except for those about jobs."""
         if self._created_peer is not None and not self._forked:
             problems = self._created_peer.monitor.doctor()
             if self._host_runner is not None and self._host_runner._created_peer is not None:
                 problems += self._host_runner._created_peer.monitor.doctor()
-            problems += self._bindings.problems()
-            if self._peer is not None:
-                with contextlib.suppress(ClusterClosedError):
-                    problems += job_findings(self.store)
-            return list(dict.fromkeys(problems))
+            return list(dict.fromkeys(problems + self._bindings.problems()))
         if self._running and not self._forked:
             return []  # the data directory is being opened
         raise self._closed_error()

@@ -83,6 +83,8 @@ class Runner(ProcessLocal):
         # The first worker slot to try at the next start. It moves past a slot whose port another program has taken.
         self._first_slot = 1
         self._is_from_env = False
+        # Whether ``shutdown`` was called before the first start, which then fails.
+        self._is_shut_down_early = False
         # Whether a test has replaced this cluster with an in-memory one (see ``replikv.testing.isolated``).
         self._is_isolated = False
         # The timeout of each open ``connect`` block. A run that begins while one is open never creates a cluster.
@@ -181,8 +183,8 @@ class Runner(ProcessLocal):
         self._check_caller()
         if self._running:
             raise ClusterClosedError("this cluster is already running; use it directly, or enter it with 'async with'")
-        if self._thread is None and self._scope.cancel_called:
-            self._scope = trio.CancelScope()
+        if self._is_shut_down_early:
+            self._is_shut_down_early = False
             raise ClusterClosedError("this cluster was shut down before it started")
         self._unstarted_warning.disarm()
         if self._is_from_env and not self._is_isolated and is_sandboxed(self._startup.data_dir):
@@ -385,6 +387,7 @@ class Runner(ProcessLocal):
         pass ``trio_token=``.
         """
         self._check_caller()
+        self._is_shut_down_early = self._thread is None
         self._scope.cancel()
         if self._running:
             await self._ended.wait()

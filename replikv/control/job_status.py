@@ -9,7 +9,7 @@ import dataclasses
 import datetime
 import functools
 import shlex
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 import trio
@@ -20,13 +20,24 @@ from replikv.errors import ClusterClosedError
 from replikv.process.logs import get_logger
 from replikv.store.store import Store
 
-__all__ = ["JobStatus", "job_findings", "job_names", "job_statuses", "log_stuck_jobs"]
+__all__ = [
+    "SLICE_JOBS",
+    "JobStatus",
+    "collect_job_findings",
+    "job_findings",
+    "job_names",
+    "job_statuses",
+    "log_stuck_jobs",
+]
 
 TOLERANCE_S: Final = (10.0, 60.0)
 """A job is overdue once it is two intervals late, limited to this range. The minimum covers a failover."""
 
 FINDINGS_MAX: Final = 10
 """The maximum number of job problems that ``doctor()`` lists individually."""
+
+SLICE_JOBS: Final = 32
+"""The number of jobs to examine before yielding to other tasks. That takes about a millisecond."""
 
 CHECK_INTERVAL_S: Final = 5.0
 """How often the leader looks for jobs that are behind schedule."""
@@ -83,13 +94,13 @@ class JobStatus:
             return self.state.last_run
         return self.history.runs[-1] if self.history.runs else None
 
-    def problems(self, now: float) -> dict[str, str]:
-        """Return a message for each kind of problem that the job has. A message does not change as time passes."""
-        found = self.delays(now) | self._failure()
+    def problems(self, now: float | None) -> dict[str, str]:
+        """Return a message for each kind of problem that the job has. Without ``now``, delays are left out."""
+        found = ({} if now is None else self.delays(now)) | self._failure()
         if self.state.conflict and self.processes > 1:
             found["name conflict"] = (
                 f"is declared by {self.state.conflict}, and only one of them runs; unless a deploy is changing the"
-                " function, give each job its own name="
+                " function, give each job its own name"
             )
         return {kind: f"job {self.name!r} {text}" for kind, text in found.items()}
 
@@ -97,15 +108,18 @@ class JobStatus:
         state, last = self.state, self.last_finished
         if last is None or last.outcome not in _FAILURES:
             return {}
-        if last.outcome == "cut off" and state.completed and last.due == state.due:
+        is_completed = state.completed and last.due == state.due
+        if last.outcome == "cut off" and is_completed:
             return {}
         what = "was aborted" if last.outcome == "cut off" else last.outcome
         attempt = f"attempt {last.attempt}, " if last.attempt > 1 else ""
         cause = last.error or "its process stopped, died or lost its lease"
         if state.outcome == "running":
             advice = "another run is in progress"
+        elif is_completed:
+            advice = "it finished late, so consider raising the job's timeout_s"
         elif state.retry_at:
-            advice = "it will be tried again"
+            advice = "it will be tried again" + (" once the job is resumed" if state.paused else "")
         else:
             advice = f"to run it again now, use: replikv jobs run {shlex.quote(self.name)}"
         text = f"{what} on {last.node} ({attempt}started {_utc(last.started)}): {' '.join(cause.split())}; {advice}"
@@ -119,7 +133,8 @@ class JobStatus:
         if self.is_running and state.outcome == "running" and now - state.started > tolerance_s:
             text = (
                 f"has been running on {state.node} since {_utc(state.started)}, far longer than its interval"
-                f" ({state.when}), so no other run can start; if it hangs, restart that process and set timeout_s="
+                f" ({state.when}), so no other run can start; if it hangs, restart that process and give the job a"
+                " timeout_s"
             )
             return {"running long": text}
         if self.is_running or state.paused:
@@ -147,10 +162,30 @@ def _utc(timestamp: float) -> str:
         return "an invalid time"
 
 
-def job_findings(store: Store) -> list[str]:
-    """Return the ``doctor()`` findings about jobs. Thread-safe."""
-    now = job_state.time_of_day()
-    found = [text for job in job_statuses(store) for text in job.problems(now).values()]
+def job_findings(store: Store, *, is_current: bool) -> list[str]:
+    """Return the ``doctor()`` findings about jobs. Thread-safe.
+
+    Unless the replica ``is_current``, every job would seem to fall behind schedule, so that is not reported.
+    """
+    return _limited([text for texts in _findings(store, is_current) for text in texts])
+
+
+async def collect_job_findings(store: Store, *, is_current: bool) -> list[str]:
+    """Like :func:`job_findings`, but let other tasks run in the meantime."""
+    found: list[str] = []
+    for number, texts in enumerate(_findings(store, is_current), 1):
+        found += texts
+        if number % SLICE_JOBS == 0:
+            await trio.lowlevel.checkpoint()
+    return _limited(found)
+
+
+def _findings(store: Store, is_current: bool) -> Iterator[Iterable[str]]:
+    now = job_state.time_of_day() if is_current else None
+    return (job.problems(now).values() for job in job_statuses(store))
+
+
+def _limited(found: list[str]) -> list[str]:
     if len(found) > FINDINGS_MAX:
         found[FINDINGS_MAX:] = [f"there are {len(found) - FINDINGS_MAX} more job problems; see: replikv jobs"]
     return found
@@ -168,12 +203,13 @@ async def log_stuck_jobs(store: Store, node_id: str, is_leader: Callable[[], boo
         await trio.sleep(CHECK_INTERVAL_S)
         found = set()
         try:
-            for job in job_statuses(store) if is_leader() else ():
+            for number, job in enumerate(job_statuses(store) if is_leader() else (), 1):
                 for kind, text in job.delays(job_state.time_of_day()).items():
                     found.add((job.name, kind))
                     if (job.name, kind) not in logged:
                         log.warning("job is behind schedule", job=job.name, problem=kind, reason=f"the job {text}")
-                await trio.lowlevel.checkpoint()
+                if number % SLICE_JOBS == 0:
+                    await trio.lowlevel.checkpoint()
         except ClusterClosedError:
             return
         logged = found

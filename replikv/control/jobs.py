@@ -9,7 +9,7 @@ import trio
 
 from replikv.control import job_state
 from replikv.control.job_state import PREFIX, JobKeys, PastRun
-from replikv.control.job_status import JobStatus, job_names, job_statuses
+from replikv.control.job_status import SLICE_JOBS, JobStatus, job_names, job_statuses
 from replikv.errors import ConfigurationError
 from replikv.store.store import Store
 from replikv.store.transact import Transaction
@@ -24,7 +24,8 @@ async def describe_jobs(store: Store) -> list[dict[str, Any]]:
     found = []
     for job in job_statuses(store):
         found.append(_described(job))
-        await trio.lowlevel.checkpoint()
+        if len(found) % SLICE_JOBS == 0:
+            await trio.lowlevel.checkpoint()
     return found
 
 

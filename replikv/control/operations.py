@@ -21,9 +21,11 @@ from typing import Any, Final
 import trio
 
 from replikv.control.inspection import describe_record, holders, search
+from replikv.control.job_status import collect_job_findings
 from replikv.control.jobs import describe_job, describe_jobs, steer_job
 from replikv.control.served import ServedCluster
 from replikv.errors import (
+    ClusterClosedError,
     ConfigurationError,
     LeaseExpiredError,
     OutcomeUnknownError,
@@ -295,9 +297,13 @@ class Operations:
             "operations_per_command_max": store._operations_max(),
         }
 
-    async def doctor(self) -> Sequence[str]:
-        """Return a message for each problem that the peer has detected."""
-        return self._cluster.doctor()
+    async def doctor(self, jobs: bool = True) -> Sequence[str]:
+        """Return a message for each problem that the peer has detected, optionally without those about jobs."""
+        found = self._cluster._peer_findings()
+        if jobs:
+            with contextlib.suppress(ClusterClosedError):
+                found += await collect_job_findings(self._cluster.store, is_current=self._cluster._is_current)
+        return found
 
     async def add_member(self, node_id: str, address: str, learner: bool = False, force: bool = False) -> None:
         """See ``Cluster.add_member``."""

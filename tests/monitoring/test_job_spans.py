@@ -86,7 +86,6 @@ def test_a_scheduled_run_that_times_out_has_an_error_status(spans: list[Span], k
     assert {"status_code": "ERROR", "description": "it did not finish within 0.2 s"} == span["status"]
 
 
-@pytest.mark.xfail(reason="run_now's span reports a timeout as 'cut off' or 'done'")
 @both_kinds
 def test_a_manual_run_that_times_out_has_an_error_status(spans: list[Span], kind: str) -> None:
     _, span = named(spans, f"job {kind}_timed_out")

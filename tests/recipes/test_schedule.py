@@ -207,6 +207,29 @@ def test_a_daily_job_runs_once_when_the_clock_changes(start, expected):
     assert expected == [f"{datetime.datetime.fromtimestamp(each, zone):%d %H:%M%z}" for each in times]
 
 
+@pytest.mark.parametrize("zone", ["Australia/Lord_Howe", "Pacific/Chatham", "Europe/Berlin", "America/Santiago"])
+@pytest.mark.parametrize(
+    ("line", "minutes", "hours"),
+    [
+        ("0 * * * *", [0], range(24)),
+        ("15,45 * * * *", [15, 45], range(24)),
+        ("50 */2 * * *", [50], range(0, 24, 2)),
+        ("*/10 0-3 * * *", range(0, 60, 10), range(4)),
+    ],
+)
+def test_a_wildcard_line_runs_whenever_the_local_time_matches_while_the_clocks_change(zone, line, minutes, hours):
+    def local(moment):
+        return datetime.datetime.fromtimestamp(moment, zoneinfo.ZoneInfo(zone))
+
+    year, day_s, cron = int(datetime.datetime(2027, 1, 1, tzinfo=datetime.UTC).timestamp()), 86_400, Cron(line, zone)
+    days = [day for day in range(year, year + 365 * day_s, day_s) if local(day).dst() != local(day + day_s).dst()]
+    assert 2 == len(days)
+    for day in days:
+        moments = range(day - day_s // 2, day + 2 * day_s, 300)
+        expected = [moment for moment in moments if local(moment).minute in minutes and local(moment).hour in hours]
+        assert expected[1:] == [cron.after(moment, moment) for moment in expected[:-1]]
+
+
 @pytest.mark.parametrize(
     ("declare", "words"),
     [
@@ -219,6 +242,10 @@ def test_a_daily_job_runs_once_when_the_clock_changes(start, expected):
         (lambda schedule: schedule.every(hours=-1), "hours must be"),
         (lambda schedule: schedule.every(hours=1, missed="never"), "missed must be"),
         (lambda schedule: schedule.every(hours=1, cut_off=True), "cut_off must be"),
+        (lambda schedule: schedule.every(hours=1, timeout_s=0), "timeout_s must be"),
+        (lambda schedule: schedule.cron("@daily", retries=True), "retries must be"),
+        (lambda schedule: schedule.every(hours=1, retries=-1), "retries must be"),
+        (lambda schedule: schedule.cron("@daily", grace_s=float("inf")), "grace_s must be"),
         (lambda schedule: schedule.every(hours=1, name="a/b")(print), "name="),
         (lambda schedule: schedule.every(hours=1)(lambda a, b: None), "takes no arguments or a single Run"),
         (lambda schedule: [schedule.every(hours=1)(print) for _ in "ab"], "already has a job 'print'"),
@@ -253,7 +280,7 @@ def test_jobs_on_asyncio():
     cluster, ended = aio.Cluster("a"), []
     schedule, begun = aio_recipes.Schedule(cluster, ttl_s=60), asyncio.Queue()
 
-    @schedule.every(hours=1)
+    @schedule.every(hours=1, grace_s=0)
     async def work(run):
         begun.put_nowait(bool(await cluster.store.txn([run.fence], [Put("x", run.token)])))
         try:
@@ -263,7 +290,7 @@ def test_jobs_on_asyncio():
 
     async def main():
         async with cluster:
-            schedule.every(hours=1, name="wrapped")(lambda run: work(run))
+            schedule.every(hours=1, name="wrapped", grace_s=0)(lambda run: work(run))
             assert [True, True] == [await begun.get(), await begun.get()]
         assert ["work", "wrapped"] == sorted(ended)
 

@@ -44,7 +44,7 @@ async def test_jobs_run_only_between_start_and_stop_and_then_move_to_another_pro
         await trio.sleep(1)
         await a.stop()
         assert [("a", "begin"), ("a", "end")] == runs
-        await trio.sleep(14)
+        await trio.sleep(12)
         await b.stop()
         a.start()
         await trio.sleep(5)
@@ -249,7 +249,7 @@ def test_start_and_stop_on_asyncio_and_threads():
         cluster, began, ended = aio.Cluster("a"), asyncio.Event(), []
         schedule = aio_recipes.Schedule(cluster, autostart=False)
 
-        @schedule.every(days=1)
+        @schedule.every(days=1, grace_s=0)
         async def job():
             began.set()
             try:
@@ -267,7 +267,7 @@ def test_start_and_stop_on_asyncio_and_threads():
     asyncio.run(main())
     cluster, began, ended = blocking.Cluster("a"), threading.Event(), []
     schedule = blocking_recipes.Schedule(cluster, autostart=False)
-    schedule.every(days=1, name="job")(lambda run: (began.set(), ended.append(run.lost.wait(30))))
+    schedule.every(days=1, name="job", grace_s=0)(lambda run: (began.set(), ended.append(run.lost.wait(30))))
     schedule.stop()
     schedule.start()
     with cluster:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from replikv.control.client import ControlClient
-from replikv.errors import ReplikvError
+from replikv.errors import ConfigurationError, ReplikvError
 from replikv.peer.monitoring.metrics import Histogram, Metrics
 
 __all__ = ["PeerReport", "collect_reports", "local_report", "worker_socket", "worker_sockets"]
@@ -31,6 +31,7 @@ class PeerReport:
     metrics: Metrics | None
     """None if the peer is not running, is stalled, or has not joined yet."""
     problems: tuple[str, ...] = ()
+    """Excludes the findings about jobs. Every host has the same ones, so each would raise an alert for a failed job."""
 
 
 def worker_socket(data_dir: Path, slot: int) -> Path:
@@ -62,10 +63,17 @@ def collect_reports(sockets: list[Path], local: Mapping[Path, PeerReport]) -> li
 def _ask(path: Path) -> PeerReport:
     try:
         with ControlClient(path, answer_s=ANSWER_TIMEOUT_S) as peer:
-            return local_report(lambda: _metrics(peer.call("metrics")), lambda: peer.call("doctor"))
+            return local_report(lambda: _metrics(peer.call("metrics")), lambda: _findings(peer))
     except (ReplikvError, OSError) as exc:
         is_stalled = isinstance(exc.__cause__, TimeoutError | BlockingIOError)  # the latter: its backlog is full
         return PeerReport(None, (f"the peer at {path} is not responding",) if is_stalled else ())
+
+
+def _findings(peer: ControlClient) -> list[str]:
+    try:
+        return list(peer.call("doctor", jobs=False))
+    except ConfigurationError:  # an earlier release, which knows neither this argument nor findings about jobs
+        return list(peer.call("doctor"))
 
 
 def _metrics(fields: dict[str, Any]) -> Metrics:

@@ -20,7 +20,7 @@ from replikv.recipes.jobs import records
 from replikv.recipes.jobs.attempts import Attempt, describe_error
 from replikv.recipes.jobs.job import Job
 from replikv.recipes.jobs.spans import RunSpan
-from replikv.recipes.jobs.validity import cancelled_by_clock
+from replikv.recipes.jobs.validity import Validity, cancelled_by_clock
 from replikv.recipes.runs import Run
 
 __all__ = ["claim_run", "finish_by_clock", "is_open", "traced", "unfenced_run"]
@@ -44,16 +44,18 @@ def unfenced_run(job: Job) -> Run:
 @contextlib.contextmanager
 def traced(job: Job, run: Run) -> Iterator[None]:
     """Record the block that calls the job's function as a span, which is a child of the caller's span."""
-    span = RunSpan(run, is_root=False)
+    span, outcome, error = RunSpan(run, is_root=False), "cut off", ""
     try:
         with span.current():
             yield
-        span.end("done", "")
+        outcome = "done"
     except Exception as exc:
-        span.end("failed", describe_error(job, exc))
+        outcome, error = "failed", describe_error(job, exc)
         raise
     finally:
-        span.end("cut off", "")
+        if isinstance(run._lease, Validity) and run._lease.is_overdue:
+            outcome, error = "timed out", ""
+        span.end(outcome, error)
 
 
 async def finish_by_clock(run: Run, awaitable: Awaitable[object]) -> object:

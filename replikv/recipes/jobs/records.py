@@ -58,7 +58,9 @@ async def settle(store: Store, job: Job) -> JobState | None:
             state, outcome=outcome, attempt=max(state.attempt, 1), error=job.redact(state.error)
         )
         past = history.find(state.run) or _shortened(state.last_run)
-        return job.with_retry(state, job_state.time_of_day()), history.with_run(past)
+        if outcome == "cut off":  # a failure under an earlier release was final, because it had no retries
+            state = job.with_retry(state, job_state.time_of_day())
+        return state, history.with_run(past)
 
     return await _update(store, job, change)
 

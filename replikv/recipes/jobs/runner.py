@@ -105,7 +105,7 @@ class JobRunner:
         wait_s = 0.0 if names_differ else self._code_differs_since + DEPLOY_S - now
         conflict = f"different functions ({', '.join(functions[:3])})" if wait_s <= 0 else ""
         if conflict and not self._conflict:
-            self.log.warning("job name conflict", reason=f"{conflict} share this name; give each job its own name=")
+            self.log.warning("job name conflict", reason=f"{conflict} share this name; give each job its own name")
         self._conflict = conflict
         return wait_s if wait_s > 0 else math.inf
 

@@ -10,7 +10,6 @@ from random import Random
 from typing import Any, Final, Literal
 
 from replikv.cluster.cluster import Cluster
-from replikv.control.job_status import job_findings
 from replikv.errors import (
     ClusterClosedError,
     CorruptionError,
@@ -184,15 +183,10 @@ class Host(BaseHost):
     def doctor_findings(self) -> list[str]:
         """Return the ``doctor()`` findings of all processes on this host, except for those about jobs."""
         findings: list[str] = []
-
-        def diagnose(cluster: Cluster) -> None:
-            of_jobs = [] if cluster._peer is None else job_findings(cluster.store)
-            findings.extend(finding for finding in cluster.doctor() if finding not in of_jobs)
-
         for process in self.processes.values():
             with contextlib.suppress(ClusterClosedError):
                 if not process.stalled:
-                    process.do(diagnose, process.cluster)
+                    process.do(lambda cluster: findings.extend(cluster._peer_findings()), process.cluster)
         return findings
 
     # -- starting ------------------------------------------------------------------------------------------------------

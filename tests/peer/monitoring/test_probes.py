@@ -44,6 +44,10 @@ async def test_a_learner_is_ready_when_it_votes(autojump_clock: trio.abc.Clock) 
         await until_ready(new)
 
 
+def test_a_cluster_is_healthy_before_it_starts_even_outside_an_event_loop() -> None:
+    assert Cluster("a").healthy()
+
+
 async def test_a_cluster_is_healthy_until_it_ends(autojump_clock: trio.abc.Clock) -> None:
     """Before its start it is healthy, but not ready. While it stops, it is not ready any more."""
     cluster = Cluster("a")

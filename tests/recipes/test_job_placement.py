@@ -1,0 +1,202 @@
+"""Which process runs which job, what idle jobs cost, and what happens when names or clocks disagree."""
+
+import asyncio
+import collections
+import contextlib
+import time
+
+import pytest
+import trio
+from support.clusters import id_of, running
+
+from replikv import Cluster, ConfigurationError, Settings, aio, blocking
+from replikv.aio import recipes as aio_recipes
+from replikv.blocking import recipes as blocking_recipes
+from replikv.control import job_state
+from replikv.control.inspection import holders
+from replikv.control.jobs import describe_job
+from replikv.recipes import Schedule
+
+
+def declare(cluster, count, owners, **options):
+    schedule = Schedule(cluster)
+    for number in range(count):
+
+        @schedule.every(name=f"50%-{number}", **options)
+        async def work(run):
+            owners[run.name] = id_of(cluster)
+
+    return schedule
+
+
+async def test_jobs_are_spread_and_only_the_share_of_a_process_that_leaves_moves(autojump_clock):
+    async with running() as peers:
+        owners = {}
+        schedules = {id_of(cluster): declare(cluster, 60, owners, seconds=10) for cluster in peers.all}
+        await trio.sleep(15)
+        before = owners.copy()
+        assert 8 <= min(collections.Counter(before.values())[name] for name in "abc")
+        await schedules["a"].stop()
+        await trio.sleep(10)
+        assert {name for name, owner in before.items() if owner == "a"} == {n for n in owners if owners[n] != before[n]}
+
+
+async def test_idle_jobs_share_one_lease_write_nothing_and_are_not_listed_as_locks(autojump_clock):
+    async with Cluster("a", settings=Settings(operations_per_command_max=16)) as cluster:
+        owners = {}
+        declare(cluster, 100, owners, hours=1)
+        await trio.sleep(5)
+        revision, tasks = cluster.store.revision, trio.lowlevel.current_statistics().tasks_living
+        await trio.sleep(60)
+        assert (100, 1, revision, True) == (
+            len(owners),
+            len(cluster.store.leases()),
+            cluster.store.revision,
+            tasks < 60,
+        )
+        async with cluster.leading("mail"):
+            assert ["mail"] == [each["name"] for each in await holders(cluster.store)]
+
+
+async def test_a_process_that_waited_first_with_leading_keeps_the_job(autojump_clock):
+    """That is how processes of the earlier release elect a job's owner."""
+    async with running() as peers:
+        owners = {}
+        async with peers["a"].leading("job 50%-0"):
+            for name in "bc":
+                declare(peers[name], 1, owners, seconds=1)
+            await trio.sleep(10)
+            assert {} == owners
+        await trio.sleep(1)
+        assert owners
+
+
+async def test_a_job_starts_anew_when_its_keys_are_deleted(autojump_clock):
+    async with Cluster("a") as cluster:
+        owners = {}
+        declare(cluster, 1, owners, days=1)
+        await trio.sleep(1)
+        owners.clear()
+        await cluster.store.delete_prefix("_replikv/")
+        await trio.sleep(1)
+        assert owners
+
+
+# -- clocks ------------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def set_clock():
+    """Move the jobs' wall clock, which follows the mock clock, by some seconds."""
+    return lambda seconds: job_state._origin.set(job_state._origin.get(time.time()) + seconds)
+
+
+@pytest.mark.parametrize(("missed", "expected"), [("once", [0, 60, 120]), ("skip", [0, 60, 120]), ("all", [0])])
+async def test_an_interval_job_keeps_its_pace_when_the_clock_is_set_back(missed, expected, set_clock, autojump_clock):
+    """With ``missed="all"``, the runs of that hour have been made already."""
+    async with Cluster("a") as cluster:
+        times = []
+
+        @Schedule(cluster).every(minutes=1, missed=missed)
+        async def work():
+            times.append(trio.current_time())
+
+        await trio.sleep(30)
+        set_clock(-3600)
+        await trio.sleep(100)
+        assert expected == [round(each - times[0]) for each in times]
+        assert (missed == "all") == any("check the hosts' clocks" in finding for finding in cluster.doctor())
+
+
+async def test_a_job_notices_at_once_when_the_clock_is_set_forward(set_clock, autojump_clock):
+    async with Cluster("a") as cluster:
+        owners = {}
+        declare(cluster, 1, owners, hours=1)
+        await trio.sleep(5)
+        owners.clear()
+        set_clock(3600)
+        await trio.sleep(2)
+        assert owners
+
+
+# -- names -------------------------------------------------------------------------------------------------------------
+
+
+def function_of(module, body="pass"):
+    namespace = {"__name__": module}
+    exec(f"async def cleanup():\n    {body}", namespace)
+    return namespace["cleanup"]
+
+
+@pytest.mark.parametrize(
+    ("other", "name", "reported"),
+    [
+        (function_of("mail.tasks"), None, [True, True]),
+        (function_of("billing.tasks", "print"), None, [False, True]),
+        (function_of("billing.tasks"), None, [False, False]),
+        (function_of("tasks"), None, [False, False]),
+        (function_of("mail.tasks"), "cleanup", [False, False]),
+    ],
+    ids=["another module", "other code", "the same", "run as a script", "an explicit name"],
+)
+async def test_different_functions_with_one_name_are_reported(
+    other, name, reported, autojump_clock, caplog, monkeypatch
+):
+    """If only their code differs, they are taken for two versions until a deploy would have finished."""
+    monkeypatch.setattr("replikv.recipes.jobs.runner.DEPLOY_S", 20)
+    async with Cluster("a", address="a", transport=aio.MemoryTransport(network := aio.MemoryNetwork())) as first:
+        Schedule(first).every(days=1)(function_of("billing.tasks"))
+        async with Cluster("b", address="b", transport=aio.MemoryTransport(network), join="a", learner=True) as second:
+            schedule = Schedule(second)
+            schedule.every(days=1, name=name)(other)
+            for expected, wait_s in zip(reported, (2, 20), strict=True):
+                await trio.sleep(wait_s)
+                assert expected == any("billing.tasks.cleanup on a" in finding for finding in second.doctor())
+                assert expected == ("job name conflict" in caplog.text)
+            await schedule.stop()
+            await trio.sleep(1)
+            assert [] == first.doctor()
+
+
+@pytest.mark.parametrize("new_schedule", [False, True], ids=["one schedule", "a schedule per lifespan"])
+@pytest.mark.parametrize("is_open", [False, True], ids=["restarted", "kept open"])
+async def test_a_lifespan_that_runs_again_replaces_its_jobs(new_schedule, is_open, autojump_clock):
+    cluster, seen = Cluster("a"), []
+    shared = Schedule(cluster)
+
+    async def lifespan(pool):
+        async with cluster.lifespan():
+
+            @(Schedule(cluster) if new_schedule else shared).every(seconds=10)
+            async def work():
+                seen.append(pool)
+
+            await trio.sleep(19)
+            assert 1 == describe_job(cluster.store, "work")["processes"]
+
+    async with cluster if is_open else contextlib.nullcontext():
+        for pool in range(3):
+            await lifespan(pool)
+    assert [0, 0, 1, 1, 2, 2] == seen
+
+
+@pytest.mark.parametrize("api", ["asyncio", "threads"])
+def test_a_job_can_be_declared_again_in_a_new_event_loop(api):
+    cluster = aio.Cluster("a") if api == "asyncio" else blocking.Cluster("a")
+    schedule = (aio_recipes if api == "asyncio" else blocking_recipes).Schedule(cluster)
+
+    async def lifespan(pool):
+        schedule.every(days=1, name="work")(lambda: pool)
+        return await (schedule.run_now("work") if api == "asyncio" else asyncio.to_thread(schedule.run_now, "work"))
+
+    assert [0, 1] == [asyncio.run(lifespan(pool)) for pool in range(2)]
+
+
+async def test_a_name_that_is_used_twice_is_still_an_error(autojump_clock):
+    cluster = Cluster("a")
+    async with cluster:
+        Schedule(cluster).every(days=1)(function_of("billing"))
+        with pytest.raises(ConfigurationError, match="already has a job 'cleanup'"):
+            Schedule(cluster).every(days=1)(function_of("billing"))
+    with pytest.raises(ConfigurationError, match="already has a job 'cleanup'"):
+        Schedule(cluster).every(days=1)(function_of("mail"))

@@ -1,0 +1,153 @@
+"""A graceful shutdown starts no new run, and lets the runs in progress finish within their grace period."""
+
+import asyncio
+import threading
+
+import pytest
+import trio
+from support.clusters import id_of, running
+
+from replikv import Cluster, Settings, aio, blocking
+from replikv.aio import recipes as aio_recipes
+from replikv.blocking import recipes as blocking_recipes
+from replikv.control.jobs import describe_job
+from replikv.recipes import Schedule
+
+
+def outcomes(cluster, name="work"):
+    return [run["outcome"] for run in reversed(describe_job(cluster.store, name)["runs"])]
+
+
+@pytest.mark.parametrize(
+    ("takes_s", "grace_s", "waits_s", "outcome"),
+    [
+        (1.9, None, 1.9, "done"),
+        (99, None, 2, "cut off"),
+        (20, 30, 20, "done"),
+        (99, 30, 30, "cut off"),
+        (1, 0, 0, "cut off"),
+    ],
+)
+async def test_a_shutdown_waits_for_a_run_until_its_grace_period_is_over(
+    takes_s, grace_s, waits_s, outcome, autojump_clock
+):
+    async with running() as peers:
+        cluster, began = peers["a"], trio.Event()
+
+        @Schedule(cluster).every(days=1, grace_s=grace_s)
+        async def work(run):
+            async with cluster.lock("invoices"):
+                began.set()
+                await trio.sleep(takes_s)
+                assert (cluster.healthy(), cluster.ready()) == (True, False)
+            async with cluster.lock("reports"):
+                assert await cluster.store.txn([run.fence], [])
+
+        await began.wait()
+        start = trio.current_time()
+        await peers.shutdown("a")
+        assert waits_s <= trio.current_time() - start + 1e-6 < waits_s + 0.5
+        await peers["b"].store.barrier()
+        assert ([outcome], []) == (outcomes(peers["b"]), peers["b"].store.leases())
+
+
+async def test_other_processes_take_over_the_other_jobs_during_the_grace_period(autojump_clock):
+    async with running() as peers:
+        nodes = []
+
+        def declare(cluster):
+            schedule = Schedule(cluster)
+
+            @schedule.every(seconds=1)
+            async def tick():
+                nodes.append(id_of(cluster))
+
+            return schedule
+
+        declare(peers["a"]).every(days=1, name="work", grace_s=10)(trio.sleep_forever)
+        await trio.sleep(5.5)
+        declare(peers["b"])
+        nodes.clear()
+        await peers.shutdown("a")
+        assert ({"b"}, True) == (set(nodes), len(nodes) >= 9)
+
+
+async def test_the_grace_period_ends_with_the_lease_or_the_timeout(autojump_clock):
+    async with running() as peers:
+        Schedule(peers["a"]).every(days=1, name="work", grace_s=600)(trio.sleep_forever)
+        Schedule(peers["b"]).every(days=1, name="limited", grace_s=600, timeout_s=20)(trio.sleep_forever)
+        await trio.sleep(5)
+        peers.network.isolate("a")
+        with trio.fail_after(10):
+            await peers.shutdown("a")
+        await peers.shutdown("b")
+        assert trio.current_time() < 30
+        assert ["timed out"] == outcomes(peers["c"], "limited")
+
+
+async def test_stop_waits_like_a_shutdown_and_a_run_that_returns_even_later_is_not_repeated(autojump_clock):
+    async with Cluster("a") as cluster:
+        schedule = Schedule(cluster)
+
+        @schedule.every(days=1, cut_off="repeat")
+        async def work(run):
+            with trio.CancelScope(shield=True):
+                await trio.sleep(20)
+
+        await trio.sleep(1)
+        await schedule.stop()
+        assert 3 <= trio.current_time() < 4.5
+        schedule.start()
+        await trio.sleep(60)
+        assert (["done"], []) == (outcomes(cluster), cluster.doctor())
+
+
+async def test_cancelling_the_block_is_a_graceful_shutdown_and_jobs_run_again_after_a_restart(autojump_clock):
+    cluster, finished = Cluster("a"), []
+
+    @Schedule(cluster).every(days=1)
+    async def work():
+        await trio.sleep(2)
+        finished.append(await cluster.store.increment("runs"))
+
+    for _ in range(2):
+        with trio.move_on_after(1):
+            async with cluster:
+                await trio.sleep_forever()
+    assert [1, 1] == finished
+
+
+def test_an_asyncio_job_finishes_and_can_use_the_map_while_the_block_exits():
+    async def main():
+        cluster, began = aio.Cluster("a", settings=Settings(shutdown_timeout_s=30)), asyncio.Event()
+
+        @aio_recipes.Schedule(cluster).every(days=1)
+        async def work():
+            began.set()
+            while cluster.ready():  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+            counts.append(await cluster.store.increment("invoices"))
+
+        async with cluster:
+            await began.wait()
+
+    counts = []
+    asyncio.run(main())
+    assert [1] == counts
+
+
+@pytest.mark.parametrize(("stops_early", "outcome"), [(False, "done"), (True, "cut off")])
+def test_a_plain_function_that_returns_is_complete_unless_it_saw_that_it_was_aborted(stops_early, outcome):
+    cluster, began = blocking.Cluster("a", settings=Settings(shutdown_timeout_s=30)), threading.Event()
+    schedule = blocking_recipes.Schedule(cluster)
+
+    @schedule.every(days=1, cut_off="repeat", grace_s=0 if stops_early else None)
+    def work(run):
+        began.set()
+        assert stops_early == run.lost.wait(30 if stops_early else 0.1)
+
+    with cluster:
+        assert began.wait(30)
+        schedule.stop()
+        job = describe_job(cluster._wrapped.store, "work")
+        assert (outcome, stops_early) == (job["last"]["outcome"], job["retry_at"] is not None)
