@@ -5,11 +5,13 @@ Everything is derived from the local replica, so every peer reports the same, wh
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import datetime
 import functools
+import itertools
 import shlex
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import trio
@@ -53,7 +55,7 @@ def job_names(store: Store) -> list[str]:
 
 def job_statuses(store: Store) -> Iterator[JobStatus]:
     """Iterate over the jobs in the local replica, reading each one on demand. Thread-safe."""
-    return (job for name in job_names(store) if (job := JobStatus(store, name)).state.when or job.state.run)
+    return (job for name in job_names(store) if (job := JobStatus(store, name)).exists)
 
 
 class JobStatus:
@@ -70,6 +72,11 @@ class JobStatus:
         if state.outcome == "running" and not self.is_running and store.local.get(keys.state) == stored:
             state = dataclasses.replace(state, outcome="cut off")  # its lease has expired
         self.state = state
+
+    @property
+    def exists(self) -> bool:
+        """Whether the job's state is stored, and well-formed enough to describe a job."""
+        return bool(self.state.when or self.state.run)
 
     @property
     def processes(self) -> int:
@@ -167,27 +174,38 @@ def job_findings(store: Store, *, is_current: bool) -> list[str]:
 
     Unless the replica ``is_current``, every job would seem to fall behind schedule, so that is not reported.
     """
-    return _limited([text for texts in _findings(store, is_current) for text in texts])
+    return _findings([job for name in job_names(store) for job in _suspect(store, name)], is_current)
 
 
 async def collect_job_findings(store: Store, *, is_current: bool) -> list[str]:
     """Like :func:`job_findings`, but let other tasks run in the meantime."""
-    found: list[str] = []
-    for number, texts in enumerate(_findings(store, is_current), 1):
-        found += texts
+    return _findings(await _suspects(store), is_current)
+
+
+def _suspect(store: Store, name: str) -> list[JobStatus]:
+    """Return a list with the job's status, unless the job is obviously healthy. Most are, and this is much faster."""
+    match store.local.get(f"{PREFIX}{name}/state"):
+        case {"outcome": "done", "conflict": "", "due": float(due), "next": float(following)} if (
+            due <= job_state.time_of_day() < following
+        ):
+            return []
+    return [job] if (job := JobStatus(store, name)).exists else []
+
+
+async def _suspects(store: Store) -> list[JobStatus]:
+    found = []
+    for number, name in enumerate(job_names(store), 1):
+        found += _suspect(store, name)
         if number % SLICE_JOBS == 0:
             await trio.lowlevel.checkpoint()
-    return _limited(found)
+    return found
 
 
-def _findings(store: Store, is_current: bool) -> Iterator[Iterable[str]]:
+def _findings(jobs: list[JobStatus], is_current: bool) -> list[str]:
     now = job_state.time_of_day() if is_current else None
-    return (job.problems(now).values() for job in job_statuses(store))
-
-
-def _limited(found: list[str]) -> list[str]:
+    found = list(itertools.islice((text for job in jobs for text in job.problems(now).values()), FINDINGS_MAX + 1))
     if len(found) > FINDINGS_MAX:
-        found[FINDINGS_MAX:] = [f"there are {len(found) - FINDINGS_MAX} more job problems; see: replikv jobs"]
+        found[-1] = "there are more job problems; see: replikv jobs"
     return found
 
 
@@ -199,17 +217,14 @@ async def log_stuck_jobs(store: Store, node_id: str, is_leader: Callable[[], boo
     """
     logged: set[tuple[str, str]] = set()
     log = get_logger("jobs", node=node_id)
-    while True:
-        await trio.sleep(CHECK_INTERVAL_S)
-        found = set()
-        try:
-            for number, job in enumerate(job_statuses(store) if is_leader() else (), 1):
+    with contextlib.suppress(ClusterClosedError):
+        while True:
+            await trio.sleep(CHECK_INTERVAL_S)
+            found = set()
+            for job in await _suspects(store) if is_leader() else ():
                 for kind, text in job.delays(job_state.time_of_day()).items():
                     found.add((job.name, kind))
                     if (job.name, kind) not in logged:
                         log.warning("job is behind schedule", job=job.name, problem=kind, reason=f"the job {text}")
-                if number % SLICE_JOBS == 0:
                     await trio.lowlevel.checkpoint()
-        except ClusterClosedError:
-            return
-        logged = found
+            logged = found

@@ -432,7 +432,7 @@ async def test_the_findings_are_limited_and_malformed_state_affects_only_its_own
         schedule.cron("* * * * *", name="odd", missed="all")(trio.lowlevel.checkpoint)
         schedule.every(days=1, name="work")(trio.lowlevel.checkpoint)
         await trio.sleep(3)
-        assert (11, "there are 20 more job problems") == (len(cluster.doctor()), cluster.doctor()[-1][:30])
+        assert (11, "there are more job problems") == (len(cluster.doctor()), cluster.doctor()[-1][:27])
         assert ["done"] == outcomes(cluster)
 
 
