@@ -79,6 +79,15 @@ JOB = """
 
 START = "cluster.start()"
 
+SERVICE = """
+    from replikv.blocking import stop_on_signal
+
+    with stop_on_signal(), cluster:
+        note("started")
+        while True:
+            time.sleep(0.1)
+"""
+
 SHOP = (CLUSTER, SETTINGS, JOB, START)
 
 VIEW = """
@@ -181,6 +190,21 @@ class Project:
         """Set a key with the CLI, and return whether that succeeded."""
         return self.start(f"python -m replikv put {key} {value}", **variables).wait(DEADLINE_S) == 0
 
+    def cli(self, arguments: str, **variables: str) -> str:
+        """Run a CLI command that is expected to succeed, and return its output."""
+        result = subprocess.run(
+            [sys.executable, "-m", "replikv", *arguments.split()],
+            cwd=self.directory,
+            env=self._environment | variables,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=DEADLINE_S,
+            check=False,
+        )
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout
+
     def get(self, path: str = "/") -> dict[str, Any]:
         """Request a page, retrying until the server responds."""
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -198,10 +222,14 @@ class Project:
     def log(self) -> str:
         return (self.directory / "log").read_text("utf-8", "replace")
 
+    def notes(self, kind: str, **fields: object) -> list[dict[str, Any]]:
+        """Return the matching notes, oldest first."""
+        *lines, _incomplete = (self.directory / "notes").read_text("utf-8").split("\n")
+        return [note for note in map(json.loads, lines) if note.items() >= {"kind": kind, **fields}.items()]
+
     def pids(self, kind: str, **fields: object) -> list[int]:
         """Return the process that wrote each matching note, oldest first."""
-        *lines, _incomplete = (self.directory / "notes").read_text("utf-8").split("\n")
-        return [note["pid"] for note in map(json.loads, lines) if note.items() >= {"kind": kind, **fields}.items()]
+        return [note["pid"] for note in self.notes(kind, **fields)]
 
     def wait_for_notes(self, kind: str, count: int = 1, **fields: object) -> set[int]:
         """Wait until there are ``count`` matching notes, and return the processes that wrote them."""
@@ -218,6 +246,14 @@ def open_project(directory: Path) -> Iterator[Project]:
         project = Project(directory, cleanup)
         cleanup.callback(lambda: sys.stdout.write(project.log))
         yield project
+
+
+def separate_hosts(nodes: str) -> dict[str, dict[str, str]]:
+    """Return the environment variables with which each node acts as a separate host of one cluster."""
+    ports = free_ports(len(nodes))
+    members = ",".join(f"{node}={HOST}:{port}" for node, port in zip(nodes, ports, strict=True))
+    shared = {"REPLIKV_MEMBERS": members, "REPLIKV_SECRET": "only for this test"}
+    return {node: {**shared, "REPLIKV_NODE": node, "REPLIKV_DATA_DIR": f"data-{node}"} for node in nodes}
 
 
 def wait_for(condition: Callable[[], T]) -> T:

@@ -1,0 +1,170 @@
+"""A process that shuts down gracefully lets the run in progress finish."""
+
+import pytest
+from serving import (
+    ASGI,
+    CELERY,
+    CELERY_WORKER,
+    CLUSTER,
+    DEADLINE_S,
+    GUNICORN,
+    START,
+    UVICORN,
+    UVICORN_WORKER,
+    UWSGI,
+    WSGI,
+    long,
+    open_project,
+    slow,
+    stop,
+    wait_for,
+)
+
+from replikv.control.job_state import JobHistory, JobKeys
+
+ASYNC_JOB = """
+    import asyncio, contextlib
+    from replikv import Settings
+    from replikv.aio import Cluster
+    from replikv.aio.recipes import Schedule
+
+    cluster = Cluster.from_env(settings=Settings(shutdown_timeout_s=30))
+    stopping = asyncio.Event()
+
+    @contextlib.asynccontextmanager
+    async def lifespan(app):
+        async with cluster.lifespan(app):
+            yield
+            stopping.set()
+
+    @Schedule(cluster, ttl_s=600).every(days=1, cut_off="repeat")
+    async def send_invoices(run):
+        note("run")
+        await stopping.wait()
+        await asyncio.sleep(0.5)
+        async with cluster.lock("invoices"):
+            await cluster.store.put("sent", await asyncio.to_thread(os.getpid))
+"""
+
+# The run continues until a second after the shutdown timeout, counted from when the test creates the file "stopping".
+PLAIN_JOB = """
+    from concurrent.futures import ThreadPoolExecutor
+    from replikv import Settings
+    from replikv.blocking.recipes import Schedule
+
+    @Schedule(cluster, ttl_s=600).every(days=1, cut_off="repeat", grace_s=600)
+    def send_invoices(run):
+        note("run")
+        while not os.path.exists("stopping"):
+            time.sleep(0.05)
+        if not run.lost.wait(Settings().shutdown_timeout_s + 1):
+            with cluster.lock("invoices"):
+                cluster.store["sent"] = send()
+"""
+
+SEND = "send = os.getpid"
+
+SEND_IN_THREAD_POOL = """
+    def send():
+        with ThreadPoolExecutor() as pool:
+            return pool.submit(os.getpid).result()
+"""
+
+THREAD_POOLS_CLOSED = pytest.mark.xfail(reason="Python closes its thread pools before this server's exit is noticed")
+
+SCRIPT = """
+    while not os.path.exists("stopping"):
+        time.sleep(0.05)
+"""
+
+
+@pytest.fixture
+def project(tmp_path):
+    with open_project(tmp_path) as project:
+        yield project
+
+
+def assert_completed_once(project, cluster):
+    key = JobKeys("send_invoices").history
+    history = JobHistory.of(wait_for(lambda: cluster.store.get(key)))
+    assert [("done", "")] == [(run.outcome, run.error) for run in history.runs]
+    assert [cluster.store["sent"]] == project.pids("run")
+    assert "Traceback" not in project.log
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        slow(UVICORN, id="uvicorn"),
+        long(f"{UVICORN} --workers 2", id="uvicorn workers"),
+        long(f"{GUNICORN} {UVICORN_WORKER}", id="uvicorn worker in gunicorn"),
+    ],
+)
+def test_sigterm_lets_an_async_run_finish_within_the_shutdown_timeout(project, command):
+    cluster = project.join()
+    project.write(ASYNC_JOB, ASGI)
+    server = project.start(command)
+    project.wait_for_notes("run")
+    project.get()
+    stop(server)
+    assert_completed_once(project, cluster)
+
+
+@pytest.mark.parametrize(
+    ("app", "options"),
+    [
+        slow(WSGI, "", id="sync worker"),
+        long(WSGI, "--threads 2", id="threads"),
+        long(WSGI, "--preload", id="preload"),
+        pytest.param(ASGI, UVICORN_WORKER, id="uvicorn worker", marks=[pytest.mark.long, THREAD_POOLS_CLOSED]),
+    ],
+)
+def test_a_gunicorn_worker_that_reaches_max_requests_waits_for_the_grace_period(project, app, options):
+    cluster = project.join()
+    project.write(CLUSTER, SEND_IN_THREAD_POOL, PLAIN_JOB, START, app)
+    project.start(f"{GUNICORN} --max-requests 1 {options}")
+    [worker] = project.wait_for_notes("run")
+    assert worker == project.get()["pid"]
+    (project.directory / "stopping").touch()
+    wait_for(lambda: project.get()["pid"] != worker)
+    assert_completed_once(project, cluster)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("parts", "command"),
+    [
+        pytest.param((SEND_IN_THREAD_POOL, PLAIN_JOB, START, WSGI), GUNICORN, id="gunicorn"),
+        pytest.param((SEND_IN_THREAD_POOL, PLAIN_JOB, START, ASGI), UVICORN, id="uvicorn"),
+        pytest.param((SEND_IN_THREAD_POOL, PLAIN_JOB, START, ASGI), f"{UVICORN} --workers 2", id="uvicorn workers"),
+        pytest.param((SEND, PLAIN_JOB, START, WSGI), f"{UWSGI} --master", id="uwsgi without a thread pool"),
+        pytest.param(
+            (SEND_IN_THREAD_POOL, PLAIN_JOB, START, WSGI), f"{UWSGI} --master", id="uwsgi", marks=THREAD_POOLS_CLOSED
+        ),
+        pytest.param((SEND_IN_THREAD_POOL, CELERY, PLAIN_JOB, START), f"{CELERY_WORKER} --concurrency 1", id="celery"),
+    ],
+)
+def test_sigterm_waits_for_the_grace_period_of_a_plain_run(project, parts, command):
+    cluster = project.join()
+    project.write(CLUSTER, *parts)
+    server = project.start(command)
+    project.wait_for_notes("run")
+    if CELERY in parts:
+        project.wait_for_notes("ready")
+    else:
+        project.get()
+    server.terminate()
+    (project.directory / "stopping").touch()
+    server.wait(DEADLINE_S)
+    assert_completed_once(project, cluster)
+
+
+@pytest.mark.slow
+def test_a_script_that_reaches_its_end_waits_for_the_grace_period(project):
+    cluster = project.join()
+    project.write(CLUSTER, SEND, PLAIN_JOB, START, SCRIPT)
+    script = project.start("python shop.py")
+    project.wait_for_notes("run")
+    (project.directory / "stopping").touch()
+    assert 0 == script.wait(DEADLINE_S)
+    assert_completed_once(project, cluster)
