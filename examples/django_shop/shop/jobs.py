@@ -1,6 +1,5 @@
 """The scheduled jobs."""
 
-from django.db import connection
 from django.db.models import Sum
 
 from replikv.blocking.recipes import Schedule
@@ -13,9 +12,4 @@ schedule = Schedule(cluster)
 @schedule.every(hours=1)
 def report_stock():
     """Record the total stock. Each run happens in only one process, however many workers there are."""
-    try:
-        Report.objects.create(**Product.objects.aggregate(stock=Sum("stock", default=0)))
-    finally:
-        # Django closes connections only after requests. Inside a TestCase's transaction, it has to stay open.
-        if not connection.in_atomic_block:
-            connection.close()
+    Report.objects.create(**Product.objects.aggregate(stock=Sum("stock", default=0)))
