@@ -26,7 +26,6 @@ LATE_S: Final = 1.0
 This overrides the real limit of one minute.
 """
 _SLACK_S: Final = 1e-3
-_RULE: Final = "jobs follow their schedule"
 
 
 @dataclasses.dataclass(slots=True)
@@ -100,7 +99,10 @@ class JobRecords:
             self._check_history(JobHistory.of(decode_value(history)))
         last = self._history.runs[-1] if self._history.runs else None
         if stored and job.token and job.state.outcome in OUTCOMES and (last and last.outcome) != job.state.outcome:
-            violated(_RULE, f"the history of {job.name} ends with {last}, but its state is {job.state}")
+            violated(
+                "jobs follow their schedule",
+                f"the history of {job.name} ends with {last}, but its state is {job.state}",
+            )
 
     def _check_running(self, is_claim: bool) -> None:
         job = self._job
@@ -116,10 +118,13 @@ class JobRecords:
     def _check_state(self, before: JobState, revision: int, is_claim: bool) -> None:
         job, state = self._job, self._job.state
         if (before.paused and not (state.paused or state.resumed)) or (before.asked and not (state.asked or is_claim)):
-            violated(_RULE, f"a pause or a manual run request was lost: {before} -> {state}")
+            violated("jobs follow their schedule", f"a pause or a manual run request was lost: {before} -> {state}")
         if is_claim:
             if job.token and (fault := self._claim_violation(before, state)):
-                violated(_RULE, f"{job.name} ({job.missed}, {job.cut_off}) {fault}: {before} -> {state}")
+                violated(
+                    "jobs follow their schedule",
+                    f"{job.name} ({job.missed}, {job.cut_off}) {fault}: {before} -> {state}",
+                )
             job.token, self._claimed_at = revision, self._world.now
         elif job.token:
             if state.outcome != before.outcome:
@@ -142,7 +147,10 @@ class JobRecords:
         if job.state.resumed and not before.resumed:
             self._resumed_at = now
         if wrong:
-            violated(_RULE, f"the schedule of {job.name} changed unexpectedly from {before} to {job.state}")
+            violated(
+                "jobs follow their schedule",
+                f"the schedule of {job.name} changed unexpectedly from {before} to {job.state}",
+            )
 
     def _has_passed(self, seconds: float) -> bool:
         """Return whether some host's monotonic clock may have advanced by this much since the last claim."""
@@ -162,13 +170,18 @@ class JobRecords:
             is_unknown = job.state.duration_s < 0 or (call is not None and call.ignores_abort)
             is_right = outcome == truth or (before.outcome == "running" and outcome == "cut off" and is_unknown)
         if not is_right:
-            violated(_RULE, f"the run of {job.name} with token {job.token} was {truth}, but recorded as {outcome}")
+            violated(
+                "jobs follow their schedule",
+                f"the run of {job.name} with token {job.token} was {truth}, but recorded as {outcome}",
+            )
 
     def _check_history(self, history: JobHistory) -> None:
         before, self._history = self._history, history
         has_shrunk = any(history.counts.get(outcome, 0) < count for outcome, count in before.counts.items())
         if has_shrunk or not len({run.id for run in history.runs}) == len(history.runs) <= RUNS_MAX:
-            violated(_RULE, f"the history of {self._job.name} changed from {before} to {history}")
+            violated(
+                "jobs follow their schedule", f"the history of {self._job.name} changed from {before} to {history}"
+            )
 
     def _is_owed(self, before: JobState) -> bool:
         """Return whether the last run has to be started again, judging by the history of its due time."""
