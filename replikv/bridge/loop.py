@@ -149,6 +149,7 @@ class PeerLoop:
         """Whether the process is exiting, in which case context managers exit without waiting for their bodies."""
         self.before_exit: dict[object, Callable[[], Awaitable[None]]] = {}
         """The functions to await when the process exits, while the loop still serves calls. Each must be bounded."""
+        self._is_prepared_for_exit = False
         self.awaited_bodies: set[trio.Event] = set()
         """An event for each ``with`` body that is still running after its context manager was cancelled.
 
@@ -226,7 +227,8 @@ class PeerLoop:
                 for function in self.before_exit.values():
                     nursery.start_soon(function)
 
-        if self.before_exit and not self._ended:
+        if self.before_exit and not self._ended and not self._is_prepared_for_exit:
+            self._is_prepared_for_exit = True
             call = _AwaitedCall(run_all)
             self.submit(call)
             while not call.ended.wait(POLL_INTERVAL_S) and not self._ended:

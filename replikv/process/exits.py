@@ -52,15 +52,30 @@ def call_at_exit(function: Callable[[], object]) -> Callable[[], object]:
 
 @functools.cache
 def call_before_thread_pools_close(function: Callable[[], object]) -> None:
-    """Register a function to run when a server's worker exits, while ``concurrent.futures`` still accepts work.
+    """Register a function to run when the program has finished, while ``concurrent.futures`` still accepts work.
 
-    Python closes the thread pools before it runs ``atexit`` functions, as soon as the main thread has finished. Other
-    programs may go on in their remaining threads, so the function is not called for them.
+    Python closes the thread pools before it runs ``atexit`` functions, as soon as the main thread has finished. If the
+    program goes on in other threads or child processes, the function is not called.
     """
     import concurrent.futures.thread  # noqa: F401, PLC0415  # must register first, because the order is reversed
 
+    def run() -> None:
+        with contextlib.suppress(AttributeError, KeyboardInterrupt):  # an exception would skip Python's other hooks
+            if _has_finished():
+                function()
+
     with contextlib.suppress(AttributeError, RuntimeError):  # this hook is private, and fails once shutdown has begun
-        threading._register_atexit(lambda: server_is_stopping() and function())  # type: ignore[attr-defined]
+        threading._register_atexit(run)  # type: ignore[attr-defined]
+
+
+def _has_finished() -> bool:
+    """Return whether the program has nothing left to do once its main thread has finished."""
+    if server_is_stopping() or uwsgi.is_loaded():
+        return True
+    pool_worker = sys.modules["concurrent.futures.thread"]._worker.__code__
+    idle = {ident for ident, frame in sys._current_frames().items() if frame.f_code is pool_worker}
+    threads = [thread for thread in threading.enumerate() if thread.ident not in {*idle, threading.get_ident()}]
+    return all(each.daemon for each in threads) and all(each.daemon for each in multiprocessing.active_children())
 
 
 def _run(function: Callable[[], object]) -> None:

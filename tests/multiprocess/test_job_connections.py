@@ -46,3 +46,38 @@ def test_each_run_has_a_new_thread_whose_connection_is_closed_without_a_garbage_
         project.start("python shop.py")
         project.wait_for_notes("run", RUNS)
         assert {(0, True)} == {(run["left_open"], run["is_new_thread"]) for run in project.notes("run")}
+
+
+ASYNC_JOB = """
+    import django
+    from asgiref.sync import sync_to_async
+    from django.conf import settings
+    from django.db import DatabaseError, connection
+    from django.db.backends.sqlite3.base import DatabaseWrapper
+    from replikv.blocking.recipes import Schedule
+
+    settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.sqlite3"}})
+    django.setup()
+    DatabaseWrapper.is_usable = lambda self: False  # Django assumes that an SQLite connection cannot break
+
+    @sync_to_async
+    def query():
+        try:
+            connection.cursor().execute("select 1")
+        except DatabaseError:
+            note("run", failed=True)
+        else:
+            note("run", failed=False)
+            connection.connection.close()
+
+    Schedule(cluster).every(seconds=0.05, name="query")(lambda: query())
+"""
+
+
+@pytest.mark.slow
+def test_an_async_job_gets_a_new_connection_after_an_error_even_if_it_catches_it(tmp_path):
+    with open_project(tmp_path) as project:
+        project.write(CLUSTER, ASYNC_JOB, SERVICE)
+        project.start("python shop.py")
+        project.wait_for_notes("run", 4)
+        assert [False, True, False, True] == [run["failed"] for run in project.notes("run")[:4]]

@@ -70,8 +70,6 @@ SEND_IN_THREAD_POOL = """
             return pool.submit(os.getpid).result()
 """
 
-THREAD_POOLS_CLOSED = pytest.mark.xfail(reason="Python closes its thread pools before this server's exit is noticed")
-
 SCRIPT = """
     while not os.path.exists("stopping"):
         time.sleep(0.05)
@@ -116,7 +114,7 @@ def test_sigterm_lets_an_async_run_finish_within_the_shutdown_timeout(project, c
         slow(WSGI, "", id="sync worker"),
         long(WSGI, "--threads 2", id="threads"),
         long(WSGI, "--preload", id="preload"),
-        pytest.param(ASGI, UVICORN_WORKER, id="uvicorn worker", marks=[pytest.mark.long, THREAD_POOLS_CLOSED]),
+        long(ASGI, UVICORN_WORKER, id="uvicorn worker"),
     ],
 )
 def test_a_gunicorn_worker_that_reaches_max_requests_waits_for_the_grace_period(project, app, options):
@@ -137,10 +135,7 @@ def test_a_gunicorn_worker_that_reaches_max_requests_waits_for_the_grace_period(
         pytest.param((SEND_IN_THREAD_POOL, PLAIN_JOB, START, WSGI), GUNICORN, id="gunicorn"),
         pytest.param((SEND_IN_THREAD_POOL, PLAIN_JOB, START, ASGI), UVICORN, id="uvicorn"),
         pytest.param((SEND_IN_THREAD_POOL, PLAIN_JOB, START, ASGI), f"{UVICORN} --workers 2", id="uvicorn workers"),
-        pytest.param((SEND, PLAIN_JOB, START, WSGI), f"{UWSGI} --master", id="uwsgi without a thread pool"),
-        pytest.param(
-            (SEND_IN_THREAD_POOL, PLAIN_JOB, START, WSGI), f"{UWSGI} --master", id="uwsgi", marks=THREAD_POOLS_CLOSED
-        ),
+        pytest.param((SEND_IN_THREAD_POOL, PLAIN_JOB, START, WSGI), f"{UWSGI} --master", id="uwsgi"),
         pytest.param((SEND_IN_THREAD_POOL, CELERY, PLAIN_JOB, START), f"{CELERY_WORKER} --concurrency 1", id="celery"),
     ],
 )
@@ -162,9 +157,23 @@ def test_sigterm_waits_for_the_grace_period_of_a_plain_run(project, parts, comma
 @pytest.mark.slow
 def test_a_script_that_reaches_its_end_waits_for_the_grace_period(project):
     cluster = project.join()
-    project.write(CLUSTER, SEND, PLAIN_JOB, START, SCRIPT)
+    project.write(CLUSTER, SEND_IN_THREAD_POOL, PLAIN_JOB, START, SCRIPT)
     script = project.start("python shop.py")
     project.wait_for_notes("run")
     (project.directory / "stopping").touch()
     assert 0 == script.wait(DEADLINE_S)
     assert_completed_once(project, cluster)
+
+
+@pytest.mark.slow
+def test_jobs_keep_running_while_the_program_goes_on_in_another_thread(project):
+    program = """
+        from replikv.blocking.recipes import Schedule
+
+        runs = threading.Semaphore(0)
+        Schedule(cluster).every(seconds=0.05, name="tick")(lambda: threading.main_thread().is_alive() or runs.release())
+        cluster.start()
+        threading.Thread(target=lambda: [runs.acquire() for _ in range(5)]).start()
+    """
+    project.write(CLUSTER, program)
+    assert 0 == project.start("python shop.py").wait(DEADLINE_S)

@@ -121,7 +121,7 @@ def test_each_due_run_starts_exactly_once_while_processes_are_replaced(project, 
     ("before", "after", "number"),
     [
         slow("old", "new", signal.SIGKILL, id="upgrade after a crash"),
-        slow("new", "old", signal.SIGKILL, id="rollback after a crash"),
+        long("new", "old", signal.SIGKILL, id="rollback after a crash"),
         long("old", "new", signal.SIGTERM, id="upgrade"),
         long("new", "old", signal.SIGTERM, id="rollback"),
     ],

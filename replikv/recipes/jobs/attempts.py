@@ -217,8 +217,7 @@ class Attempt:
                 self._returned()
         finally:
             self._finished()
-        if self._failed:
-            await drop_broken_connections()
+        await drop_broken_connections()
 
     async def _finish_until_lost(self, awaitable: Awaitable[object]) -> None:
         """Wait until the job finishes or its run is lost. If the job is still running, ``asyncio.run`` cancels it."""

@@ -50,11 +50,21 @@ def call_in_new_thread(name: str, function: Callable[[], T]) -> Result[T]:
 
 
 async def drop_broken_connections() -> None:
-    """After an async job has failed, make Django reconnect if necessary, as it does at the end of a request."""
-    if (database := _django_database()) is not None and asyncio._get_running_loop() is not None:
+    """After an async job, make Django reconnect if necessary. Other jobs may be using the connections that work."""
+    if (database := _django_database()) is None or asyncio._get_running_loop() is None:
+        return
+
+    def close_broken() -> None:
         with contextlib.suppress(Exception):
-            close = sys.modules["asgiref.sync"].sync_to_async(database.close_old_connections)
-            await asyncio.wait([asyncio.ensure_future(close())], timeout=DJANGO_TIMEOUT_S)
+            for connection in database.connections.all():
+                if connection.connection is not None and connection.errors_occurred and not connection.is_usable():
+                    connection.close()
+
+    closing = asyncio.ensure_future(sys.modules["asgiref.sync"].sync_to_async(close_broken)())
+    try:
+        await asyncio.wait([closing], timeout=DJANGO_TIMEOUT_S)
+    finally:
+        closing.cancel()
 
 
 def _django_database() -> Any:
