@@ -40,7 +40,7 @@ class Connection(Generic[ClusterT]):
         async with contextlib.AsyncExitStack() as stack:
             mailbox = caller.open()
             stack.callback(caller.close, mailbox)
-            block: AsyncioBlock[None] = AsyncioBlock(caller, lambda: run.connect(mailbox.peer_loop, self._timeout_s))
+            block: AsyncioBlock[None] = AsyncioBlock(caller, run.connection(mailbox.peer_loop, self._timeout_s))
             await stack.enter_async_context(block)
             self._async_stack = stack.pop_all()
         return self._cluster

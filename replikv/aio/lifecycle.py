@@ -200,8 +200,8 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         def __exit__(self, *_: object) -> None: ...
 
     async def __aenter__(self) -> Self:
-        mailbox = self._caller.open()
-        block: AsyncioBlock[object] = AsyncioBlock(self._caller, lambda: self._run.use(mailbox.peer_loop))
+        mailbox, enter = self._caller.open(), self._run.entry()
+        block: AsyncioBlock[object] = AsyncioBlock(self._caller, lambda: enter(mailbox.peer_loop))
         try:
             await block.__aenter__()
         except BaseException:
@@ -235,7 +235,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         failure is logged, every operation raises ClusterClosedError, and :meth:`run` and :meth:`shutdown` raise the
         peer's error.
         """
-        if self._is_started:
+        if self._is_started or self._wrapped._background_tasks.is_called_by_job:
             return
         started = asyncio.Event()
         task = asyncio.create_task(self._run_peer(started), name="replikv peer")

@@ -58,8 +58,8 @@ class _ClusterBlock(ThreadBlock[object]):
     """
 
     def __init__(self, peer: ClusterBase, timeout_s: float | None) -> None:
-        caller, run = peer._caller, peer._run
-        super().__init__(caller, timeout_s, lambda: run.use(caller.peer_loop), lambda *_: peer, lost=peer.lost)
+        caller, run, enter = peer._caller, peer._run, peer._run.entry()
+        super().__init__(caller, timeout_s, lambda: enter(caller.peer_loop), lambda *_: peer, lost=peer.lost)
         self._once = threading.Lock()
         if run.has_ended:
             peer.lost.clear()
@@ -216,7 +216,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         connections.append(user)
         try:
             caller.open(user)
-            with self._block(None, lambda: self._run.connect(caller.peer_loop, timeout_s)):
+            with self._block(None, self._run.connection(caller.peer_loop, timeout_s)):
                 yield self
         finally:
             caller.close(user)
@@ -369,6 +369,8 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
 
     def _start(self, timeout_s: float | None) -> None:
         wrapped = self._wrapped
+        if wrapped._background_tasks.is_called_by_job:
+            return
         if (wrapped._is_from_env or wrapped._is_isolated) and asyncio._get_running_loop() is not None:
             # An ASGI server imports the application from inside its event loop, before it starts serving requests.
             with ThreadPoolExecutor(1) as pool, _exit_if_server_is_stopping():

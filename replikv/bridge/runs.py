@@ -67,6 +67,7 @@ class SharedRun:
     def forget_parent(self) -> object:
         """Discard the parent's run in a forked child, and return it."""
         run, self._run = self._run, None
+        self._cluster._background_tasks.is_forked = True
         return run
 
     @property
@@ -103,7 +104,7 @@ class SharedRun:
         except BaseException as exc:  # re-raised below, unless it was caused by the peer's failure
             error = exc
         run.bodies.remove(body)
-        self._cluster._background_tasks.exits += 1
+        self._cluster._note_exit()
         if not run.bodies and not (self._cluster._is_isolated and run.has_opened):  # the test stops an isolated cluster
             run.scope.cancel()
             with trio.CancelScope(shield=True):
@@ -113,9 +114,21 @@ class SharedRun:
         if error is not None:
             raise error
 
-    def connect(self, peer_loop: PeerLoop, timeout_s: float) -> contextlib.AbstractAsyncContextManager[None]:
-        """Implement :meth:`Cluster.connect`."""
-        return self._cluster._connect(lambda: self.use(peer_loop), timeout_s)
+    @contextlib.asynccontextmanager
+    async def _borrow(self, _: PeerLoop) -> AsyncGenerator[trio.Event]:
+        self._cluster._open_peer()  # raises if the cluster has stopped
+        yield self._cluster._ended
+
+    def entry(self) -> Callable[[PeerLoop], contextlib.AbstractAsyncContextManager[trio.Event]]:
+        """Return :meth:`use`, or a substitute if the caller is a job. Call this in the application's task or thread."""
+        return self._borrow if self._cluster._background_tasks.is_called_by_job else self.use
+
+    def connection(
+        self, peer_loop: PeerLoop, timeout_s: float
+    ) -> Callable[[], contextlib.AbstractAsyncContextManager[None]]:
+        """Prepare :meth:`Cluster.connect`. Call this in the application's task or thread."""
+        enter = self.entry()
+        return lambda: self._cluster._connect(lambda: enter(peer_loop), timeout_s)
 
     async def run(self, peer_loop: PeerLoop, started: Callable[[], object]) -> None:
         """Keep the cluster open until it is shut down."""

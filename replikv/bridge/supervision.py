@@ -74,4 +74,5 @@ class Supervision:
         else:
             hold = self._role is Role.RELOADER or (self._role is Role.LOADING and not self._has_run_jobs)
         self._has_run_jobs = self._has_run_jobs or not hold
+        self._cluster._background_tasks.is_server_worker = self._role is Role.WORKER
         self._cluster._background_tasks.hold_jobs("supervisor", hold=hold)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import contextvars
+import multiprocessing
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from typing import Literal, TypeAlias
+from typing import Final, Literal, TypeAlias
 
 import trio
 
@@ -17,6 +19,8 @@ from replikv.process.switch import Switch
 __all__ = ["BackgroundTasks"]
 
 Hold: TypeAlias = Literal["disabled", "connected", "command", "supervisor", "stopping"]
+
+_job: Final = contextvars.ContextVar[tuple["BackgroundTasks", Callable[[], bool]] | None]("job", default=None)
 
 
 class BackgroundTasks:
@@ -33,6 +37,9 @@ class BackgroundTasks:
         self._jobs = Switch(on=True)
         # An event for each run of a job that is in progress, which is set when the run has finished or been aborted.
         self._runs: dict[trio.Event, None] = {}
+        self.is_forked = False
+        """Whether this process inherited the cluster from its parent."""
+        self.is_server_worker = False
         self.exits = 0
         """How often the application has exited the cluster or stopped it. A job can be redeclared after each exit."""
 
@@ -64,6 +71,30 @@ class BackgroundTasks:
         finally:
             del runs[finished]
             finished.set()
+
+    @contextlib.contextmanager
+    def calling_job(self, is_active: Callable[[], bool]) -> Iterator[None]:
+        """Mark the current context as that of a job's function. Tasks that inherit it may outlast ``is_active``."""
+        token = _job.set((self, is_active))
+        try:
+            yield
+        finally:
+            with contextlib.suppress(ValueError):  # the garbage collector is closing a coroutine
+                _job.reset(token)
+
+    @property
+    def is_called_by_job(self) -> bool:
+        """Whether the caller is part of a scheduled run.
+
+        Such a caller shares the running cluster. It must neither keep the cluster open nor wait for it to stop, because
+        the shutdown waits for the run.
+        """
+        return (job := _job.get()) is not None and job[0] is self and job[1]()
+
+    @property
+    def is_standby(self) -> bool:
+        """Whether to run jobs only if no other process can. A child in a process pool may be killed at any time."""
+        return (self.is_forked or multiprocessing.parent_process() is not None) and not self.is_server_worker
 
     async def finish_jobs(self) -> None:
         """Start no more runs, and wait for those in progress. This is the first step of a graceful shutdown."""

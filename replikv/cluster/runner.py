@@ -232,9 +232,14 @@ class Runner(ProcessLocal):
                 if not self._is_hosted:
                     await self._finish_shutdown()
             finally:
-                self._background_tasks.exits += 1
+                self._note_exit()
                 self._opened.set()
                 self._ended.set()
+
+    def _note_exit(self) -> None:
+        """Record the end of a lifespan, after which its jobs may be declared again."""
+        if not self._connects:
+            self._background_tasks.exits += 1
 
     async def _finish_shutdown(self) -> None:
         """Write a final backup after a graceful shutdown, or warn if the data is about to be lost."""
@@ -407,7 +412,8 @@ class Runner(ProcessLocal):
     async def __aenter__(self) -> Self:
         self._check_caller()
         await trio.lowlevel.checkpoint()
-        while self._running and (self._peer is None or self._scope.cancel_called):  # starting or stopping
+        may_wait = not self._background_tasks.is_called_by_job
+        while may_wait and self._running and (self._peer is None or self._scope.cancel_called):  # starting or stopping
             await (self._ended if self._opened.is_set() else self._opened).wait()
         block = None
         if not self._running:
@@ -427,7 +433,8 @@ class Runner(ProcessLocal):
         if task not in self._blocks:
             raise RuntimeError("this task has not entered the cluster; with trio, the task that enters it must exit it")
         block = self._blocks[task].pop()
-        self._background_tasks.exits += 1
+        if not self._background_tasks.is_called_by_job:
+            self._note_exit()
         if not self._blocks[task]:
             del self._blocks[task]
         return block is not None and await block.leave(kind, error, traceback)

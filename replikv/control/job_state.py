@@ -116,6 +116,8 @@ class JobState:
     """The time between two scheduled runs, as of the last run."""
     conflict: str = ""
     """A description of the different functions that are declared under this job's name, if there are any."""
+    conflict_at: float = 0.0
+    """When to start reporting that conflict. Until then, the functions may be two versions of one during a deploy."""
 
     @classmethod
     def of(cls, stored: object) -> JobState:

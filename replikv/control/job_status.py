@@ -102,9 +102,9 @@ class JobStatus:
         return self.history.runs[-1] if self.history.runs else None
 
     def problems(self, now: float | None) -> dict[str, str]:
-        """Return a message for each kind of problem that the job has. Without ``now``, delays are left out."""
+        """Return a message for each kind of problem that the job has. Some kinds depend on knowing ``now``."""
         found = ({} if now is None else self.delays(now)) | self._failure()
-        if self.state.conflict and self.processes > 1:
+        if self.state.conflict and self.processes > 1 and now is not None and now >= self.state.conflict_at:
             found["name conflict"] = (
                 f"is declared by {self.state.conflict}, and only one of them runs; unless a deploy is changing the"
                 " function, give each job its own name"
@@ -124,7 +124,7 @@ class JobStatus:
         if state.outcome == "running":
             advice = "another run is in progress"
         elif is_completed:
-            advice = "it finished late, so consider raising the job's timeout_s"
+            advice = "the function returned later, so it is not retried; consider raising the job's timeout_s"
         elif state.retry_at:
             advice = "it will be tried again" + (" once the job is resumed" if state.paused else "")
         else:

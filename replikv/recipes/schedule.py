@@ -236,8 +236,9 @@ class Schedule:
                 timeout_s=math.inf if timeout_s is None else timeout_s,
                 retries=retries,
                 grace_s=self._cluster._settings.shutdown_timeout_s if grace_s is None else grace_s,
-                origin=origin_of(function) if name is None else None,
+                origin=origin_of(function, trigger.description) if name is None else None,
                 redact=self._cluster._bindings.redact,
+                calling=self._cluster._background_tasks.calling_job,
             )
             self._declarations.add(job)
             return function

@@ -177,3 +177,31 @@ def test_jobs_keep_running_while_the_program_goes_on_in_another_thread(project):
     """
     project.write(CLUSTER, program)
     assert 0 == project.start("python shop.py").wait(DEADLINE_S)
+
+
+@pytest.mark.slow
+def test_a_child_in_a_process_pool_gets_no_jobs_while_its_parent_can_run_them(project):
+    program = """
+        import multiprocessing
+        from replikv.blocking.recipes import Schedule
+
+        schedule = Schedule(cluster)
+        for number in range(20):
+            schedule.every(seconds=0.5, name=f"job {number}")(lambda: note("run"))
+
+        def use_map():
+            cluster.store["used"] = True
+            while cluster.store.count("_replikv/leading/") < 40:
+                time.sleep(0.05)
+            time.sleep(1)
+
+        cluster.start()
+        while cluster.store.count("_replikv/leading/") < 20:
+            time.sleep(0.05)
+        with multiprocessing.get_context("fork").Pool(1) as pool:
+            pool.apply(use_map)
+    """
+    project.write(CLUSTER, program)
+    script = project.start("python shop.py")
+    assert 0 == script.wait(DEADLINE_S)
+    assert {script.pid} == {run["pid"] for run in project.notes("run")}

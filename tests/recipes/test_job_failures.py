@@ -222,7 +222,7 @@ async def test_a_run_that_returns_after_its_timeout_is_reported_but_not_retried(
 
         await trio.sleep(30)
         assert ["timed out"] == outcomes(cluster)
-        assert "it finished late" in job_findings(cluster)[0]
+        assert "returned later" in job_findings(cluster)[0]
 
 
 def test_a_thread_that_times_out_is_signalled_and_fenced_and_the_next_run_follows():
@@ -283,6 +283,36 @@ def test_a_timeout_cancels_an_asyncio_job_once_so_that_it_can_clean_up():
             await asyncio.wait_for(cleaned.wait(), 30)
 
     asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_a_run_that_a_blocked_event_loop_keeps_from_starting_is_not_lost():
+    async def main():
+        async with aio.Cluster("a") as cluster:
+            attempts = asyncio.Queue()
+
+            @aio_recipes.Schedule(cluster, ttl_s=0.5).every(days=1, timeout_s=0.2)
+            async def work(run):
+                attempts.put_nowait(run.attempt)
+
+            while cluster.store.local.get(JobKeys("work").state, {}).get("outcome") != "not begun":
+                threading.Event().wait(0.01)
+            assert 1 == await asyncio.wait_for(attempts.get(), 30)
+
+    asyncio.run(main())
+
+
+def test_an_asyncio_job_that_awaits_a_cancelled_future_has_failed():
+    cluster = blocking.Cluster("a")
+
+    @blocking_recipes.Schedule(cluster).every(days=1)
+    async def work():
+        future = asyncio.Future()
+        future.cancel()
+        await future
+
+    with cluster, cluster.store.watch(key=JobKeys("work").history, snapshot=True) as changes:
+        assert {"failed": 1} == next(changes).value["counts"]
 
 
 # -- a run that returns ------------------------------------------------------------------------------------------------
@@ -448,6 +478,7 @@ class Secrets(pydantic.BaseModel):
     host: str = "mail.example"
     password: pydantic.SecretStr = pydantic.SecretStr("initial-secret")
     database: pydantic.SecretStr = pydantic.SecretStr("postgres://shop:url%40secret@db/shop")
+    api_key: pydantic.SecretStr = pydantic.SecretStr("sk-live-abcdefghijklmnopqrstuvwxyz012345")
     accounts: list[Account] = [Account(key="nested-secret")]
 
 
@@ -458,9 +489,13 @@ class Secrets(pydantic.BaseModel):
         (repr('it\'s "a" b\\c/ä'), "'**********'"),
         (urllib.parse.quote_plus('it\'s "a" b\\c/ä'), "**********"),
         ("url@secret, nested-secret", "**********, **********"),
+        (
+            "input_value='sk-live-abcdefgh...qrstuvwxyz012345', sk-live",
+            "input_value='**********...**********', sk-live",
+        ),
         ("x" * 480 + "initial-secret", "x" * 480 + "********"),
     ],
-    ids=["former", "quoted", "encoded", "parts", "truncated"],
+    ids=["former", "quoted", "encoded", "parts", "abbreviated", "truncated"],
 )
 async def test_stored_errors_do_not_contain_bound_secrets(message, stored, autojump_clock):
     async with Cluster("a") as cluster:

@@ -7,6 +7,7 @@ import pytest
 import trio
 from support.clusters import id_of, running
 
+import replikv
 from replikv import Cluster, Settings, aio, blocking
 from replikv.aio import recipes as aio_recipes
 from replikv.blocking import recipes as blocking_recipes
@@ -151,3 +152,50 @@ def test_a_plain_function_that_returns_is_complete_unless_it_saw_that_it_was_abo
         schedule.stop()
         job = describe_job(cluster._wrapped.store, "work")
         assert (outcome, stops_early) == (job["last"]["outcome"], job["retry_at"] is not None)
+
+
+@pytest.mark.parametrize("api", ["trio", "asyncio", "threads"])
+def test_a_job_can_enter_the_cluster_before_and_during_a_shutdown_without_keeping_it_open(api):
+    package, kind = {
+        "trio": (replikv, Schedule),
+        "asyncio": (aio, aio_recipes.Schedule),
+        "threads": (blocking, blocking_recipes.Schedule),
+    }[api]
+    cluster, began, results = package.Cluster("a", settings=Settings(shutdown_timeout_s=20)), threading.Event(), []
+    schedule, sleep = kind(cluster), trio.sleep if api == "trio" else asyncio.sleep
+    schedule.cron("0 0 29 2 *", name="part")(lambda: "sent")
+
+    async def work():
+        async with cluster:
+            began.set()
+            while cluster.ready():
+                await sleep(0.01)
+            async with cluster, cluster.connect():
+                results.append(await schedule.run_now("part"))
+        results.append("done")
+
+    def plain_work():
+        with cluster:
+            began.set()
+            while cluster.ready():
+                threading.Event().wait(0.01)
+            cluster.start()
+            with cluster, cluster.connect():
+                results.append(schedule.run_now("part"))
+        results.append("done")
+
+    async def main():
+        async with cluster:
+            await cluster.wait_ready()
+            schedule.every(days=1)(work)
+            while not began.is_set():
+                await sleep(0.01)
+
+    if api == "threads":
+        with cluster:
+            cluster.wait_ready()
+            schedule.every(days=1)(plain_work)
+            assert began.wait(30)
+    else:
+        trio.run(main) if api == "trio" else asyncio.run(main())
+    assert ["sent", "done"] == results

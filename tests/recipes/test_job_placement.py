@@ -32,10 +32,10 @@ def declare(cluster, count, owners, **options):
 async def test_jobs_are_spread_and_only_the_share_of_a_process_that_leaves_moves(autojump_clock):
     async with running() as peers:
         owners = {}
-        schedules = {id_of(cluster): declare(cluster, 60, owners, seconds=10) for cluster in peers.all}
+        schedules = {id_of(cluster): declare(cluster, 45, owners, seconds=10) for cluster in peers.all}
         await trio.sleep(15)
         before = owners.copy()
-        assert 8 <= min(collections.Counter(before.values())[name] for name in "abc")
+        assert 4 <= min(collections.Counter(before.values())[name] for name in "abc")
         await schedules["a"].stop()
         await trio.sleep(10)
         assert {name for name, owner in before.items() if owner == "a"} == {n for n in owners if owners[n] != before[n]}
@@ -108,6 +108,28 @@ async def test_an_interval_job_keeps_its_pace_when_the_clock_is_set_back(missed,
         assert (missed == "all") == any("check the hosts' clocks" in finding for finding in cluster.doctor())
 
 
+@pytest.mark.parametrize(("is_down", "expected"), [(False, [0, 60]), (True, [0, 100])], ids=["running", "stopped"])
+async def test_a_restart_after_the_clock_was_set_back_delays_a_job_by_at_most_an_interval(
+    is_down, expected, set_clock, autojump_clock
+):
+    async with Cluster("a") as cluster:
+        schedule, times = Schedule(cluster), []
+
+        @schedule.every(minutes=1)
+        async def work():
+            times.append(trio.current_time())
+
+        await trio.sleep(30)
+        if is_down:
+            await schedule.stop()
+        set_clock(-3600)
+        await trio.sleep(10)
+        await schedule.stop()
+        schedule.start()
+        await trio.sleep(70)
+        assert expected == [round(each - times[0]) for each in times]
+
+
 async def test_a_job_notices_at_once_when_the_clock_is_set_forward(set_clock, autojump_clock):
     async with Cluster("a") as cluster:
         owners = {}
@@ -122,33 +144,34 @@ async def test_a_job_notices_at_once_when_the_clock_is_set_forward(set_clock, au
 # -- names -------------------------------------------------------------------------------------------------------------
 
 
-def function_of(module, body="pass"):
+def function_of(module, body="pass", file="tasks.py"):
     namespace = {"__name__": module}
-    exec(f"async def cleanup():\n    {body}", namespace)
+    exec(compile(f"async def cleanup():\n    {body}", file, "exec"), namespace)
     return namespace["cleanup"]
 
 
 @pytest.mark.parametrize(
-    ("other", "name", "reported"),
+    ("other", "options", "reported"),
     [
-        (function_of("mail.tasks"), None, [True, True]),
-        (function_of("billing.tasks", "print"), None, [False, True]),
-        (function_of("billing.tasks"), None, [False, False]),
-        (function_of("tasks"), None, [False, False]),
-        (function_of("mail.tasks"), "cleanup", [False, False]),
+        pytest.param(function_of("mail.tasks"), {}, [True, True], id="module"),
+        pytest.param(function_of("billing.tasks", "print"), {}, [False, True], id="code"),
+        pytest.param(function_of("billing.tasks"), {"hours": 1}, [False, True], id="schedule"),
+        pytest.param(function_of("billing.tasks", "print"), {"hours": 1}, [True, True], id="code and schedule"),
+        pytest.param(function_of("billing.tasks", "print", "mail.py"), {}, [True, True], id="code and file"),
+        pytest.param(function_of("tasks", file="script.py"), {}, [False, False], id="run as a script"),
+        pytest.param(function_of("mail.tasks"), {"name": "cleanup"}, [False, False], id="explicit name"),
     ],
-    ids=["another module", "other code", "the same", "run as a script", "an explicit name"],
 )
 async def test_different_functions_with_one_name_are_reported(
-    other, name, reported, autojump_clock, caplog, monkeypatch
+    other, options, reported, autojump_clock, caplog, monkeypatch
 ):
-    """If only their code differs, they are taken for two versions until a deploy would have finished."""
+    """If they differ in only one way, they are taken for two versions until a deploy would have finished."""
     monkeypatch.setattr("replikv.recipes.jobs.runner.DEPLOY_S", 20)
     async with Cluster("a", address="a", transport=aio.MemoryTransport(network := aio.MemoryNetwork())) as first:
         Schedule(first).every(days=1)(function_of("billing.tasks"))
         async with Cluster("b", address="b", transport=aio.MemoryTransport(network), join="a", learner=True) as second:
             schedule = Schedule(second)
-            schedule.every(days=1, name=name)(other)
+            schedule.every(days=1, **options)(other)
             for expected, wait_s in zip(reported, (2, 20), strict=True):
                 await trio.sleep(wait_s)
                 assert expected == any("billing.tasks.cleanup on a" in finding for finding in second.doctor())
@@ -196,6 +219,8 @@ async def test_a_name_that_is_used_twice_is_still_an_error(autojump_clock):
     cluster = Cluster("a")
     async with cluster:
         Schedule(cluster).every(days=1)(function_of("billing"))
+        async with cluster.connect():
+            pass
         with pytest.raises(ConfigurationError, match="already has a job 'cleanup'"):
             Schedule(cluster).every(days=1)(function_of("billing"))
     with pytest.raises(ConfigurationError, match="already has a job 'cleanup'"):

@@ -14,7 +14,7 @@ from typing import Final, TypeAlias
 
 import trio
 
-from replikv import Lease
+from replikv import Lease, LeaseExpiredError
 from replikv.control.job_state import JobState, RunOutcome
 from replikv.recipes.jobs.job import Job
 from replikv.recipes.jobs.spans import RunSpan
@@ -68,7 +68,6 @@ class Attempt:
         """Whether the function returned, and had no reason to stop early."""
         self._failed = False
         self._error = ""
-        self._began: float | None = None
         self._ended: float | None = None
         self._pid = os.getpid()
         self._scope = trio.CancelScope()
@@ -78,7 +77,7 @@ class Attempt:
         self._in_thread = False
         # The awaitable returned by a regular function, such as a lambda that wraps an async function.
         self._awaitable: Awaitable[object] | None = None
-        self._span: RunSpan | None = None
+        self._span = RunSpan()
         self._on_error: Callable[[BaseException], None] = lambda _: None
 
     # -- the outcome ---------------------------------------------------------------------------------------------------
@@ -90,12 +89,12 @@ class Attempt:
 
     @property
     def outcome(self) -> RunOutcome:
-        """The outcome so far. Unless the run has timed out, it can change for as long as the function is active."""
+        """The outcome so far. After :meth:`abort`, only "cut off" can still change, while the function is active."""
         if self.timed_out:
             return "timed out"
         if self.completed or self._failed:
             return "done" if self.completed else "failed"
-        return "cut off" if self.is_active or self._began is not None else "not begun"
+        return "not begun" if self.validity.began is None else "cut off"
 
     @property
     def error(self) -> str:
@@ -105,9 +104,9 @@ class Attempt:
     @property
     def duration_s(self) -> float:
         """How long the function has been running, or a negative number if it was never called."""
-        if self._began is None:
+        if (began := self.validity.began) is None:
             return -1.0
-        return (self.validity.now() if self._ended is None else self._ended) - self._began
+        return (self.validity.now() if self._ended is None else self._ended) - began
 
     # -- controlling the function --------------------------------------------------------------------------------------
 
@@ -128,6 +127,19 @@ class Attempt:
         self.validity.end()
         self._scope.cancel()
 
+    async def wait_until_timeout(self) -> None:
+        """Wait until the function has finished or timed out.
+
+        If a job with a timeout cannot even be called, because the event loop is blocked, the run is given up.
+        """
+        validity, timeout_s = self.validity, self.job.timeout_s
+        begin_by = validity.now() + max(timeout_s, validity.lease.ttl_s)
+        while self.is_active and not validity.is_overdue:
+            if validity.now() >= begin_by and validity.end(unless_begun=True):
+                return
+            with trio.move_on_at(min(validity.deadline, validity.now() + timeout_s)):
+                await self.wait()
+
     async def wait(self) -> None:
         """Wait until the function is no longer active."""
         await self._idle.wait()
@@ -139,7 +151,9 @@ class Attempt:
     @contextlib.contextmanager
     def performed_by_caller(self) -> Iterator[None]:
         """Take the outcome from a ``with`` block that calls the job's function, instead of from :meth:`start`."""
-        self._began, self._idle = self.validity.now(), trio.Event()
+        if not self.validity.begin():
+            raise LeaseExpiredError(f"the job {self.job.name!r} lost its lease before it could start; try again")
+        self._idle = trio.Event()
         try:
             with self._scope:
                 yield
@@ -192,10 +206,9 @@ class Attempt:
 
     def _begin(self, run: Run) -> Awaitable[object] | None:
         """Call the job's function. Return its result if the result is awaitable, or None otherwise."""
-        if not self.validity.until_lost_s():
+        if not self.validity.begin():
             return None
-        self._span = RunSpan(run, is_root=True)
-        self._began = self.validity.now()
+        self._span.start(run, is_root=True)
         result = None
         try:
             with self._observed():
@@ -215,6 +228,10 @@ class Attempt:
             with self._observed(), cancelled_by_clock(self.validity.until_lost_s):
                 await awaitable
                 self._returned()
+        except asyncio.CancelledError as exc:
+            if (task := asyncio.current_task()) is None or task.cancelling():
+                raise
+            self._fail(exc)  # nothing cancelled the job, so it awaited something that was cancelled
         finally:
             self._finished()
         await drop_broken_connections()
@@ -227,9 +244,8 @@ class Attempt:
 
     @contextlib.contextmanager
     def _observed(self) -> Iterator[None]:
-        assert self._span is not None
         try:
-            with self._span.current():
+            with self._span.current(), self.job.calling(lambda: self.is_active):
                 yield
         except* (Exception, SystemExit) as group:
             self._fail(group.exceptions[0] if len(group.exceptions) == 1 else group)
@@ -246,5 +262,4 @@ class Attempt:
         self._ended = self.validity.now()
         if self.validity.is_overdue and self.validity.lease.remaining_s and not (self.completed or self.graceful):
             self.timed_out = True  # the function may notice the deadline before the peer does
-        if self._span is not None:
-            self._span.end(self.outcome, self.error)
+        self._span.end(self.outcome, self.error)

@@ -24,7 +24,7 @@ from replikv.control import job_state
 from replikv.control.job_state import JobKeys
 from replikv.process.logs import get_logger
 from replikv.recipes.jobs.candidates import Candidates
-from replikv.recipes.jobs.job import Job
+from replikv.recipes.jobs.job import CLOCK_SLACK_S, Job
 from replikv.recipes.jobs.runner import RETRY_S, JobRunner, Process, Step
 
 __all__ = ["Dispatcher"]
@@ -60,7 +60,9 @@ class Dispatcher:
         self._wakeup = trio.Event()
         self._steps = trio.CapacityLimiter(STEPS_MAX)
         self._batch_max = REGISTRATIONS_MAX
-        self._clock_offset = 0.0
+        self._clock_offset = job_state.time_of_day() - trio.current_time()
+        self._was_set_back = False
+        self._is_standby = False
 
     def declared(self, name: str) -> None:
         """Take note that a job was added, replaced or removed. Thread-safe."""
@@ -119,7 +121,11 @@ class Dispatcher:
         now = trio.current_time()
         self._touch([name for _, name in self._timers[: self._timers.bisect_left((math.nextafter(now, math.inf), ""))]])
         if abs((offset := job_state.time_of_day() - now) - self._clock_offset) > CLOCK_JUMP_S:
+            self._was_set_back = self._was_set_back or offset < self._clock_offset - CLOCK_SLACK_S
             self._clock_offset = offset
+            self._touch(list(self._jobs))
+        if self._is_standby != (is_standby := self._process.cluster._background_tasks.is_standby):
+            self._is_standby = is_standby
             self._touch(list(self._jobs))
         corrections: list[Put | Delete] = []
         for name in list(self._pending):
@@ -144,7 +150,7 @@ class Dispatcher:
         if runner is None:
             return []
         is_available = job is not None and runner.is_available
-        candidates = Candidates(self._store, runner.job, lease)
+        candidates = Candidates(self._store, runner.job, lease, is_standby=self._is_standby)
         if job is None:
             del self._runners[name]
         elif not is_available:
@@ -154,7 +160,7 @@ class Dispatcher:
         ) or not is_available:
             return corrections
         try:
-            step = runner.next_step(candidates)
+            step = runner.next_step(candidates, was_set_back=self._was_set_back)
         except Exception as exc:  # for example, someone has stored a time that no calendar has
             runner.log.exception("job cannot be scheduled", exc_info=exc)
             return []

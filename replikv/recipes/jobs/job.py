@@ -6,6 +6,7 @@ import dataclasses
 import inspect
 import zlib
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Final, Literal, TypeAlias
 
 from replikv.control.job_state import JobKeys, JobState
@@ -60,6 +61,8 @@ class Job:
     """What distinguishes the function from others with the same name. None if the application chose the name."""
     redact: Callable[[str], str]
     """Removes the values of bound secrets from a text."""
+    calling: Callable[[Callable[[], bool]], AbstractContextManager[None]]
+    """Marks the function's context, so that the function can enter the cluster even during a shutdown."""
 
     @property
     def keys(self) -> JobKeys:
@@ -77,9 +80,12 @@ class Job:
 
     # -- before a run. ``waited_s`` is how long the state has been unchanged, on the monotonic clock. ------------------
 
-    def planned(self, state: JobState, now: float, waited_s: float = 0.0) -> JobState:
-        """Return the job's state with the next run time recomputed from the job's trigger."""
-        due = state.next
+    def planned(self, state: JobState, now: float, waited_s: float = 0.0, *, was_set_back: bool = False) -> JobState:
+        """Return the job's state with the next run time recomputed from the job's trigger.
+
+        ``was_set_back`` says whether this process has seen its wall clock jump backwards.
+        """
+        due, left_s = state.next, max(0.0, self._wait_max_s - waited_s)
         if state.when != self.trigger.description and not 0 < due <= now:
             due = self.trigger.first(now, state.due)
         elif not due or (state.resumed and due <= now):
@@ -93,8 +99,10 @@ class Job:
             # if the real problem is that our own clock is behind, we would schedule the run in the past, and the next
             # process to take over the job would repeat every run since then.
             due = self.trigger.after(now, now)
-        elif waited_s >= self._wait_max_s and due > now + CLOCK_SLACK_S and not state.paused:
-            due = now  # a whole interval has really passed since the last run, so the clock must have been set back
+        elif due > now + left_s + CLOCK_SLACK_S and (was_set_back or not left_s) and not state.paused:
+            # The clock was set back, or is behind the one that planned this run. In the latter case, change the plan
+            # only once a whole interval has passed. Otherwise, moving the job back and forth would cause extra runs.
+            due = now + left_s
         return dataclasses.replace(state, when=self.trigger.description, next=due, resumed=False)
 
     @property

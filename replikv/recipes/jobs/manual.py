@@ -44,7 +44,8 @@ def unfenced_run(job: Job) -> Run:
 @contextlib.contextmanager
 def traced(job: Job, run: Run) -> Iterator[None]:
     """Record the block that calls the job's function as a span, which is a child of the caller's span."""
-    span, outcome, error = RunSpan(run, is_root=False), "cut off", ""
+    span, outcome, error = RunSpan(), "cut off", ""
+    span.start(run, is_root=False)
     try:
         with span.current():
             yield

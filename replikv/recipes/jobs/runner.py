@@ -36,7 +36,7 @@ ABANDONED_MAX: Final = 10
 """How many timed-out functions of one job may still be running before this process stops running the job."""
 
 DEPLOY_S: Final = 600.0
-"""How long processes may disagree about the code of a function before they are assumed to be different services."""
+"""How long processes may disagree in one way about a job before they are assumed to be different services."""
 
 Step: TypeAlias = Callable[[Callable[[], None]], Awaitable[None]]
 """A job's next action. It calls its argument once it has claimed a run, because the rest may take any time."""
@@ -66,8 +66,7 @@ class JobRunner:
         self.log = get_logger("jobs", node=process.node_id, job=job.name)
         # The latest revision of the job's state, and when this process first saw it.
         self._revision, self._unchanged_since = -1, 0.0
-        self._code_differs_since = math.inf
-        self._conflict = ""
+        self._has_logged_conflict = False
 
     @property
     def is_available(self) -> bool:
@@ -78,10 +77,11 @@ class JobRunner:
 
     # -- deciding ------------------------------------------------------------------------------------------------------
 
-    def next_step(self, candidates: Candidates) -> Step | float:
+    def next_step(self, candidates: Candidates, *, was_set_back: bool) -> Step | float:
         """Return what to do now, or else how many seconds to wait unless one of the job's keys changes."""
         job, now = self.job, job_state.time_of_day()
-        conflict_in_s = self._check_name(candidates)
+        conflict, conflict_at = self._check_name(candidates, now)
+        conflict_in_s = conflict_at - now if conflict_at > now else math.inf
         if not candidates.is_owner or job.keys.running in self._store:
             return conflict_in_s
         state, revision = records.read_state(self._store, job)
@@ -91,23 +91,26 @@ class JobRunner:
             self._revision, self._unchanged_since = revision, trio.current_time()
         waited_s = trio.current_time() - self._unchanged_since
         unchanged = [candidates.fence, Compare.mod_revision(job.keys.state, "==", revision)]
-        if (planned := dataclasses.replace(job.planned(state, now, waited_s), conflict=self._conflict)) != state:
+        planned = job.planned(state, now, waited_s, was_set_back=was_set_back)
+        if (planned := dataclasses.replace(planned, conflict=conflict, conflict_at=conflict_at)) != state:
             return partial(self._plan, planned, unchanged)
         if due_in_s := job.due_in_s(state, now, waited_s):
             return min(due_in_s, conflict_in_s)
         return partial(self._make_run, state, unchanged)
 
-    def _check_name(self, candidates: Candidates) -> float:
-        """Look for other functions with this job's name, and return the time until the next check is needed."""
-        functions, names_differ = candidates.functions()
-        now = trio.current_time()
-        self._code_differs_since = min(self._code_differs_since, now) if functions else math.inf
-        wait_s = 0.0 if names_differ else self._code_differs_since + DEPLOY_S - now
-        conflict = f"different functions ({', '.join(functions[:3])})" if wait_s <= 0 else ""
-        if conflict and not self._conflict:
+    def _check_name(self, candidates: Candidates, now: float) -> tuple[str, float]:
+        """Look for other functions with this job's name. Return the state's ``conflict`` and ``conflict_at``."""
+        functions, is_certain = candidates.functions()
+        if not functions:
+            self._has_logged_conflict = False
+            return "", 0.0
+        conflict = f"different functions ({', '.join(functions[:3])})"
+        conflict_at = records.read_state(self._store, self.job)[0].conflict_at or math.inf
+        conflict_at = min(conflict_at, now if is_certain else now + DEPLOY_S)
+        if conflict_at <= now and not self._has_logged_conflict:
+            self._has_logged_conflict = True
             self.log.warning("job name conflict", reason=f"{conflict} share this name; give each job its own name")
-        self._conflict = conflict
-        return wait_s if wait_s > 0 else math.inf
+        return conflict, conflict_at
 
     async def _plan(self, state: JobState, unchanged: list[Compare], _: Callable[[], None]) -> None:
         await self._store.txn(unchanged, [Put(self.job.keys.state, state.stored())])
@@ -157,9 +160,8 @@ class JobRunner:
         attempt.start(self._process.nursery, run, self._process.awaiter(), on_error)
         with self._process.cluster._background_tasks.delaying_shutdown():
             try:
-                with trio.move_on_at(attempt.validity.deadline) as timeout:
-                    await attempt.wait()
-                if attempt.timed_out or (timeout.cancelled_caught and attempt.outcome == "cut off"):
+                await attempt.wait_until_timeout()
+                if attempt.timed_out or (attempt.is_active and attempt.outcome == "cut off"):
                     log.error("job timed out", timeout_s=self.job.timeout_s)
                     await records.time_out(self._store, attempt)
             except trio.Cancelled:

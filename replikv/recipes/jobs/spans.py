@@ -20,8 +20,11 @@ class RunSpan:
     A scheduled run starts its own trace. Otherwise, it would belong to whatever span started the cluster.
     """
 
-    def __init__(self, run: Run, *, is_root: bool) -> None:
+    def __init__(self) -> None:
         self._span: Span | None = None
+
+    def start(self, run: Run, *, is_root: bool) -> None:
+        """Start the span."""
         if "opentelemetry.trace" in sys.modules:
             from opentelemetry import context, trace  # noqa: PLC0415 - the dependency is optional
 

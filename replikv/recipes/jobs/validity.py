@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import datetime
+import math
+import threading
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
@@ -33,7 +35,11 @@ class Validity:
     def __init__(self, lease: Lease, timeout_s: float) -> None:
         self.lease = lease
         self.now = trio.lowlevel.current_clock().current_time  # works in any thread
-        self.deadline = self.now() + timeout_s
+        self.deadline = math.inf
+        """When the run times out. The timeout starts when the function does."""
+        self.began: float | None = None
+        self._timeout_s = timeout_s
+        self._beginning = threading.Lock()
         self._lost = _LostEvent(self._until_lost_s, self._note_loss)
         self._knows_loss = False
         self._uses_fence = False
@@ -45,9 +51,20 @@ class Validity:
         fence = Compare.mod_revision(job.keys.running, "==", revision)
         return _ObservedRun(job.name, due, revision, fence, self._lost, self, state.attempt)
 
-    def end(self) -> None:
-        """Set ``run.lost``."""
-        self._lost.set()
+    def begin(self) -> bool:
+        """Start the timeout and return True, unless it is too late to call the function."""
+        with self._beginning:
+            if self.until_lost_s():
+                self.began = self.now()
+                self.deadline = self.began + self._timeout_s
+        return self.began is not None
+
+    def end(self, *, unless_begun: bool = False) -> bool:
+        """Set ``run.lost``, and return whether it was set. After that, ``began`` does not change."""
+        with self._beginning:
+            if ends := not unless_begun or self.began is None:
+                self._lost.set()
+        return ends
 
     def _until_lost_s(self) -> float:
         return max(0.0, min(self.lease.remaining_s, self.deadline + FENCE_S - self.now()))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import re
 import urllib.parse
 from collections.abc import Iterable, Iterator
@@ -19,6 +20,9 @@ HIDDEN: Final = "**********"
 
 SHORT_CHARACTERS_MAX: Final = 3
 """The maximum length of a "short" secret. Such secrets are likely to appear inside other words or numbers by chance."""
+
+FRAGMENT_CHARACTERS_MIN: Final = 12
+"""The length from which the start or the end of a secret is hidden too. Many error messages abbreviate long values."""
 
 
 def _is_short(secret: str) -> bool:
@@ -57,15 +61,27 @@ def redact(text: str, secrets: Iterable[object]) -> str:
         return "the error is hidden because it may contain a secret"
     hidden = bytearray(len(text))  # marked first and replaced later, because secrets can overlap
     for spelling in {spelling for secret in plain for spelling in _spellings(secret)}:
-        pattern = re.escape(spelling)
-        if _is_short(spelling):
-            alike = "[0-9]" if spelling.isdigit() else "[A-Za-z]"
-            pattern = f"(?<!{alike}){pattern}(?!{alike})"
-        for match in re.finditer(pattern, text) if spelling in text else ():
-            hidden[match.start() : match.end()] = b"\1" * len(spelling)
+        for start, end in _beginnings(text, spelling):
+            hidden[start:end] = b"\1" * (end - start)
+        for start, end in (
+            _beginnings(text[::-1], spelling[::-1]) if spelling[-FRAGMENT_CHARACTERS_MIN:] in text else ()
+        ):
+            hidden[len(text) - end : len(text) - start] = b"\1" * (end - start)
     return "".join(
         HIDDEN if hidden[run.start()] else text[run.start() : run.end()] for run in re.finditer(b"\0+|\1+", hidden)
     )
+
+
+def _beginnings(text: str, secret: str) -> Iterator[tuple[int, int]]:
+    """Iterate over the ranges of a text that contain the secret, or a long enough beginning of it."""
+    if (beginning := secret[:FRAGMENT_CHARACTERS_MIN]) in text:
+        pattern = re.escape(beginning)
+        if _is_short(secret):
+            alike = "[0-9]" if secret.isdigit() else "[A-Za-z]"
+            pattern = f"(?<!{alike}){pattern}(?!{alike})"
+        for match in re.finditer(pattern, text):
+            start = match.start()
+            yield start, start + len(os.path.commonprefix([text[start : start + len(secret)], secret]))  # noqa: RUF071
 
 
 def _parts(value: Any) -> Iterator[object]:

@@ -18,13 +18,15 @@ from replikv.testing.simulator.options import SAFE_DRIFT_MAX
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.world import EPOCH, SKEW_S, World, violated
 
-__all__ = ["LATE_S", "Call", "JobRecords", "SimulatedJob"]
+__all__ = ["LATE_S", "SET_BACK_S", "Call", "JobRecords", "SimulatedJob"]
 
 LATE_S: Final = 1.0
 """The maximum delay in starting a run of a ``missed="skip"`` job. A run that would start later is skipped.
 
 This overrides the real limit of one minute.
 """
+SET_BACK_S: Final = 3600.0
+"""How far the jobs' wall clock is set back in some runs."""
 _SLACK_S: Final = 1e-3
 
 
@@ -140,7 +142,8 @@ class JobRecords:
             wrong = job.state.next < self._resumed_at - SKEW_S and not is_set_back
         elif job.state.next < before.next:
             world.counts["jobs rescheduled after the clock was set back"] += 1
-            wrong = not is_set_back or job.missed == "all" or not self._has_passed(job.period_s)
+            left_s = job.state.next - (now - SET_BACK_S) + SKEW_S
+            wrong = not is_set_back or job.missed == "all" or not self._has_passed(job.period_s - left_s)
         else:
             is_late = job.missed == "skip" and before.next < now - LATE_S + SKEW_S
             wrong = job.state.next != before.next and not is_late
@@ -162,7 +165,7 @@ class JobRecords:
         outcome, truth = job.state.outcome, "not begun" if call is None else call.outcome
         self._world.counts[f"runs recorded as {outcome}"] += 1
         if outcome == "timed out":
-            is_right = job.timeout_s is not None and (call is None or call.validity.is_overdue)
+            is_right = job.timeout_s is not None and call is not None and call.validity.is_overdue
             if self._fence == job.token:
                 violated("jobs run once", f"the fence for {job.name} is still valid after its run timed out")
         else:

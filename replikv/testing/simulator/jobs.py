@@ -17,16 +17,13 @@ from replikv.errors import ReplikvError
 from replikv.recipes import Run, Schedule
 from replikv.recipes.jobs.validity import FENCE_S, Validity
 from replikv.recipes.schedule import Missed
-from replikv.testing.simulator.job_records import Call, JobRecords, SimulatedJob
+from replikv.testing.simulator.job_records import SET_BACK_S, Call, JobRecords, SimulatedJob
 from replikv.testing.simulator.options import SAFE_DRIFT_MAX
 from replikv.testing.simulator.oracle import Oracle
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.world import BaseHost, InvariantViolationError, violated
 
 __all__ = ["JobError", "Jobs"]
-
-SET_BACK_S: Final = 3600.0
-"""How far the jobs' wall clock is set back in some runs."""
 
 _SLACK_S: Final = 0.01
 
