@@ -25,9 +25,9 @@ SEEDS = 200
 
 SEARCH = f"""
 from replikv.testing.simulator import Options, run
-from replikv.testing.simulator.workers import begin_work
+from replikv.testing.simulator.workers import init_worker
 
-begin_work()
+init_worker()
 for options in sorted(map(Options.draw, range(1, {SEEDS + 1})), key=lambda options: options.focus == "none"):
     if kind := run(options).kind:
         print(f"detected by seed {{options.seed}}: {{kind}}")

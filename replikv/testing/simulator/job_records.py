@@ -11,20 +11,22 @@ from replikv.control.job_state import OUTCOMES, RUNS_MAX, JobHistory, JobKeys, J
 from replikv.machine.keyspace import Changes
 from replikv.machine.record import value_of
 from replikv.machine.values import decode_value
-from replikv.recipes.jobs.job import CRASH_REPEATS, REPEATS_MAX
+from replikv.recipes.jobs.job import REPEATS_MAX
 from replikv.recipes.jobs.validity import Validity
 from replikv.recipes.schedule import CutOff, Missed
 from replikv.testing.simulator.options import SAFE_DRIFT_MAX
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.world import EPOCH, SKEW_S, World, violated
 
-__all__ = ["LATE_S", "SET_BACK_S", "Call", "JobRecords", "SimulatedJob"]
+__all__ = ["CRASH_REPEATS", "LATE_S", "SET_BACK_S", "Call", "JobRecords", "SimulatedJob"]
 
 LATE_S: Final = 1.0
 """The maximum delay in starting a run of a ``missed="skip"`` job. A run that would start later is skipped.
 
 This overrides the real limit of one minute.
 """
+CRASH_REPEATS: Final = 1
+"""How often a run is repeated after a crash. This overrides the real limit, which few runs would reach."""
 SET_BACK_S: Final = 3600.0
 """How far the jobs' wall clock is set back in some runs."""
 _SLACK_S: Final = 1e-3
@@ -41,6 +43,7 @@ class Call:
     """What the function did. This is "cut off" until it finishes."""
     is_active: bool = True
     ignores_abort: bool = False
+    duration_s: float = math.inf
 
     @property
     def remaining_s(self) -> float:
@@ -132,6 +135,10 @@ class JobRecords:
             if state.outcome != before.outcome:
                 self._check_outcome(before)
             self._check_plan(before)
+            call = job.calls.get(job.token)
+            is_known = call is not None and call.outcome == "done" and call.duration_s == state.duration_s
+            if is_known and (state.retry_at or not state.completed):
+                violated("jobs run once", f"the last run of {job.name} returned, but is not complete: {state}")
 
     def _check_plan(self, before: JobState) -> None:
         """Check that a job is rescheduled only after a pause, to skip overdue runs, or after the clock was set back."""

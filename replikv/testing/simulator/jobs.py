@@ -98,10 +98,11 @@ class Jobs:
         self._checked(process, partial(self._called, job, call, run.token))
         calm, chance = self._world.faults_ended, self._random.random()
         try:
-            if self._is_focus and not calm and not call.is_manual and chance < 0.15:
+            if self._is_focus and not calm and not call.is_manual and chance < 0.25:
                 call.ignores_abort = True  # as a thread does
                 with trio.CancelScope(shield=True):
-                    await trio.sleep(self._random.uniform(0.0, 2.5))
+                    await trio.sleep(self._random.uniform(0.0, 4.0))
+                    await trio.sleep(_SLACK_S)  # so that the duration differs from one recorded right after a pause
                 if chance > 0.05 or not run.lost.is_set():
                     call.outcome = "done"
                 return
@@ -118,7 +119,7 @@ class Jobs:
             self._checked(process, partial(self._cancelled, job, call))
             raise
         finally:
-            call.is_active = False
+            call.is_active, call.duration_s = False, call.validity.now() - (call.validity.began or 0.0)
 
     def _checked(self, process: Process, check: Callable[[], None]) -> None:
         try:

@@ -33,7 +33,7 @@ from replikv.testing.simulator.clients import Client
 from replikv.testing.simulator.drills import run_drills
 from replikv.testing.simulator.holders import LeaseHolder
 from replikv.testing.simulator.host import Host, Site
-from replikv.testing.simulator.job_records import LATE_S
+from replikv.testing.simulator.job_records import CRASH_REPEATS, LATE_S
 from replikv.testing.simulator.jobs import JobError
 from replikv.testing.simulator.network import Network
 from replikv.testing.simulator.options import Options
@@ -230,6 +230,7 @@ class Simulation(World):
         patch.set(lease_clock, "asleep_s", lambda: BaseProcess.current.host.asleep_s if BaseProcess.current else 0.0)
         patch.set(job_state, "time_of_day", lambda: self.site.jobs.time_of_day(current_host()))
         patch.set(job, "LATE_S", LATE_S)
+        patch.set(job, "CRASH_REPEATS", CRASH_REPEATS)
 
     def recover(self) -> bool:
         """Check that the cluster fully recovers within the time limit. Return False if faults destroyed a majority."""
