@@ -350,6 +350,7 @@ async def test_a_run_that_outlives_its_lease_is_complete_unless_it_may_have_stop
         peers.network.heal()
         free.set()
         await trio.sleep(10)
+        assert (2, True) == (len(nodes), describe_job(peers["a"].store, "work")["busy"])
         await schedules[nodes[1]].stop()
         await trio.sleep(10)
         assert expected == outcomes(peers["a"])
@@ -536,6 +537,32 @@ async def test_state_from_before_histories_stays_in_effect_and_loses_its_secrets
         assert "hunter2" not in str(list(cluster.store.items()))
         await trio.sleep(2)
         assert ["failed", "done"] == outcomes(cluster)
+
+
+async def test_the_stored_form_of_a_pending_retry_and_its_history_stays_readable(autojump_clock):
+    """Users' maps hold these values, so do not change them."""
+    async with Cluster("a") as cluster:
+        due = time_of_day() - 10
+        state = {"when": "every 1 d", "next": due + 86_400, "paused": False, "resumed": False, "asked": False}
+        state |= {"run": "b" * 32, "due": due, "started": due + 2, "node": "b", "outcome": "timed out"}
+        state |= {"duration_s": 3.0, "error": "late", "attempt": 2, "failures": 1, "crashes": 0, "graceful": False}
+        state |= {"completed": False, "manual": False, "retry_at": due + 7, "interval_s": 86_400.0}
+        state |= {"conflict": "", "conflict_at": 0.0}
+        runs = [
+            ["aaaaaaaa", due, due, "b", "failed", 1.0, "OSError", 1],
+            ["bbbbbbbb", due, due + 2, "b", "timed out", 3.0, "late", 2],
+        ]
+        history = {"runs": runs, "counts": {"failed": 1, "timed out": 1}, "timed_runs": 2, "duration_s": 4.0}
+        history |= {"succeeded": 0.0}
+        await cluster.store.update({"_replikv/jobs/work/state": state, "_replikv/jobs/work/history": history})
+        Schedule(cluster).every(days=1, name="work", retries=2)(trio.lowlevel.checkpoint)
+        await trio.sleep(1)
+        new_state, new_history = cluster.store["_replikv/jobs/work/state"], cluster.store["_replikv/jobs/work/history"]
+        assert (state.keys(), history.keys()) == (new_state.keys(), new_history.keys())
+        assert [*runs, [new_state["run"][:8], due, new_state["started"], "a", "done", 0.0, "", 3]] == new_history[
+            "runs"
+        ]
+        assert ({"failed": 1, "timed out": 1, "done": 1}, 3) == (new_history["counts"], new_history["timed_runs"])
 
 
 # -- threads -----------------------------------------------------------------------------------------------------------

@@ -29,6 +29,7 @@ def declare(cluster, count, owners, **options):
     return schedule
 
 
+@pytest.mark.slow
 async def test_jobs_are_spread_and_only_the_share_of_a_process_that_leaves_moves(autojump_clock):
     async with running() as peers:
         owners = {}
