@@ -15,7 +15,7 @@ from support.clusters import id_of, running
 from replikv import Cluster, Put, Settings, aio, blocking
 from replikv.aio import recipes as aio_recipes
 from replikv.blocking import recipes as blocking_recipes
-from replikv.control.job_state import JobKeys, time_of_day
+from replikv.control.job_state import JobKeys, JobState, time_of_day
 from replikv.control.jobs import describe_job, steer_job
 from replikv.recipes import Schedule
 from replikv.recipes.jobs.runner import ABANDONED_MAX
@@ -151,6 +151,16 @@ async def test_a_run_that_keeps_killing_its_process_is_given_up(autojump_clock, 
         (finding,) = job_findings(peers["a"])
         assert "job 'work' was aborted" in finding
         assert "replikv jobs run work" in finding
+
+
+async def test_a_pending_repeat_is_dropped_if_a_deploy_turns_repeats_off(autojump_clock):
+    async with Cluster("a") as cluster:
+        now = time_of_day()
+        state = JobState("every 1 d", now + 9000, run="a", due=now, outcome="cut off", attempt=1, retry_at=now + 1)
+        await cluster.store.put(JobKeys("work").state, state.stored())
+        Schedule(cluster).every(days=1, name="work")(trio.lowlevel.checkpoint)
+        await trio.sleep(5)
+        assert (["cut off"], None) == (outcomes(cluster), describe_job(cluster.store, "work")["retry_at"])
 
 
 async def test_graceful_shutdowns_do_not_count_as_crashes_but_are_limited_too(autojump_clock):

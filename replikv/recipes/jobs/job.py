@@ -103,7 +103,8 @@ class Job:
             # The clock was set back, or is behind the one that planned this run. In the latter case, change the plan
             # only once a whole interval has passed. Otherwise, moving the job back and forth would cause extra runs.
             due = now + left_s
-        return dataclasses.replace(state, when=self.trigger.description, next=due, resumed=False)
+        retry_at = state.retry_at if self.owes_run(state, now) else 0.0  # a deploy may have changed ``cut_off``
+        return dataclasses.replace(state, when=self.trigger.description, next=due, resumed=False, retry_at=retry_at)
 
     @property
     def _wait_max_s(self) -> float:
