@@ -135,7 +135,10 @@ class JobStatus:
     def delays(self, now: float) -> dict[str, str]:
         """Return the problems that arise from the mere passing of time. The messages lack the job's name."""
         state, (least_s, most_s) = self.state, TOLERANCE_S
-        interval_s = max(state.interval_s, state.next - state.due if state.due else most_s)
+        if state.interval_s:
+            interval_s = max(state.interval_s, state.next - state.started)  # a cron line's intervals can differ
+        else:  # the job has not run yet, or only under an earlier release
+            interval_s = state.next - state.due if state.due else most_s
         tolerance_s = max(2 * interval_s, least_s)
         if self.is_running and state.outcome == "running" and now - state.started > tolerance_s:
             text = (

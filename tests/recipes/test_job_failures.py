@@ -426,6 +426,7 @@ async def test_a_failure_is_reported_by_every_peer_until_a_run_succeeds_and_does
 
 async def test_a_run_that_takes_far_longer_than_the_interval_is_reported_and_logged_once(autojump_clock, caplog):
     async with running() as peers:
+        await peers["a"].store.put(JobKeys("work").state, {"when": "every 10 s", "next": time_of_day() - 3600})
         Schedule(peers["a"]).every(seconds=10, name="work")(trio.sleep_forever)
         await trio.sleep(18)
         assert [] == peers["b"].doctor()
