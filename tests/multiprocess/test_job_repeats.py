@@ -45,7 +45,7 @@ def project(tmp_path):
         yield project
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_run_that_kills_its_process_is_repeated_a_few_times_and_then_reported(project):
     cluster, attempts = project.join(), 1 + CRASH_REPEATS
     project.write(CLUSTER, SCHEDULE, CRASHING_JOB, START, WSGI)

@@ -75,6 +75,7 @@ async def test_each_due_run_gets_its_own_retries_and_the_backoff_stays_within_th
         assert max(gaps(times)) < 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["shutdown", "kill"])
 async def test_retries_and_their_backoff_survive_a_takeover(end, autojump_clock):
     async with running() as peers:
@@ -129,6 +130,7 @@ async def test_run_now_is_not_retried(autojump_clock):
         assert ["failed"] == outcomes(cluster)
 
 
+@pytest.mark.slow
 async def test_a_run_that_keeps_killing_its_process_is_given_up(autojump_clock, tmp_path):
     async with running(disks=tmp_path) as peers:
         calls = []

@@ -109,7 +109,7 @@ async def test_a_process_without_a_majority_ends_its_run_first(autojump_clock):
         assert (3, "running") == (job["processes"], job["last"]["outcome"])
 
 
-@pytest.mark.parametrize("kills", [3, pytest.param(100, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("kills", [3, pytest.param(100, marks=pytest.mark.long)])
 async def test_no_run_begins_twice_in_many_kills(kills, autojump_clock, tmp_path):
     """The process that runs the job is killed at any moment, and started again."""
     chance = random.Random(kills)

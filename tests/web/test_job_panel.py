@@ -104,7 +104,7 @@ def test_runs_have_their_own_route_and_are_not_in_the_overview(cluster, address)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("width", "dark"), [(360, True), (1400, False)])
+@pytest.mark.parametrize(("width", "dark"), [(360, True), pytest.param(1400, False, marks=pytest.mark.long)])
 def test_problems_and_past_runs_are_shown_as_text_and_stay_current(browser, cluster, address, width, dark):
     declare_failing_job(cluster, MARKUP)
     browser.show(address, width, dark=dark)
@@ -149,7 +149,7 @@ def test_run_now_explains_why_the_run_has_to_wait(browser, cluster, address):
     browser.until("document.querySelector('#jobs [role=status]').innerText === ''")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_jobs_with_problems_can_be_found_among_a_thousand(browser, cluster, address):
     healthy = (undeclared_job(f"job {number:03}") for number in range(1000))
     cluster.store.update({key: value for job in healthy for key, value in job.items()})
@@ -215,7 +215,7 @@ def test_the_cli_shows_the_last_run_on_a_peer_of_an_earlier_release(cluster, ear
         assert "still running on a" in jobs("run", "busy").err
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_dashboard_shows_the_last_run_on_a_peer_of_an_earlier_release(browser, cluster, earlier_peer):
     declare_failing_job(cluster, "broken")
     with busy_job(cluster, "busy"), served(earlier_peer, "--write") as address:
