@@ -90,6 +90,14 @@ def pytest_collection() -> Iterator[None]:
         gc.enable()
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _freeze_survivors() -> Iterator[None]:
+    """Likewise hide what outlives a module, such as imports and caches, so that ``gc.collect()`` stays cheap."""
+    yield
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(autouse=True)
 def _structlog_defaults() -> Iterator[None]:
     """Reset structlog after each test: ``capture_logs`` leaves it configured, and later log lines miss ``logging``."""

@@ -12,6 +12,7 @@ import replikv
 PACKAGE = Path(replikv.__file__).parent
 LEVELS = {"debug": "debug", "info": "info", "warning": "warning", "error": "error", "exception": "error"}
 LOGGER = re.compile(r"\b(_?log|get_logger)\b")
+METHOD = re.compile(rf"\.({'|'.join(LEVELS)})\b")
 
 
 def _values(expression: ast.expr, function: ast.AST) -> list[ast.expr]:
@@ -43,8 +44,10 @@ def logged_events() -> dict[str, set[str]]:
     found: dict[str, set[str]] = {}
     texts = [path.read_text("utf-8") for path in PACKAGE.rglob("*.py")]
     for text in texts:
-        for node in ast.walk(ast.parse(text)) if LOGGER.search(text) else ():
-            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+        lines = [number for number, line in enumerate(text.split("\n"), 1) if METHOD.search(line)]
+        for node in ast.walk(ast.parse(text)) if lines and LOGGER.search(text) else ():
+            is_function = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+            if is_function and any(node.lineno <= number <= node.end_lineno for number in lines):
                 for event, level in _events_of(node):
                     found.setdefault(event, set()).add(level)
     return found
