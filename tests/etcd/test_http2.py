@@ -13,7 +13,7 @@ import trio
 import trio.testing
 import trustme
 from grpc_client import GrpcClient, MemoryListener, serving
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from support.tiers import examples
 
@@ -277,12 +277,14 @@ async def test_large_responses_are_refused_when_memory_is_short(monkeypatch, aut
 @given(
     st.lists(st.tuples(st.integers(0, 11), st.integers(0, 255), st.integers(0, 5), st.binary(max_size=40)), max_size=12)
 )
+@example([(1, 4, 3, b"")])  # opens a stream, and the server answers on it
 def test_arbitrary_bytes_cause_no_server_error(caplog, frames):
     """Whatever a client sends ends its connection at most. The log has no traceback."""
 
     async def main():
         async with serving(SERVICES) as listener, GrpcClient.connected(listener.connect()) as client:
             await client.start(RANGE)
+            client.h2.receive_data = lambda _: []  # h2 knows nothing of the raw frames, and may reject the replies
             with contextlib.suppress(trio.BrokenResourceError):
                 await client.send_raw(b"".join(frame(*one) for one in frames))
             await trio.testing.wait_all_tasks_blocked()
