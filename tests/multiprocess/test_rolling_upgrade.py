@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -51,11 +51,6 @@ class Process:
             assert self.child.poll() is None
             time.sleep(0.02)
 
-    def wait_puts(self) -> None:
-        count = len(self.puts)
-        self.wait(lambda _: len(self.puts) >= count + 20)
-        assert Path(self.facts["package"]).is_relative_to(self.source)
-
     def read_keys(self) -> set[str]:
         os.write(self.child.stdin.fileno(), b"\n")
         self.wait(lambda _: "keys" in self.facts)
@@ -69,6 +64,13 @@ class Process:
         with self.child:
             self.child.kill()
             self._reader.join()
+
+
+def wait_puts(processes: Iterable[Process]) -> None:
+    """Wait until each process has completed 20 more puts."""
+    for process, count in [(process, len(process.puts)) for process in processes]:
+        process.wait(lambda each, count=count: len(each.puts) >= count + 20)
+        assert Path(process.facts["package"]).is_relative_to(process.source)
 
 
 @pytest.mark.slow
@@ -94,8 +96,7 @@ def test_two_clusters_from_one_manifest_are_upgraded(tmp_path: Path, commit: str
                 if place in now:
                     now[place].stop()
                 start(source, *place)
-            for place in places:
-                now[place].wait_puts()
+            wait_puts(now[place] for place in places)
         for process in now.values():
             process.wait(lambda each: each.facts["origin"])
         origins = {(name, process.facts["origin"]) for (name, _), process in now.items()}
@@ -106,8 +107,8 @@ def test_two_clusters_from_one_manifest_are_upgraded(tmp_path: Path, commit: str
         members["production"]["b"] = members["staging"]["b"]
         start(CURRENT, "production", "b")
         now["staging", "a"].wait(lambda each: "bootstrapped with the same arguments" in str(each.facts["doctor"]))
+        wait_puts(now.values())
         for (name, _), process in now.items():
-            process.wait_puts()
             acknowledged = {key for each in ever[name] for key in list(each.puts)}
             keys = process.read_keys()
             assert acknowledged <= keys
@@ -140,11 +141,9 @@ def test_a_mixed_cluster_survives_the_kill_of_each_member(tmp_path: Path, commit
     with contextlib.ExitStack() as stack:
         now = {node: start(node) for node in members}
         for node in "cba":
-            for process in now.values():
-                process.wait_puts()
+            wait_puts(now.values())
             now.pop(node).close()
-            for process in now.values():
-                process.wait_puts()
+            wait_puts(now.values())
             now[node] = start(node)
-        now["a"].wait_puts()
+        wait_puts([now["a"]])
         assert {key for each in ever for key in list(each.puts)} <= now["a"].read_keys()
