@@ -187,6 +187,7 @@ def test_a_peer_that_fails_after_start_is_logged() -> None:
 # -- a blocked loop ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("busy", [False, True], ids=["sleeping", "computing"])
 def test_a_blocked_loop_does_not_stop_the_peer(busy: bool) -> None:
     """While a program blocks its loop, its peers commit what other processes put."""

@@ -38,6 +38,7 @@ ThreadPoolExecutor().submit(cluster.lost.wait)
 """
 
 
+@pytest.mark.slow
 def test_threads_that_only_wait_end_after_the_last_one_that_works(tmp_path):
     """None of them is a daemon, and the cluster is never closed."""
     assert "put after the end of the main thread\n" == run_program(PROGRAM, tmp_path)

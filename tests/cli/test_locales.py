@@ -62,6 +62,7 @@ def test_an_ascii_locale_is_taken_for_utf_8(store: Store, tmp_path: Path) -> Non
     assert TEXT in replikv(ASCII, "import", "--dry-run", str(file)).decode()
 
 
+@pytest.mark.slow
 def test_output_has_escapes_for_what_its_encoding_lacks(store: Store) -> None:
     """No character is left out, or replaced by a question mark."""
     output = replikv({"PYTHONIOENCODING": "ascii"}, "import", "--dry-run", "-", given=json.dumps({"name": TEXT}))

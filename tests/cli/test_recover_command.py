@@ -66,6 +66,7 @@ def words(text: str) -> str:
     return " ".join(text.split())
 
 
+@pytest.mark.slow
 def test_recover_leaves_a_peer_that_starts(directory: Path) -> None:
     """Run as a process, the command has exit code 0, the recovered peer starts as the output describes, and the copy
     exists."""

@@ -138,6 +138,7 @@ async def check_life(peers: Peers, lives: int, tasks: int) -> None:
     assert lives == await peers["a"].store.get("lives")
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("live", [live_in_a_block, live_in_a_nursery])
 @pytest.mark.parametrize("stride", [60, pytest.param(1, marks=pytest.mark.long)])
 async def test_a_peer_can_be_cancelled_at_any_step_from_start_to_stop(

@@ -33,6 +33,7 @@ def poison(record: bytes) -> bytes:
     )
 
 
+@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize(
     "frame",
     [

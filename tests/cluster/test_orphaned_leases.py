@@ -59,6 +59,7 @@ async def test_a_restart_revokes_the_leases_of_a_killed_process(tmp_path: Path) 
             assert 1 == cluster.store["kept"]
 
 
+@pytest.mark.slow
 async def test_a_copied_directory_revokes_no_leases(tmp_path: Path) -> None:
     """The process whose directory was copied may still run."""
     holder = hold(tmp_path / "state")

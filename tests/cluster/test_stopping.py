@@ -221,6 +221,7 @@ async def hold_all(cluster: Cluster, then: Callable[[], Awaitable[None]], *, job
         await then()
 
 
+@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize("how", ["left", "error", "cancelled", "shutdown"])
 async def test_one_timeout_bounds_the_whole_shutdown(autojump_clock: trio.abc.Clock, how: str) -> None:
     """All steps share ``shutdown_timeout_s``, with any number of leases and without a quorum."""

@@ -133,6 +133,7 @@ async def test_write_skew_is_prevented(autojump_clock: trio.abc.Clock) -> None:
             assert after == len(list(peers["b"].store.keys("on-call/")))
 
 
+@pytest.mark.slow
 async def test_all_retries_share_one_deadline(autojump_clock: trio.abc.Clock) -> None:
     """If other writes conflict with every run, the call ends within request_timeout_s, and was surely not applied."""
     async with running(request_timeout_s=2.0) as peers:

@@ -109,6 +109,7 @@ def test_a_wrong_file_is_explained(text, expected, tmp_path, capsys, monkeypatch
     assert expected in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_missing_package_is_named(tmp_path):
     """With the command that installs it."""
     program = "import sys; sys.modules['h2'] = None; from replikv.cli import main; sys.exit(main())"

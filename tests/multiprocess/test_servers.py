@@ -135,7 +135,11 @@ UVICORN = ("uvicorn", "--workers=2", "--port={port}", "asgi:app")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "workers"),
-    [(GUNICORN, {1, 2, 3}), ((*GUNICORN, "--preload"), {1, 2, 3}), (UVICORN, {1, 2})],
+    [
+        pytest.param(GUNICORN, {1, 2, 3}, marks=pytest.mark.long),
+        ((*GUNICORN, "--preload"), {1, 2, 3}),
+        (UVICORN, {1, 2}),
+    ],
     ids=["gunicorn", "gunicorn-preload", "uvicorn"],
 )
 def test_a_killed_worker_is_replaced(programs: Path, command: tuple[str, ...], workers: set[int]) -> None:

@@ -100,6 +100,7 @@ def test_all_workers_see_a_setting_and_one_runs_the_job(tmp_path, server):
     assert "x" == (tmp_path / "runs").read_text()
 
 
+@pytest.mark.slow
 def test_the_shortest_program_reaches_the_first_one_of_the_readme(tmp_path):
     """They run in one directory."""
     with running(tmp_path, MAP, "shop") as first:

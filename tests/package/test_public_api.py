@@ -147,14 +147,13 @@ def forwarders() -> set[str]:
     return {importer.removeprefix("replikv.").replace(".", "/") + ".py" for importer in importers}
 
 
-@pytest.mark.parametrize("module", sorted(set(MODULES) - {"__init__.py"} - forwarders()))
-def test_a_module_imports_only_from_lower_layers(module: str) -> None:
-    """It may also import from its own package. ``lint-imports`` checks the same and more."""
+@pytest.mark.slow
+def test_only_layers_above_the_cluster_import_the_top_level_package() -> None:
+    """It exports names from all layers up to the cluster. ``lint-imports`` checks the imports between layers."""
     layer_of = layers()
-    own = module.split("/", maxsplit=1)[0].removesuffix(".py")
-    parts = {name.split(".")[1] for name in imports_of(module) if name.startswith("replikv.")} & set(layer_of)
-    assert set() == {other for other in parts - {own} if layer_of[other] >= layer_of[own]}
-    assert "replikv" not in imports_of(module) or layer_of[own] > layer_of["cluster"], "the public names are above it"
+    for module in sorted(set(MODULES) - {"__init__.py"} - forwarders()):
+        if "replikv" in imports_of(module):
+            assert layer_of[module.split("/")[0].removesuffix(".py")] > layer_of["cluster"], module
 
 
 @pytest.mark.parametrize("module", [module for module in MODULES if module.startswith("recipes/")])

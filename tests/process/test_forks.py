@@ -95,6 +95,7 @@ def program(tmp_path: Path) -> Run:
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
 def test_a_forked_worker_has_no_open_files_and_its_calls_raise(program: Run) -> None:
     """It has no open file of the data directories. Each use of the cluster raises an error that explains what to do."""

@@ -87,6 +87,7 @@ def test_without_configuration_only_warnings_are_written_and_to_standard_error()
     assert "became leader" not in errors
 
 
+@pytest.mark.slow
 def test_the_standard_librarys_levels_and_handlers_count() -> None:
     """``replikv`` is the parent of all loggers of the library."""
     output, errors = run(before="logging.basicConfig(level=logging.INFO, stream=sys.stdout)")

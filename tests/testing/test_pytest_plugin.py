@@ -97,6 +97,7 @@ def test_the_fixture_finds_mistakes_and_shows_the_seed(users_tests: Path) -> Non
     assert f"assert {drawn} < 0" in run_pytest(users_tests, *trio, "-k", "bad", REPLIKV_SEED="1")
 
 
+@pytest.mark.slow
 def test_without_pytest_trio_the_fixture_says_what_is_missing(users_tests: Path) -> None:
     """The plugin loads all the same."""
     output = run_pytest(users_tests, "-k", "good")

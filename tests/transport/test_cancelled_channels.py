@@ -73,6 +73,7 @@ async def exchange(channel: Channel) -> None:
     assert bytes(200_000) == await channel.receive()
 
 
+@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize("kind", [Memory, Tcp, TcpWithSecret, TcpWithTls])
 @pytest.mark.parametrize("opening", [open_channel, call])
 async def test_a_channel_call_can_be_cancelled_at_any_checkpoint(

@@ -70,6 +70,7 @@ def connected(transport: TcpTransport) -> set[str]:
     return {node_id for node_id, counters in transport.statistics().items() if counters["connected"]}
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("kind", ["secret", "both"])
 async def test_an_authenticated_cluster_replicates_and_grows(kind: str) -> None:
     """The cluster elects a leader and commits puts from any peer. A new peer joins by a snapshot, and all admit it."""

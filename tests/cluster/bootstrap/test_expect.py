@@ -65,6 +65,7 @@ async def test_too_few_founders_wait_and_report_it(pods, autojump_clock):
     await pods.cluster_id()
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("founded", [False, True])
 async def test_a_partition_delays_the_founding(pods, autojump_clock, founded):
     """Each side has enough processes. One of them may have a cluster already."""
@@ -116,6 +117,7 @@ def test_wrong_arguments_are_refused(wrong):
         Cluster("a", **{"address": "a", "join": "shop", "expect": 3} | wrong)
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("workers", [False, True])
 async def test_the_variables_of_the_manifest_bootstrap_a_cluster(monkeypatch, tmp_path, workers):
     """Over TCP, with addresses in place of the host name."""

@@ -20,6 +20,7 @@ async def assert_stays_leaderless(pods, *findings):
     assert [] == [finding for finding in findings if finding not in said], said
 
 
+@pytest.mark.slow
 async def test_the_survivor_of_three_pods_recovers_within_a_minute(autojump_clock, tmp_path):
     """With the default settings. Numbers go on, leases end, watches see the gap, and every process reports it."""
     with capture_logs() as logs:
@@ -97,6 +98,7 @@ async def test_a_holder_gives_up_a_long_lease_before_recovery_ends_it(autojump_c
                 pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sides", [("a", "b", "c"), slow(("a", "bc"))])
 async def test_a_partition_never_triggers_recovery(autojump_clock, tmp_path, sides):
     with capture_logs() as logs:
@@ -174,6 +176,7 @@ async def test_recovery_can_be_turned_off_and_the_data_saved(autojump_clock, tmp
         assert 1 == check_backup(tmp_path / "saved").keys
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("durable", ["a", "c"])
 async def test_a_cluster_with_a_durable_member_never_recovers(autojump_clock, tmp_path, durable):
     """Whether that member is lost or survives."""

@@ -153,6 +153,7 @@ async def test_removed_members_join_again(autojump_clock, tmp_path, emptied, lat
             await peers["c"].store.put("held", 1, lease=lease)
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("emptied", [True, False])
 async def test_members_that_join_again_cause_no_alarm(autojump_clock, tmp_path, emptied) -> None:
     """The other members log no warning while two removed or emptied members join again by themselves."""

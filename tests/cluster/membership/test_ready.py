@@ -108,6 +108,7 @@ async def test_a_peer_with_a_disk_keeps_its_vote(autojump_clock: trio.abc.Clock,
 # -- wait_ready --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("durable", [True, False])
 async def test_killed_peers_come_back_one_after_the_other(
     autojump_clock: trio.abc.Clock, tmp_path: Path, durable: bool

@@ -278,6 +278,7 @@ def test_a_survivor_that_restarts_with_an_outdated_disk_does_not_block_recovery(
         assert can_write(simulation, survivor)
 
 
+@pytest.mark.slow
 def test_a_survivor_answers_hellos_while_it_recovers_the_quorum():
     pods = {"start": "expect", "ephemeral": True, "founding_timeout_s": 0.5, "write_s": 0.02}
     with machines(**pods) as (simulation, hosts):

@@ -120,6 +120,7 @@ class Heap:
     names: dict[str, set[int]] = dataclasses.field(default_factory=dict)
 
 
+@pytest.mark.slow
 async def test_an_object_that_is_far_too_large_is_refused_at_once(store: Store) -> None:
     """It is rejected before its items are checked, which do not fit, either."""
     heaps = store.typed("heaps/", Heap)
