@@ -114,7 +114,7 @@ def begin_a_segment_without_the_vote(patch: Patch) -> None:
     )
 
 
-@bug()
+@bug(SMALL, cuts_in_writes=2, think_s=0.05, snapshot_log_entries=10, seeds=30)
 def publish_a_snapshot_before_it_is_whole(patch: Patch) -> None:
     """Bug: a snapshot is written under its final name, so a crash leaves a partial snapshot.
 
