@@ -44,10 +44,8 @@ def logged_events() -> dict[str, set[str]]:
     found: dict[str, set[str]] = {}
     texts = [path.read_text("utf-8") for path in PACKAGE.rglob("*.py")]
     for text in texts:
-        lines = [number for number, line in enumerate(text.split("\n"), 1) if METHOD.search(line)]
-        for node in ast.walk(ast.parse(text)) if lines and LOGGER.search(text) else ():
-            is_function = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-            if is_function and any(node.lineno <= number <= node.end_lineno for number in lines):
+        for node in ast.walk(ast.parse(text)) if LOGGER.search(text) and METHOD.search(text) else ():
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                 for event, level in _events_of(node):
                     found.setdefault(event, set()).add(level)
     return found

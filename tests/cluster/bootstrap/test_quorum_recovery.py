@@ -6,7 +6,6 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 from support.pods import NOTICED_S, RECOVERY_S, deployment, logged, until
-from support.tiers import slow
 
 from replikv import CompactedError, LeaseExpiredError, Settings, StateMachine, UnavailableError
 from replikv.offline.restore import check_backup
@@ -99,7 +98,7 @@ async def test_a_holder_gives_up_a_long_lease_before_recovery_ends_it(autojump_c
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("sides", [("a", "b", "c"), slow(("a", "bc"))])
+@pytest.mark.parametrize("sides", [("a", "b", "c"), ("a", "bc")])
 async def test_a_partition_never_triggers_recovery(autojump_clock, tmp_path, sides):
     with capture_logs() as logs:
         async with deployment(tmp_path) as pods:
