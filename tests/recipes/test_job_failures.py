@@ -450,19 +450,19 @@ async def test_a_partitioned_peer_does_not_mistake_its_stale_replica_for_an_over
 async def test_a_job_without_a_process_is_overdue_unless_it_is_paused_or_removed(autojump_clock, caplog):
     async with Cluster("a") as cluster:
         schedule = Schedule(cluster)
-        schedule.every(seconds=5, name="work")(trio.lowlevel.checkpoint)
+        schedule.every(seconds=5, name="report")(trio.lowlevel.checkpoint)
         await trio.sleep(3)
         await schedule.stop()
         await trio.sleep(8)
         assert [] == cluster.doctor()
         await trio.sleep(10)
-        assert "job 'work' is overdue" in cluster.doctor()[0]
+        assert "job 'report' is overdue" in cluster.doctor()[0]
         assert "problem=overdue" in caplog.text
-        await steer_job(cluster.store, "work", "pause")
+        await steer_job(cluster.store, "report", "pause")
         assert [] == cluster.doctor()
-        await steer_job(cluster.store, "work", "resume")
-        assert "replikv del _replikv/jobs/work/ --prefix" in cluster.doctor()[0]
-        await cluster.store.delete_prefix("_replikv/jobs/work/")
+        await steer_job(cluster.store, "report", "resume")
+        assert "replikv del _replikv/jobs/report/ --prefix" in cluster.doctor()[0]
+        await cluster.store.delete_prefix("_replikv/jobs/report/")
         assert [] == cluster.doctor()
 
 
@@ -568,10 +568,13 @@ async def test_the_stored_form_of_a_pending_retry_and_its_history_stays_readable
         ]
         history = {"runs": runs, "counts": {"failed": 1, "timed out": 1}, "timed_runs": 2, "duration_s": 4.0}
         history |= {"succeeded": 0.0}
-        await cluster.store.update({"_replikv/jobs/work/state": state, "_replikv/jobs/work/history": history})
-        Schedule(cluster).every(days=1, name="work", retries=2)(trio.lowlevel.checkpoint)
+        await cluster.store.update({"_replikv/jobs/report/state": state, "_replikv/jobs/report/history": history})
+        Schedule(cluster).every(days=1, name="report", retries=2)(trio.lowlevel.checkpoint)
         await trio.sleep(1)
-        new_state, new_history = cluster.store["_replikv/jobs/work/state"], cluster.store["_replikv/jobs/work/history"]
+        new_state, new_history = (
+            cluster.store["_replikv/jobs/report/state"],
+            cluster.store["_replikv/jobs/report/history"],
+        )
         assert (state.keys(), history.keys()) == (new_state.keys(), new_history.keys())
         assert [*runs, [new_state["run"][:8], due, new_state["started"], "a", "done", 0.0, "", 3]] == new_history[
             "runs"
