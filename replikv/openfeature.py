@@ -11,6 +11,7 @@ import trio
 
 import replikv
 from replikv import ClusterClosedError, CompactedError, ConfigurationError, LaggedError
+from replikv.process import uwsgi
 from replikv.process.logs import get_logger
 
 try:
@@ -121,9 +122,13 @@ class ReplikvProvider(AbstractProvider):
     async def _emit(self, flags: set[str]) -> None:
         if not flags:
             return
-        emit, details = self.emit_provider_configuration_changed, ProviderEventDetails(flags_changed=sorted(flags))
+
+        def emit() -> None:
+            with uwsgi.stop_signals_unblocked():
+                self.emit_provider_configuration_changed(ProviderEventDetails(flags_changed=sorted(flags)))
+
         try:  # use a thread, because the SDK may call the application's handlers synchronously
-            await trio.to_thread.run_sync(emit, details, abandon_on_cancel=True)
+            await trio.to_thread.run_sync(emit, abandon_on_cancel=True)
         except Exception as exc:
             self._log.exception("a subscription's callback failed", exc_info=exc)
 

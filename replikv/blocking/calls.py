@@ -27,6 +27,7 @@ from replikv.errors import (
     ReplikvError,
     WrongThreadError,
 )
+from replikv.process import uwsgi
 from replikv.process.expiring import STEP_S
 from replikv.process.forked import forked_error, unstarted_error
 from replikv.process.loop_thread import in_trio
@@ -191,8 +192,9 @@ class Caller(BaseCaller):
 
         def call(arguments: Iterator[object]) -> Exception | None:
             try:
-                for argument in arguments:
-                    callback(argument)
+                with uwsgi.stop_signals_unblocked():
+                    for argument in arguments:
+                        callback(argument)
             except BaseException as exc:  # return it, to keep the worker thread's frames out of the traceback
                 return as_failure(exc)
             return None

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from replikv.errors import ReplikvError
+from replikv.process import uwsgi
 from replikv.process.exits import stop_server
 from replikv.process.logs import get_logger
 
@@ -39,7 +40,8 @@ def start_in_background(start: Callable[[], object]) -> None:
 
     A worker whose cluster is not running would serve the settings that it inherited forever.
     """
-    threading.Thread(target=_keep_starting, args=(start,), name="replikv start", daemon=True).start()
+    with uwsgi.stop_signals_blocked():
+        threading.Thread(target=_keep_starting, args=(start,), name="replikv start", daemon=True).start()
 
 
 def _keep_starting(start: Callable[[], object]) -> None:

@@ -168,7 +168,8 @@ class PeerLoop:
         uwsgi.check_threads()
         register_at_fork(self)
         self._thread = threading.Thread(target=self._run, name="replikv peers", daemon=True)
-        self._thread.start()
+        with uwsgi.stop_signals_blocked():  # the peers' other threads inherit the mask from this one
+            self._thread.start()
         self._started.wait()
         if self._failure is not None:
             self._thread.join()

@@ -61,7 +61,7 @@ class UnstartedWarning:
         if uwsgi.forks_without_hooks():
             uwsgi.call_after_fork(self._start)
         elif not self._is_disarmed:
-            with contextlib.suppress(RuntimeError):  # the process cannot start any more threads
+            with contextlib.suppress(RuntimeError), uwsgi.stop_signals_blocked():  # the process may be out of threads
                 threading.Thread(target=self._watch, name="replikv unstarted", daemon=True).start()
 
     def disarm(self) -> None:

@@ -146,12 +146,14 @@ def reraise_at_exit() -> None:
 
 
 def server_is_stopping() -> bool:
-    """Return whether uvicorn or a gunicorn worker has been told to stop.
+    """Return whether uvicorn, a gunicorn worker or a uWSGI worker has been told to stop.
 
-    Both only set a flag, which they do not check until the application has started.
+    The signal only sets a flag, which is not checked until the application has started.
     """
-    return getattr(_signal_owner("uvicorn"), "should_exit", False) or not getattr(
-        _signal_owner("gunicorn"), "alive", True
+    return (
+        getattr(_signal_owner("uvicorn"), "should_exit", False)
+        or not getattr(_signal_owner("gunicorn"), "alive", True)
+        or uwsgi.is_stopping()
     )
 
 

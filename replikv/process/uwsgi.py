@@ -2,18 +2,40 @@
 
 By default it does not run Python's fork hooks. A worker would then inherit locks held by threads that no longer exist,
 and a cluster that looks open but never changes. replikv therefore starts no thread in such a master.
+
+uWSGI signals a worker only once, and its handler finalizes Python in whichever thread receives the signal. Outside the
+main thread, that deadlocks. The stop signals are therefore blocked in replikv's threads, as they are in uWSGI's own.
 """
 
 from __future__ import annotations
 
+import contextlib
+import signal
 import sys
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from replikv.errors import ConfigurationError
 
-__all__ = ["call_after_fork", "check_threads", "forks_without_hooks", "is_loaded", "will_fork"]
+__all__ = [
+    "call_after_fork",
+    "check_threads",
+    "forks_without_hooks",
+    "is_loaded",
+    "is_stopping",
+    "stop_signals_blocked",
+    "stop_signals_unblocked",
+    "will_fork",
+]
+
+STOP_SIGNALS: Final = (
+    frozenset() if sys.platform == "win32" else frozenset({signal.SIGHUP, signal.SIGINT, signal.SIGTERM})
+)
+"""The signals with which the master stops or reloads a worker."""
+
+_received: Final[list[int]] = []
+"""The stop signals that this worker received during its post-fork hook."""
 
 _after_fork: Final[list[Callable[[], object]]] = []
 _application_hook: Final[list[Callable[[], object]]] = []
@@ -63,6 +85,36 @@ def check_threads() -> None:
         raise ConfigurationError("a cluster needs threads; set uWSGI's option enable-threads = true (--enable-threads)")
 
 
+def stop_signals_blocked() -> contextlib.AbstractContextManager[None]:
+    """Under uWSGI, block the stop signals in this thread. Threads that it starts meanwhile inherit the mask."""
+    return _signal_mask(signal.SIG_BLOCK) if is_loaded() else contextlib.nullcontext()
+
+
+def stop_signals_unblocked() -> contextlib.AbstractContextManager[None]:
+    """Unblock the stop signals while a thread runs the application's code, whose subprocesses inherit the mask.
+
+    The kernel prefers the main thread, but a thread that unblocks a pending signal would take it first.
+    """
+    if is_loaded() and not STOP_SIGNALS & signal.sigpending():
+        return _signal_mask(signal.SIG_UNBLOCK)
+    return contextlib.nullcontext()
+
+
+@contextlib.contextmanager
+def _signal_mask(how: int) -> Iterator[None]:
+    previous = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    try:
+        signal.pthread_sigmask(how, STOP_SIGNALS)  # this runs Python's pending signal handlers, which may raise
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous)
+
+
+def is_stopping() -> bool:
+    """Return whether this worker was told to stop while it was starting."""
+    return bool(_received)
+
+
 def call_after_fork(function: Callable[[], object]) -> None:
     """Call a function in each worker after uWSGI has forked it, before it serves any request."""
     server = _server()
@@ -74,12 +126,40 @@ def call_after_fork(function: Callable[[], object]) -> None:
 
 
 def _run_hooks() -> None:
+    """Run the post-fork hooks, and exit if the worker is told to stop meanwhile.
+
+    uWSGI installs a worker's signal handlers only after this. Until then, it ignores SIGTERM and SIGHUP, and it would
+    go on to serve requests after a KeyboardInterrupt. The handler here records the signal, because an exception can be
+    swallowed. A cluster that is waiting for its members polls :func:`is_stopping`.
+    """
+    in_application_hook = False
+
+    def record(number: int, _: object) -> None:
+        _received.append(number)
+        if in_application_hook and len(_received) == 1:  # nothing else would interrupt it
+            raise SystemExit(0)
+
     try:
+        _set_stop_handler(record)
         for function in (*_after_fork, *_application_hook):
-            function()
-    except KeyboardInterrupt:
-        # The master stops workers with SIGINT. uWSGI would only log this exception, and then serve requests.
-        raise SystemExit(0) from None
+            in_application_hook = function in _application_hook
+            if not _received:
+                function()
+    except KeyboardInterrupt:  # it arrived before the handler was installed
+        _received.append(signal.SIGINT)
+    finally:
+        in_application_hook = False
+        if not _received:
+            # From here on uWSGI runs no bytecode until the first request, so a Python handler would not be called.
+            _set_stop_handler(signal.SIG_DFL)
+        if _received:
+            raise SystemExit(0)
+
+
+def _set_stop_handler(handler: Callable[[int, object], None] | signal.Handlers) -> None:
+    if _server().worker_id():  # mules and spoolers already have uWSGI's handlers
+        for number in STOP_SIGNALS:
+            signal.signal(number, handler)
 
 
 class _ModuleWithSharedHook(types.ModuleType):

@@ -171,6 +171,8 @@ def test_recipes_import_only_public_names(module: str) -> None:
         "replikv.process.results.capture",
         "replikv.process.switch",
         "replikv.process.switch.Switch",
+        "replikv.process.uwsgi",
+        "replikv.process.uwsgi.stop_signals_unblocked",
     }
     if module.startswith("recipes/jobs/"):  # the format of their keys is shared with doctor() and the CLI
         own = {name for name in own if not f"{name}.".startswith("replikv.control.job_state.")} - {"replikv.control"}

@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar
 import trio
 
 from replikv.process.results import Result, capture
+from replikv.process.uwsgi import stop_signals_unblocked
 
 __all__ = ["call_in_new_thread", "drop_broken_connections"]
 
@@ -36,7 +37,8 @@ def call_in_new_thread(name: str, function: Callable[[], T]) -> Result[T]:
     def main() -> None:
         vars(parent_task).update(inherited)
         try:
-            results.append(context.run(capture, function))
+            with stop_signals_unblocked():
+                results.append(context.run(capture, function))
         finally:
             # Django's connections are in reference cycles, so they would stay open until the next garbage collection.
             if (database := _django_database()) is not None:
