@@ -183,7 +183,7 @@ class SharedRun:
             run.scope.cancel()
 
         with scope:
-            await supervision.run(stop)
+            await supervision.run(lambda: run.has_opened, stop)
 
     def _with_remedy(self, error: BaseException) -> BaseException:
         """Return the startup error, with advice added if another cluster in this process may have caused it.

@@ -47,10 +47,13 @@ class Supervision:
         self._has_run_jobs = False
         self._hold_jobs()
 
-    async def run(self, stop: Callable[[ServerStoppingError | None], None]) -> None:
-        """Poll until cancelled. Calls ``stop`` to shut the cluster down."""
-        while self._role is not Role.RELOADER or self._cluster._peer is None:
-            elapsed_s, is_starting = trio.current_time() - self._started_at, self._cluster._peer is None
+    async def run(self, has_opened: Callable[[], bool], stop: Callable[[ServerStoppingError | None], None]) -> None:
+        """Poll until cancelled. Calls ``stop`` to shut the cluster down.
+
+        ``has_opened`` returns whether startup has finished, and stays true while the cluster shuts down.
+        """
+        while self._role is not Role.RELOADER or not has_opened():
+            elapsed_s, is_starting = trio.current_time() - self._started_at, not has_opened()
             if is_starting and elapsed_s >= STARTUP_GRACE_S and server_is_stopping():
                 reraise_at_exit()
                 stop(ServerStoppingError("the server was told to stop while the cluster was starting"))

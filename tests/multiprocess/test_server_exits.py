@@ -80,6 +80,23 @@ def test_sigterm_releases_locks_and_the_server_exits_as_usual(project, parts, co
     assert "Traceback" not in project.log
 
 
+POLL_CONSTANTLY = """
+    import replikv.bridge.supervision
+
+    replikv.bridge.supervision.POLL_INTERVALS_S = (0, 0)
+    replikv.bridge.supervision.STARTUP_GRACE_S = 0
+"""
+
+
+@pytest.mark.slow
+def test_a_cluster_that_is_shutting_down_is_not_mistaken_for_one_that_is_starting(project):
+    project.write(POLL_CONSTANTLY, AIO_CLUSTER, LIFESPAN, ASGI)
+    server = project.start(UVICORN)
+    project.get()
+    stop(server)
+    assert "Application shutdown complete" in project.log
+
+
 CELERY_HOOKS = """
     signals.worker_process_init.connect(lambda **_: hold_lock(), weak=False)
 
