@@ -152,7 +152,7 @@ def _run_hooks() -> None:
         if not _received:
             # From here on uWSGI runs no bytecode until the first request, so a Python handler would not be called.
             _set_stop_handler(signal.SIG_DFL)
-        if _received:
+        if _received:  # checked again, because a signal may have arrived while the handlers were being replaced
             raise SystemExit(0)
 
 
