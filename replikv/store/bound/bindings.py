@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import difflib
 import itertools
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Final
 
 from replikv.errors import ClusterClosedError, ConfigurationError, SchemaError
@@ -63,7 +63,7 @@ class Bindings:
     def __len__(self) -> int:
         return len(self._all)
 
-    def add(self, prefix: str, settings: object) -> None:
+    def add(self, prefix: str, settings: object, fields: Iterable[str] | None = None) -> None:  # noqa: ARG002
         """Implement :meth:`Cluster.bind`."""
         bound = next((each for each in self._all if each.settings is settings), None)
         if bound is None:

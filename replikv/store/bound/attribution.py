@@ -1,0 +1,55 @@
+"""Says who is making a write, for the history of settings."""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import dataclasses
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from replikv.errors import ConfigurationError
+
+__all__ = ["Attribution", "attributed", "current_attribution"]
+
+AUTHOR_CHARACTERS_MAX: Final = 200
+COMMENT_CHARACTERS_MAX: Final = 500
+
+CHANNELS: Final = ("cli", "dashboard", "gateway", "process")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Attribution:
+    """The origin of a write. The constructor raises ConfigurationError if a part is invalid or too long."""
+
+    author: str | None
+    via: str
+    comment: str | None = None
+    undoes: Mapping[str, int] | None = None
+    """For an undo, maps each key to the revision of the change that is being reverted."""
+
+    def __post_init__(self) -> None:
+        if self.via not in CHANNELS:
+            raise ConfigurationError(f"via must be one of {', '.join(CHANNELS)}, not {self.via!r:.100}")
+        for name, limit in (("author", AUTHOR_CHARACTERS_MAX), ("comment", COMMENT_CHARACTERS_MAX)):
+            if (text := getattr(self, name)) is None:
+                continue
+            if not isinstance(text, str) or len(text) > limit:
+                raise ConfigurationError(f"the {name} must be text of at most {limit} characters")
+            # Arguments and user names that are not valid UTF-8 arrive with lone surrogates, which cannot be stored.
+            object.__setattr__(self, name, text.encode(errors="backslashreplace").decode() or None)
+
+
+current_attribution: Final = contextvars.ContextVar[Attribution | None]("attribution", default=None)
+"""The origin of the current task's writes, or None if they come from the application itself."""
+
+
+@contextlib.contextmanager
+def attributed(attribution: Attribution) -> Iterator[None]:
+    """Attribute the writes that the current task makes inside the block."""
+    token = current_attribution.set(attribution)
+    try:
+        yield
+    finally:
+        with contextlib.suppress(ValueError):  # the garbage collector is closing a coroutine
+            current_attribution.reset(token)
