@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Self, TypeVar
 
@@ -186,7 +186,7 @@ class Cluster(ClusterBase):
             )
         )
 
-    def bind(self, prefix: str, settings: T) -> T:
+    def bind(self, prefix: str, settings: T, *, fields: Iterable[str] | None = None) -> T:
         """Keep a settings object in sync with the keys under a prefix, one key per field, and return the object.
 
         ::
@@ -199,10 +199,20 @@ class Cluster(ClusterBase):
         If a field's key is missing, the field falls back to the value it had before this call. In this process, putting
         a value that fails the class's validation raises SchemaError.
 
-        Can be called from any thread, before or after the cluster starts. Raises ConfigurationError if the object
-        cannot be bound. See docs/live-settings.md.
+        Can be called from any thread, before or after the cluster starts. See docs/live-settings.md.
+
+        Args:
+            prefix: The prefix of the keys. It must end with a separator, such as ``/``.
+            settings: The object to keep in sync.
+            fields: The names of the fields that are live, such as ``"mail"``, or ``"mail.host"`` for a nested field.
+                The other fields keep their values, and writing to their keys raises SchemaError. By default, every
+                field is live.
+
+        Raises:
+            ConfigurationError: An argument is invalid, or objects of this class cannot be kept correct as their fields
+                change. The message gives the reason.
         """
-        return self._for_read().bind(prefix, settings)
+        return self._for_read().bind(prefix, settings, fields=fields)
 
     @property
     def is_leader(self) -> bool:
