@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import itertools
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
@@ -37,12 +38,13 @@ from replikv.etcd.grpc import (
     server_streaming,
     unary,
 )
-from replikv.etcd.keys import RESERVED_END, RESERVED_PREFIX, KeyRange, encode_key, encode_lease
+from replikv.etcd.keys import RESERVED_PREFIX, KeyRange, encode_key, encode_lease, hidden_prefixes
 from replikv.etcd.messages import Message
 from replikv.etcd.rpc import KeyValue, MemberListRequest, ResponseHeader, StatusRequest
 from replikv.etcd.time_slices import TimeSlice
 from replikv.etcd.users import Users
 from replikv.etcd.values import ValueCodec
+from replikv.store.bound.attribution import AUTHOR_CHARACTERS_MAX, Attribution, attributed
 
 __all__ = ["COMPACTED", "FIRST_REVISION_KEY", "FUTURE_REVISION", "NO_LEADER", "NO_LEASE", "Backend", "etcd_id"]
 
@@ -129,6 +131,7 @@ class Backend:
         self.users = users
         self.store = cluster.store.scoped(prefix)
         self.prefix = prefix
+        self._hidden = hidden_prefixes(prefix)
         self.read_only = read_only
         self.values = ValueCodec(self.store, json)
         self.time_slice = TimeSlice(self.count_work)
@@ -222,17 +225,14 @@ class Backend:
 
     def hides(self, key: str) -> bool:
         """Return whether this key is hidden from clients, which can neither read nor modify it."""
-        return key.startswith(RESERVED_PREFIX)
+        return key.startswith(self._hidden)
 
     def visible_ranges(self, keys: KeyRange) -> list[KeyRange]:
-        """Return the subranges (at most two) that remain after excluding the hidden keys."""
-        if keys.start >= RESERVED_END or (keys.stop is not None and keys.stop <= RESERVED_PREFIX):
-            return [keys]
-        if keys.is_single:
-            return [] if self.hides(keys.start) else [keys]
-        before = KeyRange(keys.start, RESERVED_PREFIX, is_single=False)
-        after = KeyRange(RESERVED_END, keys.stop, is_single=False)
-        return [part for part in (before, after) if part.stop is None or part.start < part.stop]
+        """Return the subranges that remain after excluding the hidden keys, in order."""
+        parts = [keys]
+        for prefix in self._hidden:
+            parts = [rest for part in parts for rest in part.without(prefix)]
+        return parts
 
     # -- methods -------------------------------------------------------------------------------------------------------
 
@@ -313,15 +313,20 @@ class Backend:
         )
 
     async def _call(self, context: Context, handler: Callable[..., Awaitable[T]], request: Any, *arguments: Any) -> T:
-        """Check the user's permissions and call the handler, translating replikv errors to etcd errors."""
+        """Check the user's permissions and call the handler, translating replikv errors to etcd errors.
+
+        The handler's writes are attributed to the user, or to the client's host if there are no users.
+        """
+        author = context.peer.rpartition(":")[0].strip("[]")
         try:
             if requires_leader(context) and not self._has_leader():
                 raise GrpcError(Status.UNAVAILABLE, NO_LEADER)
             if self.users.enabled and not isinstance(request, AsyncIterator):
-                await self.users.check(context, request, self.store)
+                author = (await self.users.check(context, request, self.store)).name
             if not self.store.revision:
                 await self._ensure_first_revision(request)
-            return await handler(request, *arguments)
+            with attributed(_attribution(author)):
+                return await handler(request, *arguments)
         except (ReplikvError, ExceptionGroup) as exc:
             error: Exception = exc
             while isinstance(error, ExceptionGroup) and (
@@ -340,6 +345,11 @@ class Backend:
         await self.store.barrier()
         if not self.store.revision:
             await self.store.setdefault(FIRST_REVISION_KEY, None)
+
+
+@functools.lru_cache(maxsize=256)  # every call needs one
+def _attribution(author: str) -> Attribution:
+    return Attribution(author[:AUTHOR_CHARACTERS_MAX] or None, "gateway")
 
 
 def requires_leader(context: Context) -> bool:

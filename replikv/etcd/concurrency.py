@@ -159,7 +159,7 @@ class _WaitQueue:
 
     def first(self) -> Entry | None:
         """Return the contender at the front of the queue, according to the local replica."""
-        return next(iter(self._contenders.all()), None)
+        return next((entry for entry in self._contenders.all() if not self._backend.hides(entry.key)), None)
 
     async def join(self, lease: int, value: bytes | None = None) -> Entry:
         """Add a key with this lease to the queue and wait until it is first. If the wait is abandoned, delete it."""

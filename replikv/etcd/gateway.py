@@ -26,6 +26,7 @@ from replikv.etcd.cluster import HEALTH, AuthService, ClusterService, Maintenanc
 from replikv.etcd.concurrency import ElectionService, LockService
 from replikv.etcd.grpc import Method, serve_grpc
 from replikv.etcd.json_api import JsonApi
+from replikv.etcd.keys import HISTORY_PREFIX
 from replikv.etcd.kv import KVService
 from replikv.etcd.leases import LeaseService
 from replikv.etcd.time_slices import TimeSlice
@@ -106,6 +107,10 @@ class EtcdGateway:
             raise ConfigurationError(f"json must be a sequence of prefixes, not a single string; use json=({json!r},)")
         if isinstance(hosts, str):
             raise ConfigurationError(f"hosts must be a sequence of names, not a single string; use hosts=({hosts!r},)")
+        if isinstance(prefix, str) and prefix.startswith(HISTORY_PREFIX):
+            raise ConfigurationError(
+                f"the keys under {HISTORY_PREFIX} are hidden from etcd clients; choose a different prefix"
+            )
         if type(token_ttl_s) not in (int, float) or not 0 < token_ttl_s < math.inf:
             raise ConfigurationError(f"token_ttl_s must be a positive number of seconds, not {token_ttl_s!r}")
         self._users = {} if users is None else parse_users(users)

@@ -96,7 +96,7 @@ class Context:
     deadline: float
     """The deadline on trio's clock, or infinity if the client did not set one."""
     peer: str
-    """The client's address, for logging."""
+    """The client's address as ``host:port``, or an empty string if it is unknown."""
 
 
 Request = TypeVar("Request", bound=Message)

@@ -23,7 +23,7 @@ from replikv.etcd.grpc import GrpcError, Status
 
 __all__ = [
     "GATEWAYS_PREFIX",
-    "RESERVED_END",
+    "HISTORY_PREFIX",
     "RESERVED_PREFIX",
     "KeyRange",
     "decode_key",
@@ -31,13 +31,14 @@ __all__ = [
     "decode_lease",
     "encode_key",
     "encode_lease",
+    "hidden_prefixes",
 ]
 
 RESERVED_PREFIX: Final = "_replikv/"
 """The prefix of replikv's internal keys, such as those used by ``cluster.leading``. These are hidden from clients."""
 
-RESERVED_END: Final = "_replikv0"
-"""The first key after the reserved range, since "0" follows "/" in ASCII."""
+HISTORY_PREFIX: Final = RESERVED_PREFIX + "history/"
+"""The prefix of the records that say who changed a bound setting."""
 
 GATEWAYS_PREFIX: Final = RESERVED_PREFIX + "gateways/"
 """The prefix of the keys that store gateway URLs for compatibility with members that run an earlier release.
@@ -69,6 +70,27 @@ class KeyRange:
 
     def __contains__(self, key: str) -> bool:
         return self.start <= key and (self.stop is None or key < self.stop)
+
+    def without(self, prefix: str) -> list[KeyRange]:
+        """Return the subranges (at most two) that remain after excluding the keys under a prefix that ends with "/"."""
+        end = prefix[:-1] + "0"  # "0" follows "/" in ASCII
+        if self.start >= end or (self.stop is not None and self.stop <= prefix):
+            return [self]
+        parts = (KeyRange(self.start, prefix, is_single=False), KeyRange(end, self.stop, is_single=False))
+        return [part for part in parts if part.stop is None or part.start < part.stop]
+
+
+def hidden_prefixes(prefix: str) -> tuple[str, ...]:
+    """Return the prefixes that a gateway with this prefix hides, as its clients would spell them.
+
+    They are sorted, and each ends with a slash. A gateway keeps its own keys under ``_replikv/`` within its prefix, and
+    a prefix such as ``_`` also covers the internal keys at the root of the map. A prefix that starts with ``_replikv/``
+    exposes those keys on purpose, so only the history of settings stays hidden.
+    """
+    internal = HISTORY_PREFIX if prefix.startswith(RESERVED_PREFIX) else RESERVED_PREFIX
+    if not internal.startswith(prefix):
+        return (RESERVED_PREFIX,)
+    return tuple(sorted({RESERVED_PREFIX, internal.removeprefix(prefix)}))
 
 
 def decode_key(key: bytes) -> str:

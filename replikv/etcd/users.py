@@ -65,8 +65,9 @@ class Prefixes:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class User:
-    """A user's password and permissions."""
+    """A user's name, password and permissions."""
 
+    name: str
     password: bytes = dataclasses.field(repr=False)
     reads: Prefixes
     writes: Prefixes
@@ -77,7 +78,7 @@ class User:
             raise _denied()
 
 
-_ANYONE: Final = User(b"", Prefixes([""]), Prefixes([""]))
+_ANYONE: Final = User("", b"", Prefixes([""]), Prefixes([""]))
 
 
 def parse_users(users: Any) -> dict[str, User]:
@@ -99,7 +100,7 @@ def parse_users(users: Any) -> dict[str, User]:
                 raise ConfigurationError(
                     f'"read" and "write" for the user {name!r} must be lists of prefixes; use [""] for all keys'
                 )
-        parsed[name] = User(password.encode(), Prefixes([*read, *write]), Prefixes(write))
+        parsed[name] = User(name, password.encode(), Prefixes([*read, *write]), Prefixes(write))
     return parsed
 
 
@@ -156,13 +157,13 @@ class Users:
         signature = hashlib.blake2b(expires_ms.encode(), key=self._keys[name], digest_size=16).hexdigest()
         return f"{name}.{expires_ms}.{signature}"
 
-    async def check(self, context: Context, request: object, store: Store) -> None:
-        """Raise GrpcError unless the calling user is allowed to make this request."""
+    async def check(self, context: Context, request: object, store: Store) -> User:
+        """Return the calling user. Raise GrpcError unless that user is allowed to make this request."""
         if isinstance(request, _UNAUTHENTICATED_REQUESTS):
-            return
+            return _ANYONE
         user = self.identify(context)
         if user.writes.has_all:
-            return
+            return user
         if isinstance(request, rpc.TxnRequest):
             check_size(request)
         needed = user.reads if isinstance(request, rpc.LeaseTimeToLiveRequest) else user.writes
@@ -170,6 +171,7 @@ class Users:
             with contextlib.suppress(LeaseExpiredError):  # if the lease is missing, let the handler report it
                 for key in (await store.time_to_live(decode_lease(lease))).keys:
                     needed.check(encode_key(key))
+        return user
 
 
 def _check_keys(user: User, request: object) -> set[int]:
