@@ -1,18 +1,21 @@
-"""The dashboard, an ASGI application that shows a live view of a running cluster. It requires the ``web`` extra.
+"""The dashboard, an ASGI application for viewing a cluster and changing its settings. It requires the ``web`` extra.
 
 ::
 
     from replikv.web import status_page
 
-    app.mount("/replikv", status_page("state/a"))  # app is a Starlette or FastAPI application
+    def authorize(request):
+        return request.session.get("admin_name")  # None denies access
 
-The dashboard talks to the peer through the control socket in its ``data_dir``, so it can run in the peer's process or
-in a separate one.
+    app.mount("/replikv", status_page(cluster, authorize=authorize))  # app is a Starlette or FastAPI application
+
+For Django, see :mod:`replikv.web.django`.
 """
 
 from __future__ import annotations
 
 try:
+    from replikv.web.access import Access
     from replikv.web.app import status_page
 except ModuleNotFoundError as exc:
     if exc.name != "starlette":
@@ -21,4 +24,4 @@ except ModuleNotFoundError as exc:
         "the dashboard needs the package starlette: pip install 'replikv[web]'", name="starlette"
     ) from exc
 
-__all__ = ["status_page"]
+__all__ = ["Access", "status_page"]

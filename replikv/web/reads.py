@@ -1,0 +1,164 @@
+"""The dashboard's GET endpoints. They block, so each request runs in a worker thread."""
+
+from __future__ import annotations
+
+import json
+import math
+import threading
+import time
+from collections.abc import Mapping
+from typing import Any, Final
+
+from starlette.responses import Response
+
+from replikv.control.client import NoPeerError
+from replikv.errors import ConfigurationError, ReplikvError, UnavailableError
+from replikv.web.access import Visitor
+from replikv.web.encoding import encode_record, encode_setting, json_response, with_preview
+from replikv.web.peers import Client, Target, connect
+
+__all__ = ["Overview", "error_response", "key", "keys", "runs", "setting_history", "settings"]
+
+READ_TIMEOUT_S: Final = 5.0
+"""The timeout for a read, after which the dashboard reports that the peer is not responding."""
+
+OVERVIEW_CACHE_S: Final = 0.5
+"""How long the data for the main view is cached, so that more viewers do not put more load on the peer."""
+
+CHANGES_MAX: Final = 25
+VERSIONS_MAX: Final = 50
+KEYS_MAX: Final = 500
+"""The per-request limits on the number of changes, key versions and search results returned."""
+
+INTERNAL_PREFIX: Final = "_replikv/"
+
+Query = Mapping[str, str]
+
+
+class Overview:
+    """The data for the main view, which the page polls every second."""
+
+    def __init__(self, target: Target, *, is_writable: bool) -> None:
+        self._target = target
+        self._is_writable = is_writable
+        self._lock = threading.Lock()
+        # The time and outcome of the last fetch, with and without internal keys. All viewers share these, so they must
+        # not contain anything about the visitor.
+        self._cached: dict[bool, tuple[float, dict[str, Any] | ReplikvError]] = {}
+
+    def respond(self, query: Query, visitor: Visitor) -> Response:
+        """Return the cached data, together with the visitor's name and rights."""
+        internal = _wants_internal(query)
+        with self._lock:
+            fetched_at, found = self._cached.get(internal, (-math.inf, {}))
+            if time.monotonic() - fetched_at >= OVERVIEW_CACHE_S:
+                try:
+                    found = self._fetch(internal)
+                except ReplikvError as exc:
+                    found = exc
+                self._cached[internal] = time.monotonic(), found
+        if isinstance(found, ReplikvError):
+            return error_response(found)
+        rights = {"writable": self._is_writable, "user": visitor.name, "can_write": visitor.write_denial is None}
+        return json_response(found | rights)
+
+    def _fetch(self, internal: bool) -> dict[str, Any]:
+        with connect(self._target, READ_TIMEOUT_S) as peer:
+            changes = _call_hiding(peer, "changes", internal, limit=CHANGES_MAX)
+            return {
+                "at": time.monotonic(),
+                "now": time.time(),
+                "jobs": _list_if_supported(peer, "jobs"),
+                "has_settings": bool(_list_if_supported(peer, "settings")),
+                "status": peer.call("status"),
+                "latency": peer.call("metrics")["commit_latency_s"],
+                "doctor": peer.call("doctor"),
+                "holders": [
+                    each | {"holders": [with_preview(one, "owner") for one in each["holders"]]}
+                    for each in peer.call("holders")
+                ],
+                "changes": _previews(changes, internal),
+            }
+
+
+def keys(peer: Client, query: Query) -> object:
+    """Return one page of the keys that contain the search text."""
+    limit, internal = _number(query.get("limit", "50")), _wants_internal(query)
+    found = _call_hiding(
+        peer,
+        "search",
+        internal,
+        text=query.get("text", ""),
+        start=query.get("start", ""),
+        limit=KEYS_MAX if limit is None else min(limit, KEYS_MAX),
+    )
+    return found | {"found": _previews(found["found"], internal)}
+
+
+def key(peer: Client, query: Query) -> object:
+    """Return a key's full value and its history. If a revision is given, return only the value at that revision."""
+    name, revision = query.get("key", ""), _number(query.get("revision", ""))
+    if revision is not None:
+        entry, history = peer.call("get", key=name, revision=revision), []
+    else:
+        entry = peer.call("get", key=name, local=True)
+        history = [with_preview(each) for each in peer.call("history", key=name, limit=VERSIONS_MAX)]
+    if entry is not None:
+        entry["value"] = json.dumps(entry["value"], ensure_ascii=False, indent=2)
+    return {"entry": entry, "history": history}
+
+
+def runs(peer: Client, query: Query) -> object:
+    """Return a job's recent runs, newest first."""
+    name = query.get("name", "")
+    try:
+        return {"runs": peer.call("job", name=name)["runs"], "has_history": True}
+    except ConfigurationError:  # either the job is unknown, or the peer runs an earlier release
+        job = next((each for each in peer.call("jobs") if each["name"] == name), None)
+    if job is None:
+        raise ConfigurationError(f"there is no job {name!r:.100}")
+    return {"runs": [job["last"]] if job["last"] else [], "has_history": False}
+
+
+def settings(peer: Client, _query: Query) -> object:
+    """Return every bound setting, whether or not it has been set."""
+    return {"settings": [encode_setting(row) for row in _list_if_supported(peer, "settings")]}
+
+
+def setting_history(peer: Client, query: Query) -> object:
+    """Return a setting's recorded changes, newest first."""
+    history = peer.call("setting_history", key=query.get("key", ""))
+    return history | {"records": [encode_record(record) for record in history["records"]]}
+
+
+def error_response(error: ReplikvError) -> Response:
+    """Build the response for a request that the peer rejected or could not answer."""
+    status = 503 if isinstance(error, UnavailableError) else 400
+    return json_response({"message": str(error), "peer": not isinstance(error, NoPeerError)}, status)
+
+
+def _number(text: str) -> int | None:
+    return int(text) if text.isdecimal() and len(text) <= 20 else None
+
+
+def _wants_internal(query: Query) -> bool:
+    return query.get("internal") != "0"
+
+
+def _list_if_supported(peer: Client, name: str) -> Any:
+    try:
+        return peer.call(name)
+    except ConfigurationError:  # the peer runs an earlier release that lacks this call
+        return []
+
+
+def _call_hiding(peer: Client, name: str, internal: bool, **arguments: object) -> Any:
+    """Make a call that omits internal keys unless they are wanted. An earlier release includes them regardless."""
+    try:
+        return peer.call(name, **arguments, **({} if internal else {"internal": False}))
+    except ConfigurationError:
+        return peer.call(name, **arguments)
+
+
+def _previews(found: list[dict[str, Any]], internal: bool) -> list[dict[str, Any]]:
+    return [with_preview(each) for each in found if internal or not each["key"].startswith(INTERNAL_PREFIX)]
