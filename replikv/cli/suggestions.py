@@ -16,6 +16,7 @@ CLIENT_COMMANDS: Final = {
     "watch": "print changes as they happen",
     "lock": "run a command while holding a lock",
     "lead": "run a command while holding a leadership",
+    "settings": "list the bound settings; show the history of one, or undo a change",
     "jobs": "list the scheduled jobs; show, run, pause or resume one",
     "status": "show the peer and its cluster",
     "members": "list the members",
@@ -101,6 +102,11 @@ _FOREIGN_COMMANDS: Final = {
     "web": "page",
     "dashboard": "page",
     "version": "--version",
+    "config": "settings",
+    "history": "settings history",
+    "undo": "settings undo",
+    "revert": "settings undo",
+    "rollback": "settings undo",
 }
 """Maps commands familiar from etcdctl, consul, redis-cli and Unix shells to their replikv equivalents."""
 
@@ -115,6 +121,7 @@ _FOREIGN_OPTIONS: Final = {
     "--rev": "--revision",
     "--endpoints": "--data-dir",
     "-d": "--data-dir",
+    "--message": "--comment",
 }
 """Maps options familiar from other tools to their replikv equivalents."""
 

@@ -107,7 +107,7 @@ class EtcdGateway:
             raise ConfigurationError(f"json must be a sequence of prefixes, not a single string; use json=({json!r},)")
         if isinstance(hosts, str):
             raise ConfigurationError(f"hosts must be a sequence of names, not a single string; use hosts=({hosts!r},)")
-        if isinstance(prefix, str) and prefix.startswith(HISTORY_PREFIX):
+        if str(prefix).startswith(HISTORY_PREFIX):
             raise ConfigurationError(
                 f"the keys under {HISTORY_PREFIX} are hidden from etcd clients; choose a different prefix"
             )

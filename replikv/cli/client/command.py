@@ -25,7 +25,7 @@ from replikv.errors import (
     cli_message,
 )
 
-__all__ = ["Exit", "Handler", "command", "run", "seconds"]
+__all__ = ["Exit", "Handler", "command", "comment_option", "run", "seconds"]
 
 
 class Exit(enum.IntEnum):
@@ -46,6 +46,10 @@ class Exit(enum.IntEnum):
 
 Handler: TypeAlias = Callable[..., Exit | int | None]
 """A command's implementation, which takes the peer connection and the parsed options and returns the exit code."""
+
+comment_option = click.option(
+    "--comment", "-m", metavar="TEXT", help="Say why, for the history of the bound settings that change."
+)
 
 
 def seconds(text: str) -> float:

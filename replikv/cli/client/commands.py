@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from replikv.cli.client import keys, locks, members
 from replikv.cli.client.command import run
 from replikv.cli.client.jobs import jobs
+from replikv.cli.client.settings import settings
 from replikv.cli.client.top import top
 
 __all__ = ["run_client_command"]
@@ -21,6 +22,7 @@ COMMANDS = {
         keys.watch,
         locks.lock,
         locks.lead,
+        settings,
         jobs,
         members.status,
         members.members,

@@ -6,7 +6,6 @@ A peer that runs an earlier release lacks the ``job`` call, and the fields ``bus
 
 from __future__ import annotations
 
-import datetime
 import difflib
 import shlex
 import sys
@@ -18,6 +17,7 @@ from rich.text import Text
 
 from replikv.cli.client.command import command
 from replikv.cli.client.output import console, print_if_tty, printable, styled, table, write_json
+from replikv.cli.client.times import format_duration, format_time
 from replikv.control.client import ControlClient
 from replikv.errors import ConfigurationError
 
@@ -112,8 +112,8 @@ def _reasons_to_wait(peer: ControlClient, name: str) -> list[str]:
     reasons, last = [], job["last"]
     if last and job.get("busy", last["outcome"] == "running"):
         reasons.append(
-            f"job {name!r} is still running on {last['node']}, since {_format_time(last['started'])} UTC"
-            f" ({_format_duration(time.time() - last['started'])} ago); the requested run is queued and will start"
+            f"job {name!r} is still running on {last['node']}, since {format_time(last['started'])} UTC"
+            f" ({format_duration(time.time() - last['started'])} ago); the requested run is queued and will start"
             " after that run ends"
         )
     if not job["processes"]:
@@ -143,7 +143,7 @@ def _write_jobs(found: list[Job]) -> None:
     for job in found:
         cells = [Text(printable(job["name"])), Text(printable(job["when"])), _next(job, now)]
         if last := job["last"]:
-            cells += [Text(f"{_format_duration(now - last['started'])} ago"), Text(printable(last["node"]))]
+            cells += [Text(f"{format_duration(now - last['started'])} ago"), Text(printable(last["node"]))]
             is_running_long = "running long" in job.get("problems", ())
             cells += [_took(last), Text("running long", "red") if is_running_long else _outcome(last)]
         rows.add_row(*cells)
@@ -178,7 +178,7 @@ def _show(peer: ControlClient, name: str, *, as_json: bool) -> None:
     now = time.time()
     next_run, due = _next(job, now), job.get("retry_at") or job["next"]
     if due and not job["paused"] and not job["asked"]:
-        next_run.append(f" (due {_format_time(due)} UTC)")
+        next_run.append(f" (due {format_time(due)} UTC)")
     for label, value in (
         ("job", Text(printable(job["name"]))),
         ("when", Text(printable(job["when"]))),
@@ -198,7 +198,7 @@ def _show(peer: ControlClient, name: str, *, as_json: bool) -> None:
 
 def _write_runs(runs: list[dict[str, Any]]) -> None:
     columns = {
-        "started (UTC)": [Text(_format_time(run["started"])) for run in runs],
+        "started (UTC)": [Text(format_time(run["started"])) for run in runs],
         "took>": [_took(run) for run in runs],
         "on": [Text(printable(run["node"])) for run in runs],
         "outcome": [_outcome(run) for run in runs],
@@ -226,7 +226,7 @@ def _next(job: Job, now: float) -> Text:
         return Text("overdue", "red")
     retry_at = job.get("retry_at")  # scheduled runs wait for a pending retry
     wait_s = 0 if job["asked"] else (retry_at or job["next"] or now) - now
-    when = f"in {_format_duration(wait_s)}" if wait_s > 0 else "after this run" if job.get("busy") else "now"
+    when = f"in {format_duration(wait_s)}" if wait_s > 0 else "after this run" if job.get("busy") else "now"
     return Text(f"retry {when}", "yellow") if retry_at and not job["paused"] else Text(when)
 
 
@@ -235,19 +235,4 @@ def _outcome(run: dict[str, Any]) -> Text:
 
 
 def _took(run: dict[str, Any]) -> Text:
-    return Text("" if run["duration_s"] is None else _format_duration(run["duration_s"]))
-
-
-def _format_time(timestamp: float) -> str:
-    """Format a time in UTC, the zone that the messages about problems use."""
-    try:
-        return f"{datetime.datetime.fromtimestamp(timestamp, datetime.UTC):%Y-%m-%d %H:%M:%S}"
-    except (OverflowError, ValueError, OSError):
-        return "an invalid time"
-
-
-def _format_duration(seconds: float) -> str:
-    for unit, length in (("d", 86_400), ("h", 3_600), ("min", 60)):
-        if seconds >= 2 * length:
-            return f"{seconds / length:.0f} {unit}"
-    return f"{seconds:.0f} s" if seconds >= 1 else f"{max(0.0, seconds) * 1000:.0f} ms"
+    return Text("" if run["duration_s"] is None else format_duration(run["duration_s"]))

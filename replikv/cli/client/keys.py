@@ -12,9 +12,10 @@ from typing import Any
 
 import click
 
-from replikv.cli.client.command import Exit, command, seconds
+from replikv.cli.client.command import Exit, command, comment_option, seconds
 from replikv.cli.client.output import as_text, print_if_tty, printable, styled, write_json
 from replikv.cli.client.values import read_value
+from replikv.cli.comments import attach_comment
 from replikv.control.client import ControlClient
 from replikv.errors import SchemaError
 
@@ -88,6 +89,7 @@ def _not_found(reason: str) -> Exit:
 @command(
     "put",
     "put flags/dark-mode true",
+    "put settings/max_retries 5 -m 'the payment provider is flaky'",
     "put config/app - < app.json",
     "put motd 'back at 5' --ttl 2h",
     "put leader-of-today $(hostname) --text --if-revision 0",
@@ -104,6 +106,7 @@ def _not_found(reason: str) -> Exit:
     metavar="N",
     help="Store only if the key was last modified at this revision. Use 0 to require that the key does not exist.",
 )
+@comment_option
 def put(
     peer: ControlClient,
     key: str,
@@ -113,6 +116,7 @@ def put(
     ttl: float | None,
     lease: int | None,
     if_revision: int | None,
+    comment: str | None,
     as_json: bool,
 ) -> Exit:
     """Store a value. If VALUE is -, read it from standard input.
@@ -121,6 +125,7 @@ def put(
     printed differently after parsing, such as 1.10, are also stored as text.
     """
     parsed, raw = read_value(value, text=text, binary=binary)
+    attach_comment(peer, comment, [key])
     send = partial(peer.call, "put", key=key, ttl_s=ttl, lease=lease, if_revision=if_revision)
     try:
         revision = send(value=parsed)
@@ -145,12 +150,16 @@ def put(
 @click.argument("keys", nargs=-1, metavar="KEY...")
 @click.option("--prefix", is_flag=True, help="Delete all keys that start with KEY.")
 @click.option("--all", "everything", is_flag=True, help="Delete all keys.")
-def delete(peer: ControlClient, keys: tuple[str, ...], prefix: bool, everything: bool, as_json: bool) -> Exit:
+@comment_option
+def delete(
+    peer: ControlClient, keys: tuple[str, ...], prefix: bool, everything: bool, comment: str | None, as_json: bool
+) -> Exit:
     """Delete keys. The exit code is 3 if none of them existed."""
     if everything is bool(keys):
         raise click.UsageError("specify either keys or --all")
     if prefix and "" in keys:
         raise click.UsageError("an empty prefix matches every key; to delete all keys, use --all")
+    attach_comment(peer, comment, keys or [""], prefix=prefix or everything)
     count = sum(peer.call("delete", **{"prefix" if prefix else "key": key}) for key in keys)
     if everything:
         count = peer.call("delete", prefix="")

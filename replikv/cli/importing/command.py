@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
+from replikv.cli.comments import attach_comment
 from replikv.cli.escapes import printable
 from replikv.cli.importing.files import FORMATS, ReadOptions, read_file
 from replikv.cli.importing.running import Difference, compare, fit_to_settings, write
@@ -77,6 +78,9 @@ def add_import(commands: Commands) -> None:
         "--format", choices=FORMATS, help="the file format (default: detected from the name and contents)"
     )
     parser.add_argument("--encoding", metavar="NAME", help="the text encoding, e.g. cp1252 (default: UTF-8 or UTF-16)")
+    parser.add_argument(
+        "--comment", "-m", metavar="TEXT", help="say why, for the history of the bound settings that change"
+    )
     new = parser.add_argument_group("for a new cluster")
     new.add_argument("--node-id", metavar="ID", help="the node id of the cluster's first peer")
     new.add_argument("--address", metavar="HOST:PORT", help="the address that other members dial")
@@ -108,6 +112,8 @@ def run_import(parser: argparse.ArgumentParser, options: argparse.Namespace) -> 
 
 
 def _import_new(options: argparse.Namespace) -> None:
+    if options.comment is not None:
+        raise ConfigurationError("--comment only applies to a running cluster; remove either it or --node-id")
     check_node_id(options.node_id)
     settings = Settings()
     if options.value_bytes_max is not None:
@@ -140,6 +146,7 @@ def _import_running(options: argparse.Namespace) -> None:
         with _items(options, limits["key_bytes_max"], limits["value_bytes_max"]) as items:
             found, secrets = fit_to_settings(peer, dict(items.items()))
             leased = items.leased
+        attach_comment(peer, options.comment, found)
         difference = compare(peer, found)
         if options.dry_run:
             _print_dry_run(difference, found, leased, secrets)
