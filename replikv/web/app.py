@@ -15,15 +15,14 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from replikv.errors import ConfigurationError
+from replikv.process.logs import get_logger
 from replikv.web.access import Access, DeniedError, Policy, is_from_page
 from replikv.web.encoding import json_response
-from replikv.web.guard import OriginGuard, with_security_headers
+from replikv.web.guard import LOCAL_HOSTS, OriginGuard, with_security_headers
 from replikv.web.peers import Target, check_target
 from replikv.web.routes import VISITOR, build_routes
 
 __all__ = ["LOGIN_EXPIRED", "status_page"]
-
-LOCAL_HOSTS: Final = ("127.0.0.1", "localhost", "[::1]")
 
 LOGIN_EXPIRED: Final = "You are not logged in. Reload the page to log in."
 
@@ -79,7 +78,14 @@ def status_page(
     if authorize is not None and not callable(authorize):
         raise ConfigurationError(f"authorize must be a function that takes the request, not {authorize!r:.100}")
     policy = Policy(has_login=authorize is not None, token=token, private=private, read_only=read_only)
-    return Dashboard(build_routes(target, is_writable=policy.is_writable), OriginGuard(hosts), policy, authorize)
+    guard = OriginGuard(hosts)
+    if authorize is None and not private and not guard.is_local:
+        get_logger("dashboard").warning(
+            "the dashboard has no login",
+            reason="anyone who can reach it can read the whole map, and FastAPI does not apply dependencies= to mounts;"
+            " pass authorize= to status_page",
+        )
+    return Dashboard(build_routes(target, is_writable=policy.is_writable), guard, policy, authorize)
 
 
 class Dashboard:
@@ -93,6 +99,8 @@ class Dashboard:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve one request. Unexpected exceptions from ``authorize`` propagate to the enclosing application."""
+        if scope["type"] == "lifespan":
+            await self._routes(scope, receive, send)
         if scope["type"] != "http":
             return
         method, headers, app = scope["method"], Headers(scope=scope), self._routes

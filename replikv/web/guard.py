@@ -19,7 +19,9 @@ from starlette.types import Message, Send
 
 from replikv.web.access import DeniedError
 
-__all__ = ["OriginGuard", "with_security_headers"]
+__all__ = ["LOCAL_HOSTS", "OriginGuard", "with_security_headers"]
+
+LOCAL_HOSTS: Final = ("127.0.0.1", "localhost", "[::1]")
 
 HEADERS: Final = {
     "Cache-Control": "private, no-cache",
@@ -37,6 +39,11 @@ class OriginGuard:
 
     def __init__(self, hosts: Collection[str]) -> None:
         self._hosts = frozenset(host.lower() for host in ([hosts] if isinstance(hosts, str) else hosts))
+
+    @property
+    def is_local(self) -> bool:
+        """Whether only loopback names are allowed."""
+        return self._hosts.issubset(LOCAL_HOSTS)
 
     def check(self, method: str, headers: Headers) -> None:
         """Raise DeniedError if the request is for an unknown host or comes from another site."""

@@ -8,9 +8,23 @@ import os
 import subprocess
 import sys
 
+from starlette.applications import Starlette
+from starlette.routing import Mount
+from starlette.testclient import TestClient
+
 from replikv.blocking import Cluster
+from replikv.web import status_page
 
 TOKEN = "a-token-for-tests-only"
+
+FROM_PAGE = {"Replikv-Request": "1"}
+"""The header that the dashboard's script sends with every request."""
+
+
+def mounted(cluster, **options):
+    """Return an in-process client for an application that mounts the dashboard. Its URLs are relative to the mount."""
+    app = Starlette(routes=[Mount("/replikv", status_page(cluster, **options))])
+    return TestClient(app, "http://localhost/replikv/")
 
 
 @contextlib.contextmanager

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import socket
+import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 import trio
@@ -112,3 +114,11 @@ def test_the_command_explains_its_errors(capsys, monkeypatch):
     monkeypatch.setitem(sys.modules, "uvicorn", None)
     assert main(["page", "--data-dir", "a"]) == 1
     assert "pip install 'replikv[web]'" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_django_serves_the_dashboard_under_wsgi_and_asgi():
+    pytest.importorskip("django")
+    program = Path(__file__).with_name("django_site.py")
+    result = subprocess.run([sys.executable, program], capture_output=True, text=True, timeout=120, check=False)
+    assert result.returncode == 0, result.stderr
