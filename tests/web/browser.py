@@ -20,6 +20,9 @@ OPTIONS = [
 
 ANSWER_S = 30
 
+KEYS = {"Backspace": (8, ""), "Tab": (9, ""), "Enter": (13, "\r"), " ": (32, " "), "ArrowDown": (40, "")}
+"""The virtual key code and the text of each special key."""
+
 
 def high_pipe():
     """A pipe whose descriptors are not 3 and 4."""
@@ -72,18 +75,22 @@ class Browser:
 
     def call(self, method, **parameters):
         """Run a command of the protocol, and return its result."""
+        number = self._send(method, parameters)
+        while True:
+            answer = self._next()
+            if answer.get("id") == number:
+                if "error" in answer:
+                    raise RuntimeError(f"{method}: {answer['error']}")
+                return answer["result"]
+            self._note(answer)
+
+    def _send(self, method, parameters):
         self._number += 1
         command = {"id": self._number, "method": method, "params": parameters}
         if self._session:
             command["sessionId"] = self._session
         self._commands.write(json.dumps(command).encode() + b"\0")
-        while True:
-            answer = self._next()
-            if answer.get("id") == self._number:
-                if "error" in answer:
-                    raise RuntimeError(f"{method}: {answer['error']}")
-                return answer["result"]
-            self._note(answer)
+        return self._number
 
     def _next(self):
         while b"\0" not in self._buffer:
@@ -102,6 +109,8 @@ class Browser:
             self.console.append(str(about["args"]))
         elif event.get("method") == "Log.entryAdded" and about["entry"]["level"] in {"error", "warning"}:
             self.console.append(f"{about['entry']['text']} {about['entry'].get('url', '')}")
+        elif event.get("method") == "Page.javascriptDialogOpening":  # the warning about unsaved changes
+            self._send("Page.handleJavaScriptDialog", {"accept": True})
 
     def show(self, address, width, height=900, *, dark=False):
         """Open an address in a window of this size."""
@@ -130,6 +139,19 @@ class Browser:
             if time.monotonic() > end:
                 raise TimeoutError(f"never true: {script}\n{self.console}\n{self.run('document.body.innerText')}")
             time.sleep(0.02)
+
+    def press(self, key, *, ctrl=False, shift=False):
+        """Press and release a key: a character, or one of ``KEYS``."""
+        code, text = KEYS.get(key) or (ord(key.upper()) if key.isalnum() else 0, key)
+        event = {"key": key, "windowsVirtualKeyCode": code, "modifiers": 2 * ctrl + 8 * shift}
+        self.call("Input.dispatchKeyEvent", type="keyDown", text="" if ctrl else text, **event)
+        self.call("Input.dispatchKeyEvent", type="keyUp", **event)
+
+    def type(self, text):
+        """Replace the text in the focused field, one key at a time."""
+        self.press("a", ctrl=True)
+        for key in text or ["Backspace"]:
+            self.press(key)
 
     def picture(self, path):
         """Write what is shown to a PNG file."""

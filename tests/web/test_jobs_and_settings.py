@@ -94,6 +94,6 @@ def test_jobs_settings_and_locks_in_a_browser(cluster, runs, directory, tmp_path
         assert "rates" == runs.get(timeout=60).name
         browser.run("location.hash = '#key=s/discount'")
         press(browser, "Edit")
-        browser.run("document.querySelector('textarea').value = '95'")
+        browser.run("document.querySelector('dialog textarea').value = '95'")
         press(browser, "Save")
         browser.until("document.querySelector('dialog').innerText.includes('s/discount: at most 90')")

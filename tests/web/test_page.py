@@ -110,18 +110,18 @@ def test_the_page_puts_and_deletes_keys(browser, cluster, address):
     ready(browser)
     assert "token" not in browser.run("location.href")
     press(browser, "New key")
-    fill(browser, "form input", "new/a")
-    fill(browser, "form textarea", "no JSON")
+    fill(browser, "dialog input", "new/a")
+    fill(browser, "dialog textarea", "no JSON")
     press(browser, "Save")
     browser.until("document.querySelector('dialog .bad')?.textContent.includes('invalid JSON')")
-    fill(browser, "form textarea", '{"$bytes": "AAE="}')
+    fill(browser, "dialog textarea", '{"$bytes": "AAE="}')
     press(browser, "Save")
     browser.until("document.querySelector('dialog h3')?.textContent === 'History'")
     assert cluster.store["new/a"] == b"\0\1"
 
     press(browser, "Edit")
     cluster.store["new/a"] = 1
-    fill(browser, "form textarea", "2")
+    fill(browser, "dialog textarea", "2")
     press(browser, "Save")
     browser.until("document.querySelector('dialog .bad')?.textContent.includes('changed since you loaded it')")
     assert cluster.store["new/a"] == 1

@@ -34,6 +34,27 @@ export function update(target, data, build) {
   target.replaceChildren(...[build(data)].flat().filter(Boolean));
 }
 
+/** Make `items` the list's children. Items that are already in place are not detached, which would drop the focus. */
+export function arrange(list, items) {
+  const wanted = new Set(items);
+  for (const child of [...list.children]) if (!wanted.has(child)) child.remove();
+  let following = list.firstElementChild;
+  for (const item of items) {
+    if (item === following) following = item.nextElementSibling;
+    else list.insertBefore(item, following);
+  }
+}
+
+const ANNOUNCE_MS = 6000;
+let announcement;
+
+/** Briefly show the result of an action, and have screen readers read it out. */
+export function announce(text) {
+  clearTimeout(announcement);
+  byId("result").replaceChildren(element("p", {}, text));
+  announcement = setTimeout(() => byId("result").replaceChildren(), ANNOUNCE_MS);
+}
+
 const escaped = (found) => `\\u{${found.codePointAt(0).toString(16)}}`;
 
 /** Escape the invisible characters in a name, which could otherwise make it look like a different name. */
@@ -43,6 +64,19 @@ export const visible = (text) => text.replace(/[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu, es
 export const readable = (text) => text.replace(/(?![\n\u200c\u200d])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu, escaped);
 
 export const count = (number) => number.toLocaleString("en");
+
+export const counted = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
+
+/** Make a message from the server a sentence. Pass `capitalize = false` if it may start with a name. */
+export function sentence(text, capitalize = true) {
+  const start = capitalize ? text.replace(/^[a-z]+\b(?![/_])/, (word) => word[0].toUpperCase() + word.slice(1)) : text;
+  return /[.!?]$/.test(start.trim()) ? start.trim() : `${start.trim()}.`;
+}
+
+export const moment = (seconds) => (seconds ? new Date(seconds * 1000).toLocaleString() : null);
+
+/** Describe an age using its largest unit. */
+export const ago = (seconds) => (seconds < 60 ? "just now" : `${duration(seconds).split(" ", 2).join(" ")} ago`);
 
 export function size(bytes) {
   const units = ["bytes", "kB", "MB", "GB"];

@@ -1,9 +1,10 @@
-// The scheduled jobs with their problems and runs, and control buttons for users who have the token.
+// The scheduled jobs with their problems and runs, and control buttons for users who may write.
 // A peer that runs an earlier release does not report `busy`, `retry_at` or `problems`.
 
-import { byId, count, duration, element, readable, update, visible } from "./dom.js";
-import { moment, outcomeOf, pastRuns, took } from "./runs.js";
-import { change, hasToken } from "./server.js";
+import { explained } from "./access.js";
+import { arrange, byId, count, counted, duration, element, moment, readable, update, visible } from "./dom.js";
+import { outcomeOf, pastRuns, took } from "./runs.js";
+import { change } from "./server.js";
 
 const PAGE = 25;
 const MORE = 100;
@@ -32,7 +33,7 @@ export function begin() {
 
 export function show(found) {
   overview = found;
-  const { jobs, now, writable } = found;
+  const { jobs, now, can_write: mayWrite } = found;
   const withProblems = jobs.filter((job) => problemsOf(job).length);
   for (const { name } of withProblems) troubled.add(name);
   const text = byId("jobs-search").value.toLowerCase();
@@ -42,26 +43,15 @@ export function show(found) {
 
   rows = new Map(listed.map(({ name }) => [name, rows.get(name) ?? jobRow(name)]));
   arrange(byId("jobs"), [...rows.values()].map((row) => row.item));
-  for (const job of listed) rows.get(job.name).show(job, now, writable && hasToken());
+  for (const job of listed) rows.get(job.name).show(job, now, mayWrite);
 
   byId("jobs-section").hidden = !jobs.length;
   byId("jobs-more").hidden = matches.length <= limit;
   update(byId("jobs-problems"), withProblems.length, (number) =>
     element("span", { class: number > 0 && "bad" }, `With problems (${count(number)})`),
   );
-  const total = `${count(matches.length)} ${matches.length === 1 ? "job" : "jobs"}`;
+  const total = counted(matches.length, "job");
   byId("jobs-found").textContent = matches.length > limit ? `the first ${count(limit)} of ${total}` : total;
-}
-
-/** Make `items` the list's children. Items that are already in place are not detached, which would drop the focus. */
-function arrange(list, items) {
-  const wanted = new Set(items);
-  for (const child of [...list.children]) if (!wanted.has(child)) child.remove();
-  let following = list.firstElementChild;
-  for (const item of items) {
-    if (item === following) following = item.nextElementSibling;
-    else list.insertBefore(item, following);
-  }
 }
 
 /** Create a job's list item, along with the function that updates it. */
@@ -81,7 +71,7 @@ function jobRow(name) {
     try {
       await change("job", { name, action });
     } catch (error) {
-      refusal.append(element("p", { class: "bad", role: "alert" }, visible(error.message)));
+      refusal.append(element("p", { class: "bad", role: "alert" }, explained(error)));
     }
   }
 

@@ -1,8 +1,10 @@
 // The key dialog, which shows a key's value and history and has a form for editing it.
 
+import { explained } from "./access.js";
 import { byId, count, element, readable, visible } from "./dom.js";
 import { addressOf, valueOf } from "./rows.js";
-import { change, hasToken, read } from "./server.js";
+import { change, read } from "./server.js";
+import * as settings from "./settings.js";
 
 const SHOWN_MAX = 100_000;
 
@@ -16,7 +18,7 @@ export function begin() {
   const dialog = byId("key");
   dialog.addEventListener("close", () => {
     shown = null;
-    if (location.hash) history.replaceState(null, "", location.pathname);
+    if (location.hash.startsWith("#key=")) history.replaceState(null, "", location.pathname);
   });
   dialog.addEventListener("click", (event) => event.target === dialog && dialog.close()); // backdrop click
   byId("new").addEventListener("click", () => edit(null, "", 0));
@@ -26,9 +28,10 @@ export function begin() {
 
 /** Handle new overview data: update whether keys can be edited, and reload the displayed key if it has changed. */
 export function refresh(mayWrite, isChanged) {
-  writable = mayWrite && hasToken();
+  const permissionChanged = writable !== mayWrite;
+  writable = mayWrite;
   byId("new").hidden = !writable;
-  if (shown !== null && !editing && isChanged(shown)) open(shown);
+  if (shown !== null && !editing && (permissionChanged || isChanged(shown))) open(shown);
 }
 
 function follow() {
@@ -48,7 +51,7 @@ async function open(key) {
   try {
     content = view(key, await read("key", { key }));
   } catch (error) {
-    content = element("p", { class: "bad" }, visible(error.message));
+    content = element("p", { class: "bad" }, explained(error));
   }
   if (shown === key && !editing) present(visible(key) || "(the empty key)", content);
 }
@@ -65,6 +68,8 @@ function view(key, { entry, history: versions }) {
     entry
       ? [valueBox(entry.value), element("p", { class: "note" }, described(entry))]
       : element("p", { class: "note" }, "This key does not exist."),
+    settings.isSetting(key) &&
+      element("p", { class: "note" }, "This key is a setting. ", element("a", { href: settings.addressOf(key) }, "Show it in Settings")),
     writable && buttons(key, entry),
     element("h3", {}, "History"),
     versions.length
@@ -103,7 +108,7 @@ async function expand(row, key, revision) {
     row.after(valueBox(entry?.value ?? ""));
     row.lastChild.remove();
   } catch (error) {
-    row.after(element("p", { class: "bad" }, visible(error.message)));
+    row.after(element("p", { class: "bad" }, explained(error)));
   }
 }
 
@@ -155,6 +160,6 @@ async function send(what, values, key, place) {
     await open(key);
   } catch (error) {
     place.parentElement.querySelector(".bad")?.remove();
-    place.after(element("p", { class: "bad", role: "alert" }, visible(error.message)));
+    place.after(element("p", { class: "bad", role: "alert" }, explained(error)));
   }
 }

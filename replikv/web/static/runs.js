@@ -1,11 +1,9 @@
 // A job's past runs. They are not part of the overview, and are only fetched while the user has them expanded.
 
-import { duration, element, readable, update, visible } from "./dom.js";
+import { duration, element, moment, readable, update, visible } from "./dom.js";
 import { read } from "./server.js";
 
 const MARKS = { done: "good", failed: "bad", "timed out": "bad" };
-
-export const moment = (seconds) => (seconds ? new Date(seconds * 1000).toLocaleString() : null);
 
 export const outcomeOf = (run) => element("span", { class: MARKS[run.outcome] ?? "busy" }, visible(run.outcome));
 

@@ -2,11 +2,17 @@
 
 const ANSWER_MS = 15_000;
 
-/** An error response from the server. `peer` is false if the peer itself is unreachable. */
+/** An error response. */
 export class Refused extends Error {
-  constructor(answer) {
+  constructor(answer, { denied, foreign }) {
     super(answer.message);
-    this.peer = answer.peer !== false;
+    /** Whether the user is not signed in, or lacks permission. */
+    this.denied = denied;
+    /** Whether the response came from something in front of the dashboard, such as the application's login. */
+    this.foreign = foreign;
+    /** For settings: the keys that someone else has changed, or the reasons for invalid values by key. */
+    this.conflicts = answer.conflicts;
+    this.errors = answer.errors;
   }
 }
 
@@ -21,29 +27,29 @@ function takeToken() {
 takeToken();
 addEventListener("hashchange", takeToken); // the link was opened in a tab that already shows the dashboard
 
-export const hasToken = () => sessionStorage.getItem("replikv-token") !== null;
-
-// Avoid the Authorization header, which may carry the login for the application that mounts the dashboard.
-const credentials = () => (hasToken() ? { "Replikv-Token": sessionStorage.getItem("replikv-token") } : {});
+function request(path, options, headers) {
+  // Avoid the Authorization header, which may carry the login for the application that mounts the dashboard.
+  const token = sessionStorage.getItem("replikv-token");
+  const all = { "Replikv-Request": "1", ...(token !== null && { "Replikv-Token": token }), ...headers };
+  // The API never redirects, so a redirect leads to a login page, possibly on a site that the page may not contact.
+  return fetch(`api/${path}`, { ...options, headers: all, redirect: "manual" }).then(answered);
+}
 
 export function read(name, parameters = {}) {
-  const options = { headers: credentials(), signal: AbortSignal.timeout(ANSWER_MS) };
-  return answered(fetch(`api/${name}?${new URLSearchParams(parameters)}`, options));
+  return request(`${name}?${new URLSearchParams(parameters)}`, { signal: AbortSignal.timeout(ANSWER_MS) });
 }
 
 export function change(name, values) {
-  return answered(fetch(`api/${name}`, { method: "POST", headers: credentials(), body: JSON.stringify(values) }));
+  return request(name, { method: "POST", body: JSON.stringify(values) }, { "Content-Type": "application/json" });
 }
 
-async function answered(request) {
-  const response = await request;
-  if (response.ok) return response.json();
-  const text = await response.text();
-  let answer;
-  try {
-    answer = JSON.parse(text);
-  } catch {
-    answer = { message: text || response.statusText };
-  }
-  throw new Refused(answer);
+async function answered(response) {
+  const type = response.headers.get("Content-Type") ?? "";
+  const answer = type.includes("json") ? await response.json() : null;
+  if (response.ok && answer) return answer;
+  const foreign = typeof answer?.message !== "string";
+  const denied = response.ok || response.type === "opaqueredirect" || [401, 403].includes(response.status);
+  const text = foreign && type.startsWith("text/plain") && (await response.text());
+  const message = text || `The server responded with status ${response.status}`;
+  throw new Refused(foreign ? { message } : answer, { denied, foreign: foreign && !text });
 }
