@@ -26,12 +26,15 @@ PORT: Final = 7080
 TOKEN_VARIABLE: Final = "REPLIKV_PAGE_TOKEN"  # noqa: S105 - the name of an environment variable
 
 DESCRIPTION: Final = """\
-Serve a live dashboard for a running cluster, showing its members, load, keys, locks and problems. The dashboard runs
-in its own process and listens on 127.0.0.1 until Ctrl-C. It can be started before the peer.
+Serve a live dashboard for a running cluster, showing its settings, jobs, members, keys, locks and problems. The
+dashboard runs in its own process and listens on 127.0.0.1 until Ctrl-C. It can be started before the peer.
 
 By default, every user on this host can open the dashboard and read the whole map. With --private, reading requires the
-link that this command prints. With --write, anyone with that link can also change keys and jobs. The token in the link
-is taken from the REPLIKV_PAGE_TOKEN environment variable, or generated if that is not set.
+link that this command prints. With --write, anyone with that link can also change settings, keys and jobs. The token in
+the link is taken from the REPLIKV_PAGE_TOKEN environment variable, or generated if that is not set.
+
+Changes are recorded as made by "token holder". To record each user's name, mount the dashboard behind your
+application's login instead; see docs/page.md.
 
 To view the dashboard of another host, forward the port: ssh -L 7080:127.0.0.1:7080 HOST
 """
@@ -41,7 +44,7 @@ def add_page(commands: Commands) -> None:
     """Register the ``page`` subcommand."""
     parser = commands.add_parser(
         "page",
-        help="show the cluster in a browser",
+        help="show settings, jobs and the cluster in a browser",
         description=DESCRIPTION,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -52,7 +55,7 @@ def add_page(commands: Commands) -> None:
         help="the running peer's data_dir or socket (default: REPLIKV_DATA_DIR, then a peer in .replikv)",
     )
     parser.add_argument("--port", type=int, default=PORT, help=f"the port, or 0 for any free port (default: {PORT})")
-    parser.add_argument("--write", action="store_true", help="allow users with the token to change keys and jobs")
+    parser.add_argument("--write", action="store_true", help="let users with the token change settings, keys and jobs")
     parser.add_argument("--private", action="store_true", help="require the token for reading, too")
     parser.set_defaults(run=_serve)
 

@@ -80,7 +80,7 @@ def status_page(
     policy = Policy(has_login=authorize is not None, token=token, private=private, read_only=read_only)
     guard = OriginGuard(hosts)
     if authorize is None and not private and not guard.is_local:
-        get_logger("dashboard").warning(
+        get_logger("startup").warning(
             "the dashboard has no login",
             reason="anyone who can reach it can read the whole map, and FastAPI does not apply dependencies= to mounts;"
             " pass authorize= to status_page",
