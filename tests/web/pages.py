@@ -23,8 +23,12 @@ FROM_PAGE = {"Replikv-Request": "1"}
 
 def mounted(cluster, **options):
     """Return an in-process client for an application that mounts the dashboard. Its URLs are relative to the mount."""
-    app = Starlette(routes=[Mount("/replikv", status_page(cluster, **options))])
-    return TestClient(app, "http://localhost/replikv/")
+    return client_for(Starlette(routes=[Mount("/replikv", status_page(cluster, **options))]), "/replikv/")
+
+
+def client_for(app, path="/"):
+    """Return a client that skips the lifespan, whose streams the oldest supported Starlette leaves unclosed."""
+    return contextlib.closing(TestClient(app, f"http://localhost{path}"))
 
 
 @contextlib.contextmanager

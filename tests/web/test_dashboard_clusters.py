@@ -7,8 +7,7 @@ import threading
 
 import pytest
 import trio
-from pages import FROM_PAGE, mounted, running
-from starlette.testclient import TestClient
+from pages import FROM_PAGE, client_for, mounted, running
 
 import replikv
 from replikv import aio, blocking
@@ -63,7 +62,7 @@ def test_the_dashboard_outlasts_restarts_of_its_cluster():
 
 
 def test_data_dir_is_accepted_as_a_keyword(tmp_path):
-    with running(tmp_path), TestClient(status_page(data_dir=tmp_path), "http://localhost") as client:
+    with running(tmp_path), client_for(status_page(data_dir=tmp_path)) as client:
         assert client.get("/api/overview").json()["status"]["node_id"] == "a"
 
 

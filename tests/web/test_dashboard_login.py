@@ -9,9 +9,8 @@ from pathlib import Path
 
 import pytest
 from fastapi import FastAPI, HTTPException
-from pages import FROM_PAGE, TOKEN, mounted
+from pages import FROM_PAGE, TOKEN, client_for, mounted
 from starlette.responses import HTMLResponse, RedirectResponse
-from starlette.testclient import TestClient
 from structlog.testing import capture_logs
 
 import replikv.web
@@ -205,7 +204,7 @@ def test_a_public_host_without_a_login_is_logged(cluster):
 def test_the_mount_works_with_and_without_the_trailing_slash(cluster, path):
     app = FastAPI()
     app.mount("/ops/replikv", status_page(cluster, authorize=lambda request: request.app is app))
-    with TestClient(app, "http://localhost") as client:
+    with client_for(app) as client:
         response = client.get(path)
     assert (response.status_code, response.url.path) == (200, "/ops/replikv/")
 
