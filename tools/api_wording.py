@@ -145,6 +145,11 @@ THREADS: Final = Wording(
                 " map, a lock or a leadership. It restarts automatically in a forked child process."
             ),
         },
+        "Cluster.on_change": {
+            "It runs in your event loop.": (
+                "It runs in a worker thread, where each call of a coroutine function gets its own asyncio loop."
+            ),
+        },
         "Cluster.leading": {
             "the body is cancelled before another process can take over, and the block raises LeaseExpiredError.": (
                 f"``leadership.lost`` is set before another process can take over, and {_RAISES_ON_EXIT}."

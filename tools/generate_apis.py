@@ -442,6 +442,8 @@ class Writer:
             run = f"{self.use('replikv.bridge.blocks', 'in_context')}(fn)"
             partial = self.use("functools", "partial")
             return f"{self.api.await_prefix}self._call({timeout}{partial}({target}, {run}, *args))"
+        if member == "on_change":
+            return "self._for_read()._on_change(key, self._invoker())"
         if self.api.is_blocking and f"{name}.{member}" in ENDING:
             return f"self._end(timeout_s, {target})"
         if self.is_async(function):

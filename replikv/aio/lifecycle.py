@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from types import TracebackType
@@ -16,6 +17,7 @@ from replikv.aio.connection import Connection
 from replikv.aio.store import Store
 from replikv.bridge.entries import OpenBlocks
 from replikv.bridge.runs import SharedRun, shut_down_all
+from replikv.cluster.callbacks import Invoker
 from replikv.cluster.instances import created_from_env, instances
 from replikv.errors import ClusterClosedError
 from replikv.process.logs import get_logger
@@ -80,6 +82,17 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         if self._blocking is not None:
             self._blocking._for_read()
         return super()._for_read()
+
+    def _invoker(self) -> Invoker:
+        """Return the means of calling one ``on_change`` callback."""
+        caller, thread_invoker = self._caller, functools.cache(lambda: self.blocking._invoker())  # noqa: PLW0108
+
+        def invoke(function: Callable[[], object]) -> Awaitable[None]:
+            if not caller.has_users:  # only ``cluster.blocking`` has the cluster open, so there is no loop to use
+                return thread_invoker()(function)
+            return caller.relay(lambda _: function())(None)
+
+        return invoke
 
     @property
     def blocking(self) -> blocking.Cluster:

@@ -63,6 +63,11 @@ class Caller(BaseCaller):
         """Implement :attr:`BaseCaller.has_users`."""
         return bool(self._users)
 
+    @property
+    def starts_on_first_use(self) -> bool:
+        """Implement :attr:`BaseCaller.starts_on_first_use`."""
+        return self.lazy_start is not None
+
     def ensure_started(self, timeout_s: float | None = None) -> None:
         """Implement :meth:`BaseCaller.ensure_started`."""
         if (start := self.lazy_start) is not None:

@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Self, TypeVar
 
@@ -14,6 +14,7 @@ from replikv import Backup, Compare, Metrics, Outcome, Settings, StateMachine, S
 from replikv.blocking.base import HeldWrapper
 from replikv.blocking.lifecycle import ClusterBase
 from replikv.blocking.store import Lease
+from replikv.cluster.callbacks import CallbackFunction
 
 __all__ = ["Cluster", "Leadership"]
 T = TypeVar("T")
@@ -213,6 +214,37 @@ class Cluster(ClusterBase):
                 change. The message gives the reason.
         """
         return self._for_read().bind(prefix, settings, fields=fields)
+
+    def on_change(self, key: str) -> Callable[[CallbackFunction], CallbackFunction]:
+        """Return a decorator that calls a function at startup and whenever a setting or key changes.
+
+        ::
+
+            @cluster.on_change("settings/log_level")
+            def set_log_level() -> None:
+                logging.getLogger().setLevel(settings.log_level)
+
+        The function takes either no arguments or a :class:`Change`, and may be a coroutine function. It runs in a
+        worker thread, where each call of a coroutine function gets its own asyncio loop. Calls are made one at a time
+        and in order, in every process. If a call raises an exception, the exception is logged and later calls continue.
+
+        For a field of a bound object (see :meth:`bind`), the function is called after the object has been updated.
+        ``change.value`` is the field's validated value, which is its default if the key is not set, and a write that
+        leaves that value unchanged causes no call. For any other key, the function receives the same changes as with
+        ``store.subscribe(snapshot=True)``.
+
+        Can be called from any thread, before or after the cluster starts, and before or after :meth:`bind`. The
+        function stays registered when the cluster restarts or the process forks. See docs/watches.md.
+
+        Args:
+            key: A key, or a prefix that ends with a separator such as ``/``. The key of a nested settings object covers
+                all of its fields. A key under a bound prefix that matches no live field is logged as an error, and
+                reported by :meth:`doctor`.
+
+        Raises:
+            ConfigurationError: ``key`` is not a string, or the function is a generator or needs other arguments.
+        """
+        return self._for_read()._on_change(key, self._invoker())
 
     @property
     def is_leader(self) -> bool:

@@ -15,11 +15,13 @@ import replikv
 from replikv.blocking.base import SharedBlock
 from replikv.blocking.calls import Caller, ThreadBlock
 from replikv.blocking.children import inherited_clusters, start_in_background
+from replikv.blocking.invoking import ThreadInvoker
 from replikv.blocking.store import Store
 from replikv.blocking.waiting import ClusterLostEvent
 from replikv.bridge.entries import OpenBlocks
 from replikv.bridge.runs import SharedRun, shut_down_all
 from replikv.bridge.supervision import ServerStoppingError
+from replikv.cluster.callbacks import Invoker
 from replikv.cluster.instances import created_from_env, instances
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.process import uwsgi
@@ -152,8 +154,8 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
             caller.twin.forget_parent()
         self._reset()
         caller.lazy_start = self._start_on_first_use
-        # Bound settings and a server's jobs need a running cluster, but nothing would start it for them.
-        if wrapped._bindings:
+        # Bound settings, callbacks and a server's jobs need a running cluster, but nothing would start it for them.
+        if wrapped._bindings or wrapped._callbacks:
             start_in_background(caller.ensure_started)
         elif wrapped._background_tasks.has_jobs:
             start_in_background(lambda: caller.ensure_started() if current_role() is Role.WORKER else None)
@@ -172,6 +174,10 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         if self._caller.is_child or self._wrapped._is_isolated:
             self._caller.ensure_started()
         return super()._for_read()
+
+    def _invoker(self) -> Invoker:
+        """Return the means of calling one ``on_change`` callback."""
+        return ThreadInvoker(self._caller)
 
     @property
     def aio(self) -> aio.Cluster:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 import trio
 
+from replikv.cluster.callbacks import CallbackFunction, Invoker, invoke_in_task
 from replikv.cluster.config import ClusterConfig, check_address, check_node_id
 from replikv.cluster.environment import arguments_from_env, can_create, has_data_dir
 from replikv.cluster.instances import created_from_env, instances
@@ -314,9 +315,47 @@ class Cluster(Runner):
                 change. The message gives the reason.
         """
         self._bindings.add(prefix, settings, fields)
+        self._callbacks.add_binding(next(each for each in self._bindings if each.settings is settings))
         if not self._is_isolated:
             self._unstarted_warning.arm()
         return settings
+
+    def on_change(self, key: str) -> Callable[[CallbackFunction], CallbackFunction]:
+        """Return a decorator that calls a function at startup and whenever a setting or key changes.
+
+        ::
+
+            @cluster.on_change("settings/log_level")
+            def set_log_level() -> None:
+                logging.getLogger().setLevel(settings.log_level)
+
+        The function takes either no arguments or a :class:`Change`, and may be a coroutine function. It runs in your
+        event loop. Calls are made one at a time and in order, in every process. If a call raises an exception, the
+        exception is logged and later calls continue.
+
+        For a field of a bound object (see :meth:`bind`), the function is called after the object has been updated.
+        ``change.value`` is the field's validated value, which is its default if the key is not set, and a write that
+        leaves that value unchanged causes no call. For any other key, the function receives the same changes as with
+        ``store.subscribe(snapshot=True)``.
+
+        Can be called from any thread, before or after the cluster starts, and before or after :meth:`bind`. The
+        function stays registered when the cluster restarts or the process forks. See docs/watches.md.
+
+        Args:
+            key: A key, or a prefix that ends with a separator such as ``/``. The key of a nested settings object covers
+                all of its fields. A key under a bound prefix that matches no live field is logged as an error, and
+                reported by :meth:`doctor`.
+
+        Raises:
+            ConfigurationError: ``key`` is not a string, or the function is a generator or needs other arguments.
+        """
+        return self._on_change(key, invoke_in_task)
+
+    def _on_change(self, key: str, invoke: Invoker) -> Callable[[CallbackFunction], CallbackFunction]:
+        decorator = self._callbacks.decorator(key, invoke, lambda: self._ended if self._running else None)
+        if not self._is_isolated:
+            self._unstarted_warning.arm()
+        return decorator
 
     def accompany(self, name: str, function: Callable[[], Awaitable[object]], *, is_job: bool = False) -> None:
         """Run an async function as a background task whenever this cluster is running.
@@ -445,7 +484,7 @@ class Cluster(Runner):
             problems = self._created_peer.monitor.doctor()
             if self._host_runner is not None and self._host_runner._created_peer is not None:
                 problems += self._host_runner._created_peer.monitor.doctor()
-            return list(dict.fromkeys(problems + self._bindings.problems()))
+            return list(dict.fromkeys(problems + self._bindings.problems() + self._callbacks.problems()))
         if self._running and not self._forked:
             return []  # the data directory is being opened
         raise self._closed_error()

@@ -16,9 +16,11 @@ import trio
 
 from replikv.cluster.background import BackgroundTasks
 from replikv.cluster.blocks import RunningBlock, Started
+from replikv.cluster.callbacks import Callbacks
 from replikv.cluster.config import ClusterConfig
 from replikv.cluster.environment import is_sandboxed, jobs_enabled
 from replikv.cluster.guests import guest_config, run_guest
+from replikv.cluster.listeners import Listeners
 from replikv.cluster.startup import Startup
 from replikv.cluster.state_dir import create_for_workers, prepare_state_dir
 from replikv.cluster.unstarted import UnstartedWarning, has_data
@@ -73,6 +75,8 @@ class Runner(ProcessLocal):
         self._startup = Startup(config, local_dir=Path(STATE_DIR, LOCAL_NODE_DIR))
         self._bindings = Bindings()
         self._background_tasks = BackgroundTasks()
+        self._listeners = Listeners()
+        self._callbacks = Callbacks(self._bindings, self._listeners, self._background_tasks)
         # Whether this is a cluster of workers on a single host. Such a cluster stores its address in its data
         # directory.
         self._is_local = False
@@ -370,11 +374,13 @@ class Runner(ProcessLocal):
                     await nursery.start(self._serve_control, self._socket)
                 nursery.start_soon(self._background_tasks.run)
                 nursery.start_soon(log_stuck_jobs, self._store, peer.node_id, lambda: peer.monitor.is_leader)
+                await self._listeners.start(peer, self._store)
                 self._opened.set()
                 task_status.started()
         except BaseExceptionGroup as group:
             raise sole_error(group) from None
         finally:
+            self._listeners.forget_run()
             if self._hub is not None:
                 self._hub.close()
             self._peer, self._stopped_peer = None, peer

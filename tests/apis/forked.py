@@ -100,7 +100,8 @@ def answers(things: list[Any]) -> Iterator[str]:
         for name in sorted(dir(type(thing))):
             if name.startswith("_") and (name not in SPECIAL or name == OTHER_API_METHOD):
                 continue
-            if name in ("from_env", "bind", "aio", "blocking"):  # they prepare a later start, or lead to the other API
+            # These prepare a later start, or lead to the other API.
+            if name in ("from_env", "bind", "on_change", "aio", "blocking"):
                 continue
             try:
                 if API == "aio":

@@ -16,7 +16,7 @@ from replikv.aio import Cluster, MemoryTransport
 
 ELSEWHERE = {
     # Declarations, which the tests of bound settings and of jobs use on every face
-    *("Cluster.bind", "Schedule.cron", "Schedule.every"),
+    *("Cluster.bind", "Cluster.on_change", "Schedule.cron", "Schedule.every"),
     # tests/recipes/test_schedule_control.py, tests/cluster/test_connect.py and test_both_apis.py
     *("Schedule.start", "Schedule.stop", "Schedule.run_now", "Cluster.connect", "Cluster.blocking"),
     # test_short_forms.py

@@ -250,6 +250,7 @@ def use_short_forms(cluster: Cluster) -> None:
         assert 1 == cluster.lead("short", lambda: 1)
     other, ran = Cluster("b"), threading.Event()
     assert Shop() == other.bind("shop/", Shop())
+    other.on_change("shop/")(lambda: None)
     Schedule(other).every(hours=1)(ran.set)
     Schedule(other).cron("@yearly")(ran.clear)
     asyncio.run(serve())

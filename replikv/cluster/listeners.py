@@ -1,0 +1,92 @@
+"""Tasks that follow the map on the application's behalf, and are started again each time the cluster starts."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final, TypeAlias
+
+import trio
+
+from replikv.errors import ClusterClosedError
+from replikv.process.logs import get_logger
+from replikv.store.replicator import Replicator
+from replikv.store.store import Store
+
+__all__ = ["Listener", "Listeners"]
+
+Listener: TypeAlias = Callable[[Store, trio.Event], Awaitable[None]]
+"""An async function that runs until it is cancelled. It sets the event once it has handled the initial state."""
+
+STARTUP_WAIT_S: Final = 1.0
+"""How long startup waits for the listeners. The wait needs a limit, because a listener may be waiting for startup."""
+
+
+class Listeners:
+    """The listeners of one Cluster.
+
+    Unlike a background task, a listener can be cancelled, delays startup, and runs for as long as the map is readable.
+    """
+
+    def __init__(self) -> None:
+        self._listeners: dict[Listener, None] = {}
+        # -- state of the current run --
+        self._current: tuple[Replicator, Store] | None = None
+        self._tasks: dict[Listener, tuple[trio.CancelScope, trio.Event]] = {}
+
+    def add(self, listener: Listener) -> None:
+        """Run a listener whenever the cluster is running. Thread-safe."""
+        self._listeners[listener] = None
+        self.call_soon(self._update)
+
+    def discard(self, listener: Listener) -> None:
+        """Cancel a listener and forget it, without waiting for it to finish. Thread-safe."""
+        self._listeners.pop(listener, None)
+        self.call_soon(self._update)
+
+    def call_soon(self, function: Callable[[], object]) -> None:
+        """Call a function in the peer's thread, unless the cluster is not running in this process. Thread-safe."""
+        if (current := self._current) is not None:
+            with contextlib.suppress(ClusterClosedError):
+                current[0].call_soon(function)
+
+    async def start(self, replicator: Replicator, store: Store) -> None:
+        """Start the listeners, and wait briefly for them to handle the initial state. This may not be a checkpoint."""
+        self._tasks, self._current = {}, (replicator, store)
+        self._update()
+        deadline = trio.current_time() + STARTUP_WAIT_S
+        for _, is_ready in list(self._tasks.values()):
+            with trio.move_on_at(deadline):
+                await is_ready.wait()
+
+    def forget_run(self) -> None:
+        """Release the peer, which has stopped and cancelled the listeners."""
+        self._current, self._tasks = None, {}
+
+    def _update(self) -> None:
+        if self._current is None:
+            return
+        replicator, store = self._current
+        listeners = self._listeners.copy()
+        for listener in self._tasks.keys() - listeners.keys():
+            self._tasks.pop(listener)[0].cancel()
+        with contextlib.suppress(ClusterClosedError):
+            for listener in listeners:
+                if listener not in self._tasks:
+                    scope, is_ready = trio.CancelScope(), trio.Event()
+                    replicator.start_soon(partial(_run, listener, store, scope, is_ready), "listener")
+                    self._tasks[listener] = scope, is_ready
+
+
+@trio.lowlevel.enable_ki_protection
+async def _run(listener: Listener, store: Store, scope: trio.CancelScope, is_ready: trio.Event) -> None:
+    try:
+        with scope:
+            await listener(store, is_ready)
+    except ClusterClosedError:
+        pass
+    except Exception as exc:
+        get_logger("cluster").exception("a task beside the cluster has failed", exc_info=exc, task="listener")
+    finally:
+        is_ready.set()
