@@ -5,21 +5,27 @@ from __future__ import annotations
 
 import contextlib
 import json
-from typing import TYPE_CHECKING, Any
+import os
+import threading
+import weakref
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
 import replikv
-from replikv import ClusterClosedError, CompactedError, ConfigurationError, LaggedError
+from replikv import ClusterClosedError, CompactedError, ConfigurationError, LaggedError, ReplikvError
 from replikv.process import uwsgi
 from replikv.process.logs import get_logger
+from replikv.process.threads import run_in_thread
 
 try:
+    from openfeature import api
     from openfeature.evaluation_context import EvaluationContext
-    from openfeature.event import ProviderEventDetails
-    from openfeature.exception import ErrorCode
+    from openfeature.event import ProviderEvent, ProviderEventDetails
+    from openfeature.exception import ErrorCode, ProviderNotReadyError
     from openfeature.flag_evaluation import FlagResolutionDetails, Reason
-    from openfeature.provider import AbstractProvider, Metadata
+    from openfeature.provider import AbstractProvider, FeatureProvider, Metadata
 except ModuleNotFoundError as exc:
     raise ModuleNotFoundError(
         "the provider needs the package openfeature-sdk: pip install 'replikv[openfeature]'", name=exc.name
@@ -30,12 +36,18 @@ if TYPE_CHECKING:
 
 __all__ = ["ReplikvProvider"]
 
+HANDLERS_WAIT_S: Final = 1.0
+"""How long a shutdown or a fork waits for the SDK to process a change of status."""
+
 
 class ReplikvProvider(AbstractProvider):
     """An OpenFeature provider that reads each flag from a key, such as ``flags/dark-mode`` for ``dark-mode``.
 
     Install it with ``api.set_provider(ReplikvProvider(cluster))``. Each evaluation reads this process's replica, and
     works from any thread. The evaluation context is ignored.
+
+    The provider's status is READY while flags can be evaluated, and ERROR while the cluster is not running in this
+    process. See docs/openfeature.md.
 
     Args:
         cluster: a cluster from the trio, asyncio or threads API. It does not have to be running yet.
@@ -48,13 +60,93 @@ class ReplikvProvider(AbstractProvider):
         if not isinstance(trio_cluster, replikv.Cluster):
             raise ConfigurationError(f"ReplikvProvider needs a Cluster, not {cluster!r:.100}")
         self._cluster = cluster
+        self._trio_cluster = trio_cluster
         self._prefix = prefix
         self._log = get_logger("openfeature")
-        trio_cluster.accompany(f"provider {id(self)}", lambda: self._emit_changes(trio_cluster.store.scoped(prefix)))
+        # The task that emits events. It is set between ``initialize`` and ``shutdown``.
+        self._listener: Callable[[replikv.Store, trio.Event], Awaitable[None]] | None = None
+        # Whether the SDK considers this provider ready.
+        self._is_reported_ready = False
+        # Whether the cluster failed to start on first use.
+        self._failed_to_start = False
+        # The map of a run that is stopping, which may still be readable for a moment.
+        self._closing_store: replikv.Store | None = None
+        # The thread that is installing the provider.
+        self._installing_thread: threading.Thread | None = None
+        # The thread in which the SDK is about to record the outcome of ``initialize``, and whether that is READY.
+        self._outcome: tuple[threading.Thread, bool] | None = None
+
+    # -- life cycle ----------------------------------------------------------------------------------------------------
+
+    def attach(self, on_emit: Callable[[FeatureProvider, ProviderEvent, ProviderEventDetails], None]) -> None:
+        """Connect the provider to the SDK, which calls this from ``set_provider``."""
+        super().attach(on_emit)
+        self._installing_thread = threading.current_thread()
+
+    def initialize(self, evaluation_context: EvaluationContext) -> None:
+        """Start following the cluster. The SDK calls this. It neither starts the cluster nor waits for it."""
+        self.shutdown()
+
+        async def listener(store: replikv.Store, is_ready: trio.Event) -> None:
+            try:
+                await self._listen(store, is_ready)
+            finally:
+                if self._listener is listener:  # the cluster is stopping, rather than the provider
+                    self._closing_store = store
+                    with trio.move_on_after(HANDLERS_WAIT_S, shield=True):
+                        await self._in_thread(self._report_status)
+
+        self._listener = listener
+        _active.add(self)
+        self._trio_cluster._listeners.add(listener)
+        problem, thread = self._problem(), threading.current_thread()
+        # The SDK turns an exception into the ERROR status, but set_provider_and_wait would also raise it.
+        would_propagate = hasattr(api, "set_provider_and_wait") and thread is self._installing_thread
+        self._outcome = thread, problem is None or would_propagate
+        if problem is not None and not would_propagate:
+            raise ProviderNotReadyError(problem)
+
+    def shutdown(self) -> None:
+        """Stop following the cluster, which keeps running. The SDK calls this when the provider is replaced."""
+        listener, self._listener, self._outcome = self._listener, None, None
+        _active.discard(self)
+        if listener is not None:
+            self._trio_cluster._listeners.discard(listener)
 
     def get_metadata(self) -> Metadata:
         """Return the provider's metadata, which contains its name."""
+        # After ``initialize``, the SDK overwrites the status, even if the cluster has started or stopped in the
+        # meantime. It then asks for the metadata, which is the only chance to correct that.
+        if (outcome := self._outcome) is not None and outcome[0] is threading.current_thread():
+            self._outcome, self._is_reported_ready = None, outcome[1]
+            self._report_status()
         return Metadata("replikv")
+
+    def _problem(self) -> str | None:
+        """Return the reason why evaluations fail, or None if they work. Thread-safe."""
+        caller = getattr(self._cluster, "_caller", None)
+        if caller is not None and caller.starts_on_first_use and not self._failed_to_start:
+            return None
+        try:
+            store = self._trio_cluster.store
+            _ = self._prefix in store
+        except ClusterClosedError as exc:
+            return str(exc)
+        return "the cluster has stopped" if store is self._closing_store else None
+
+    def _report_status(self) -> None:
+        """Emit an event if the SDK's status is out of date. Thread-safe."""
+        is_ready = self._is_reported_ready
+        # Threads may emit out of order, so each one checks its own event afterwards. A lock would not survive a fork.
+        while self._listener is not None and is_ready != ((problem := self._problem()) is None):
+            self._is_reported_ready = is_ready = problem is None
+            if is_ready:
+                self._emit(ProviderEvent.PROVIDER_READY)
+            else:
+                self._emit(ProviderEvent.PROVIDER_ERROR, message=problem, error_code=ErrorCode.PROVIDER_NOT_READY)
+            self._is_reported_ready = is_ready
+
+    # -- evaluation ----------------------------------------------------------------------------------------------------
 
     def resolve_boolean_details(
         self, flag_key: str, default_value: bool, evaluation_context: EvaluationContext | None = None
@@ -92,7 +184,9 @@ class ReplikvProvider(AbstractProvider):
             value = self._cluster.store[key]
         except KeyError:
             return _failed(default, ErrorCode.FLAG_NOT_FOUND, f"there is no key {key}")
-        except ClusterClosedError as exc:
+        except (ReplikvError, OSError) as exc:
+            self._failed_to_start = True
+            self._report_status()
             return _failed(default, ErrorCode.PROVIDER_NOT_READY, str(exc))
         with contextlib.suppress(ValueError, OverflowError, RecursionError):
             if type(value) is str and str not in kinds:  # etcdctl and .env files store all values as text
@@ -103,34 +197,67 @@ class ReplikvProvider(AbstractProvider):
             return _failed(default, ErrorCode.TYPE_MISMATCH, f"{key} is not of type {kinds[0].__name__}")
         return FlagResolutionDetails(value, reason=Reason.STATIC)
 
-    async def _emit_changes(self, flags: replikv.Store) -> None:
+    # -- events --------------------------------------------------------------------------------------------------------
+
+    async def _listen(self, store: replikv.Store, is_ready: trio.Event) -> None:
         """Emit an event for each revision. If changes may have been missed, emit an event that lists all flags."""
-        known: set[str] = set()
+        self._failed_to_start, self._closing_store = False, None
+        flags, known = store.scoped(self._prefix), set[str]()
         while True:
             with contextlib.suppress(LaggedError, CompactedError):
                 async with flags.watch(previous=False) as changes:
                     previously_known, known = known, set(flags)
-                    await self._emit(previously_known | known)
+                    await self._in_thread(self._report_status)
+                    is_ready.set()
+                    await self._emit_changed(previously_known | known)
                     changed = set()
                     async for change in changes:
                         changed.add(change.key)
                         (known.add if change.kind == "put" else known.discard)(change.key)
                         if change.last:
-                            await self._emit(changed)
+                            await self._emit_changed(changed)
                             changed = set()
 
-    async def _emit(self, flags: set[str]) -> None:
-        if not flags:
-            return
+    async def _emit_changed(self, flags: set[str]) -> None:
+        if flags:
+            event = ProviderEvent.PROVIDER_CONFIGURATION_CHANGED
+            await self._in_thread(lambda: self._emit(event, flags_changed=sorted(flags)))
 
-        def emit() -> None:
+    async def _in_thread(self, function: Callable[[], None]) -> None:
+        """Call a function that emits events in a thread, because the SDK may call the handlers synchronously."""
+        is_active = True
+        try:
+            # A handler that evaluates a flag must share the running cluster instead of starting it on first use.
+            with self._trio_cluster._background_tasks.calling_job(lambda: is_active):
+                await run_in_thread(function, abandon_on_cancel=True)
+        finally:
+            is_active = False
+
+    def _emit(self, event: ProviderEvent, **details: Any) -> None:
+        try:
             with uwsgi.stop_signals_unblocked():
-                self.emit_provider_configuration_changed(ProviderEventDetails(flags_changed=sorted(flags)))
-
-        try:  # use a thread, because the SDK may call the application's handlers synchronously
-            await trio.to_thread.run_sync(emit, abandon_on_cancel=True)
+                self.emit(event, ProviderEventDetails(**details))
         except Exception as exc:
-            self._log.exception("a subscription's callback failed", exc_info=exc)
+            if threading.main_thread().is_alive():  # at exit, the SDK's thread pool refuses to run handlers
+                self._log.exception("a subscription's callback failed", exc_info=exc)
+
+
+_active: Final[weakref.WeakSet[ReplikvProvider]] = weakref.WeakSet()
+
+
+def _after_fork_in_child() -> None:
+    """Report that the cluster was left behind in the parent, unless the child restarts it."""
+    for provider in list(_active):
+        run = getattr(provider._cluster, "_run", None)
+        if provider._is_reported_ready and not (run is not None and run.is_inherited):
+            # Use a thread, because the SDK's locks may have been held at the time of the fork.
+            thread = threading.Thread(target=provider._report_status, name="replikv openfeature", daemon=True)
+            thread.start()
+            thread.join(HANDLERS_WAIT_S)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork_in_child)
 
 
 def _failed(default: Any, code: ErrorCode, message: str) -> FlagResolutionDetails[Any]:

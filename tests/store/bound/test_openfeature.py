@@ -1,22 +1,30 @@
-"""Flags through the SDK of OpenFeature."""
+"""The OpenFeature provider, used through the SDK."""
 
 import asyncio
+import gc
 import queue
+import sys
+import threading
+import weakref
 
 import pytest
 import trio
 from openfeature import api
 from openfeature.event import ProviderEvent
 from openfeature.exception import ErrorCode
+from openfeature.provider import ProviderStatus
+from support.programs import run_program
 
 from replikv import Cluster, aio, blocking
 from replikv.openfeature import ReplikvProvider
+
+set_provider_and_wait = getattr(api, "set_provider_and_wait", api.set_provider)
 
 
 @pytest.fixture
 def client_of():
     def client_of(cluster):
-        getattr(api, "set_provider_and_wait", api.set_provider)(ReplikvProvider(cluster))
+        set_provider_and_wait(ReplikvProvider(cluster))
         return api.get_client()
 
     yield client_of
@@ -58,3 +66,122 @@ def test_each_revision_is_an_event(client_of, kind, run, in_thread):
             assert 2 == client.get_integer_value("b", 0)
 
     run(main)
+
+
+def test_the_status_follows_the_cluster(client_of):
+    cluster = blocking.Cluster("a")
+    client = client_of(cluster)
+    for _ in range(2):
+        assert ProviderStatus.ERROR == client.get_provider_status()
+        with cluster:
+            assert ProviderStatus.READY == client.get_provider_status()
+    assert ProviderStatus.ERROR == client.get_provider_status()
+
+
+def test_set_provider_emits_ready_only_when_the_cluster_starts(client_of):
+    cluster, events, client = blocking.Cluster("a"), queue.Queue(), api.get_client("shop")
+    client_of(cluster)
+    api.add_handler(ProviderEvent.PROVIDER_READY, lambda event: events.put("ready"))
+    api.add_handler(ProviderEvent.PROVIDER_ERROR, lambda event: events.put(event.error_code))
+    events.get(timeout=60)  # the SDK reports the current status to a new handler
+    api.set_provider(ReplikvProvider(cluster), "shop")
+    assert ErrorCode.PROVIDER_NOT_READY == events.get(timeout=60)
+    with cluster:
+        assert "ready" == events.get(timeout=60)
+        assert ProviderStatus.READY == client.get_provider_status()
+
+
+@pytest.mark.skipif(set_provider_and_wait is api.set_provider, reason="the SDK initializes providers synchronously")
+def test_the_cluster_may_start_before_the_sdk_has_recorded_that_it_was_not_running(client_of):
+    class Slow(ReplikvProvider):
+        def initialize(self, evaluation_context):
+            try:
+                super().initialize(evaluation_context)
+            finally:
+                threads.put(threading.current_thread())
+                started.wait(60)
+
+    cluster, threads, started = blocking.Cluster("a"), queue.Queue(), threading.Event()
+    api.set_provider(Slow(cluster))
+    thread = threads.get(timeout=60)
+    with cluster:
+        started.set()
+        thread.join()
+        assert ProviderStatus.READY == api.get_client().get_provider_status()
+
+
+def test_a_failed_peer_is_an_error(client_of):
+    cluster = Cluster("a")
+
+    async def main():
+        async with cluster:
+            client = client_of(cluster)
+            assert ProviderStatus.READY == client.get_provider_status()
+            cluster.store.subscribe(lambda change: sys.exit())
+            await cluster.store.put("key", 1)
+            await trio.sleep_forever()
+
+    with pytest.raises(SystemExit):
+        trio.run(main)
+    assert ProviderStatus.ERROR == api.get_client().get_provider_status()
+
+
+def test_a_cluster_that_starts_on_first_use_is_ready_unless_that_fails(client_of, tmp_path):
+    cluster = blocking.Cluster.from_env("a", data_dir=tmp_path, workers=False)
+    client = client_of(cluster)
+    assert ProviderStatus.READY == client.get_provider_status()
+    with blocking.Cluster("a", data_dir=tmp_path):
+        assert ErrorCode.PROVIDER_NOT_READY == client.get_boolean_details("on", False).error_code
+        assert ProviderStatus.ERROR == client.get_provider_status()
+    try:
+        assert ErrorCode.FLAG_NOT_FOUND == client.get_boolean_details("on", False).error_code
+        assert ProviderStatus.READY == client.get_provider_status()
+    finally:
+        cluster.close()
+    assert ProviderStatus.ERROR == client.get_provider_status()
+
+
+def test_shutdown_leaves_nothing_behind_and_the_provider_can_be_set_again(client_of):
+    async def main():
+        async with Cluster("a") as cluster:
+            provider = ReplikvProvider(cluster)
+            for _ in range(2):
+                set_provider_and_wait(provider)
+                assert ProviderStatus.READY == api.get_client().get_provider_status()
+                await until(lambda: cluster.metrics().watches == 1)
+                api.clear_providers()  # shuts the provider down
+                await until(lambda: cluster.metrics().watches == 0)
+            reference, provider = weakref.ref(provider), None
+            await until(lambda: reference() is None or (gc.collect() and False))
+
+    async def until(condition):
+        with trio.fail_after(60):
+            while not condition():  # noqa: ASYNC110
+                await trio.sleep(0.01)
+
+    trio.run(main)
+
+
+FORKING = """
+import os, warnings
+from openfeature import api
+from replikv.blocking import Cluster
+from replikv.openfeature import ReplikvProvider
+
+warnings.filterwarnings("ignore", ".*multi-threaded")
+client = api.get_client()
+for cluster in (Cluster("a"), Cluster.from_env()):
+    getattr(api, "set_provider_and_wait", api.set_provider)(ReplikvProvider(cluster))
+    cluster.start()
+    cluster.store["flags/on"] = True
+    if not (child := os.fork()):
+        print(client.get_provider_status().name, client.get_boolean_value("on", False), flush=True)
+        os._exit(0)
+    os.waitpid(child, 0)
+    cluster.close()
+"""
+
+
+@pytest.mark.slow
+def test_a_forked_child_is_ready_only_if_it_restarts_the_cluster(tmp_path):
+    assert "ERROR False\nREADY True\n" == run_program(FORKING, tmp_path)
