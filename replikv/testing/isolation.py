@@ -94,8 +94,8 @@ class isolated:  # noqa: N801  # used like a function, as contextlib.suppress is
         _switch(cluster, True)
         for binding in cluster._bindings:  # the test may also change the object directly
             saved = clone(binding.settings)
-            self._undo.callback(update_in_place, binding.settings, saved, saved)
-            for value in (binding.value_at(path) for path in binding.paths.values()):
+            self._undo.callback(update_in_place, binding.settings, saved)
+            for value in (binding.value_at(path) for path in (one.path for one in binding.fields.values())):
                 if type(value) in (list, dict, set):
                     self._undo.callback(_refill, value, value.copy())
         self._undo.callback(_switch, cluster, was_isolated)

@@ -60,7 +60,7 @@ def _binding_of(settings: object) -> tuple[Bindings | None, Binding, tuple[str, 
     clusters = [each for each in list(instances) if isinstance(each, Cluster)]
     for cluster in sorted(clusters, key=lambda each: not each._running):
         for binding in cluster._bindings:
-            for path in ((), *binding.paths.values()):
+            for path in ((), *(one.path for one in binding.fields.values())):
                 if binding.value_at(path) is settings and library_of(type(settings)):
                     return cluster._bindings, binding, path
     return None, Binding("/", settings), ()

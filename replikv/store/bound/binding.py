@@ -1,38 +1,29 @@
-"""Binds a settings object to its keys and validates their values.
-
-If some of the stored values are invalid, this module also decides which values take effect.
-"""
+"""Binds a settings object to its keys, and turns their values into versions of the object."""
 
 from __future__ import annotations
 
 import contextlib
+import difflib
 import functools
 from collections import deque
-from collections.abc import Mapping
-from typing import Any, Final, TypeAlias
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from replikv.errors import ConfigurationError, SchemaError
-from replikv.machine.keyspace import Keyspace
 from replikv.machine.ranges import KeyRange
-from replikv.machine.record import unpack_record
 from replikv.machine.values import decode_value
-from replikv.store.bound.conversion import interpretations
-from replikv.store.bound.fields import InvalidValueError, fields_of, is_secret, library_of
-from replikv.store.bound.objects import update_in_place
-from replikv.store.bound.secrets import HIDDEN, quotes, texts_of
-from replikv.store.bound.templates import template_of
+from replikv.store.bound.caches import guard_caches
+from replikv.store.bound.conversion import interpretations, unknown_fields
+from replikv.store.bound.fields import MISSING, Field, InvalidValueError, class_of, fields_of, is_secret, library_of
+from replikv.store.bound.libraries import template_of
+from replikv.store.bound.objects import attributes_of, same, update_in_place
+from replikv.store.bound.secrets import HIDDEN, holds_secret, quotes, texts_of
+from replikv.store.bound.templates import Version
 
-__all__ = ["LAST_VALID_PREFIX", "Binding", "EffectiveValues", "Values"]
+__all__ = ["Binding", "BoundField", "Values"]
 
 Values: TypeAlias = Mapping[str, bytes | None]
 """Maps each key to its encoded value, or to None if the key is absent."""
-
-LAST_VALID_PREFIX: Final = "_replikv/last-right/"
-"""The key prefix for saved copies. While a key holds an invalid value, a copy of its last valid value is kept under
-this prefix (see ``copies.py``)."""
-
-VERSIONS_MAX: Final = 32
-"""The number of recent versions of a key that are searched for its last valid value."""
 
 REASON_CHARACTERS_MAX: Final = 300
 
@@ -40,13 +31,24 @@ FORMER_SECRETS_MAX: Final = 64
 """How many replaced secrets are remembered for redaction. A connection pool may still be using an old password."""
 
 
+class BoundField(NamedTuple):
+    """A field of a bound object, or of an object nested in it."""
+
+    path: tuple[str, ...]
+    field: Field
+    initial: Any
+    """The field's value at ``bind``."""
+    is_nested: bool
+    """Whether the field holds an object whose own fields have keys, too."""
+
+
 class Binding:
     """A settings object bound to a key prefix.
 
-    The constructor raises ConfigurationError if the object or the prefix is invalid.
+    The constructor raises ConfigurationError if an argument is invalid, or if the object cannot be kept correct.
     """
 
-    def __init__(self, prefix: str, settings: object) -> None:
+    def __init__(self, prefix: str, settings: object, fields: Iterable[str] | None = None) -> None:
         if not issubclass(type(prefix), str) or not prefix or prefix[-1].isalnum():
             raise ConfigurationError(f"a prefix must end with a separator, like 'settings/', not {prefix!r:.100}")
         self.name = type(settings).__name__
@@ -58,45 +60,85 @@ class Binding:
         self.prefix = str.__str__(prefix)
         self.range = KeyRange(prefix=self.prefix)
         self.settings = settings
-        self.paths: dict[str, tuple[str, ...]] = {}
-        """Maps each key to the attribute path of its field. A nested object precedes its fields."""
+        self.fields: dict[str, BoundField] = {}
+        """Maps the key of every field, live or not, to the field. A nested object precedes its fields."""
         self.secrets: dict[str, object] = {}
         """Maps the key of each secret field to its original value."""
         self.spellings: dict[str, str] = {}
         """Maps alternative spellings of each field's key to the real key. The alternatives are lowercase versions of
         environment variable names."""
-        self._add_fields(type(settings), settings, (), (), hidden=False)
+        self._add_fields(class_of(settings), settings, (), (), hidden=False)
+        self.paths = self.select(fields)
+        """Maps the key of each live field to its attribute path, in the order of ``fields``."""
+        reason = None
         try:
-            self._template = template_of(settings)
+            self._template = template_of(settings, class_of(settings), self._live(()))
         except InvalidValueError as exc:
+            reason = self._without_secrets(exc.reason, {})
+        if reason is not None:  # raised here, so that the original error is not chained to it
             raise ConfigurationError(
-                f"{self.name} cannot be bound, because it rejects this object's current values:"
-                f" {self._without_secrets(exc.reason, {})}"
-            ) from None
-        # The object built from the map's values, and the one that was last copied into the application's object.
-        self._made = self._shown = self._template.original
+                f"{self.name} cannot be bound, because it rejects this object's current values: {reason}"
+            )
+        guard_caches(type(settings))
+        self.first: Version = self._template.first
+        """The version in which no field is set."""
+        # The version built from the map's values, and the one that was last copied into the application's object.
+        self._made: Version = self.first
+        self._shown: Version = self.first
         self._former_secrets: deque[object] = deque(maxlen=FORMER_SECRETS_MAX)
         # The values that tests have overridden, outermost first.
         self._overrides: list[dict[str, Any]] = []
 
     def _add_fields(
-        self, kind: type, settings: object, above: tuple[str, ...], within: tuple[type, ...], *, hidden: bool
+        self, kind: Any, settings: object, above: tuple[str, ...], within: tuple[Any, ...], *, hidden: bool
     ) -> None:
         variables = getattr(self.settings, "model_config", {}).get("env_prefix", "")
         for name, field in fields_of(kind).items():
             path, value = (*above, name), getattr(settings, name, None)
-            key = self.prefix + "/".join(path)
-            self.paths[key] = path
+            key, nested = self.key_of(path), field.nested_class(value)
+            is_nested = nested is not None and (value is not None or nested not in within)
+            self.fields[key] = BoundField(path, field, value, is_nested)
             for spelling in ("__".join(path), variables + "__".join(path), "__".join((*above, field.argument))):
                 self.spellings[(self.prefix + spelling).lower()] = key
-            if hidden or not field.shown or is_secret(field.annotation) or is_secret(type(value)):
+            if hidden or not field.shown or is_secret(field.type_with(value)) or holds_secret(value):
                 self.secrets[key] = value
-            nested = field.nested_class(value)
-            if nested is not None and (value is not None or nested not in within):
+            if is_nested:
                 self._add_fields(nested, value, path, (*within, kind), hidden=hidden or not field.shown)
+                if any(other.startswith(f"{key}/") for other in self.secrets):
+                    self.secrets[key] = value
 
-    def make(self, values: Values, changes: Values) -> Any:
-        """Build a settings object from ``values``, with ``changes`` applied on top.
+    def key_of(self, path: Iterable[str]) -> str:
+        """Return the key for an attribute path."""
+        return self.prefix + "/".join(path)
+
+    def select(self, fields: object) -> dict[str, tuple[str, ...]]:
+        """Return the keys and paths that are live with this ``fields`` argument, or raise ConfigurationError."""
+        if fields is None:
+            return {key: one.path for key, one in self.fields.items()}
+        names = list(fields) if isinstance(fields, Iterable) and not isinstance(fields, str | bytes) else []
+        if not names or not all(isinstance(name, str) for name in names):
+            raise ConfigurationError(f"fields must list one or more field names, like ['debug'], not {fields!r:.100}")
+        chosen = [self.prefix + name.replace(".", "/") for name in names]
+        for name, key in zip(names, chosen, strict=True):
+            if key not in self.fields:
+                known = [".".join(one.path) for one in self.fields.values()]
+                meant = self.spellings.get(key.lower(), key).removeprefix(self.prefix)
+                nearest = difflib.get_close_matches(meant[:100], known, n=1, cutoff=0)
+                hint = f"; the closest match is {nearest[0]!r}" if nearest else ""
+                raise ConfigurationError(f"{self.name} has no field {name!r:.100}{hint}")
+        below = tuple(f"{key}/" for key in chosen)
+        return {key: one.path for key, one in self.fields.items() if f"{key}/".startswith(below)}
+
+    def _live(self, above: tuple[str, ...]) -> Any:
+        if self.key_of(above) in self.paths:
+            return None
+        names = {path[len(above)] for path in self.paths.values() if path[: len(above)] == above}
+        return {name: self._live((*above, name)) for name in names}
+
+    # -- building versions ---------------------------------------------------------------------------------------------
+
+    def make(self, values: Values, changes: Values, previous: Version) -> Version:
+        """Build a version of the object from ``values``, with ``changes`` applied on top.
 
         If validation fails, raises a SchemaError that names one of the changed keys.
         """
@@ -104,10 +146,10 @@ class Binding:
         plain: dict[str, Any] = {}
         try:
             plain = {key: decode_value(data) for key in self.paths if (data := merged.get(key)) is not None}
-            return self._template.make(self._tree(plain)) if plain else self._template.original
+            return self._template.make(self._tree(plain), previous)
         except (Exception, SystemExit) as exc:  # a validator may call sys.exit if it expects to run only at startup
             wrong = InvalidValueError.of(exc)
-            path, reason = wrong.path, self._without_secrets(wrong.reason, plain)
+            path, reason = self._public_part(wrong.path), self._without_secrets(wrong.reason, plain)
         # Find the changed keys that refer to the invalid field, to one of its ancestors, or to one of its descendants.
         keys = [key for key in changes if all(a == b for a, b in zip(self.paths[key], path, strict=False))]
         keys = keys or list(changes)
@@ -116,6 +158,21 @@ class Binding:
             reason = f"{field:.100}: {reason}"
         key = keys[0]
         raise SchemaError(f"{', '.join(keys)}: {reason}", key, field, HIDDEN if key in self.secrets else plain.get(key))
+
+    def is_derived(self, path: tuple[str, ...]) -> bool:
+        """Return whether the class computes a field's initial value from other fields."""
+        return self._template.is_derived(path)
+
+    def unknown_in(self, key: str, value: Any) -> SchemaError | None:
+        """Return an error if a field's value contains a dict key that matches no field, and that is thus ignored."""
+        one = self.fields[key]
+        with contextlib.suppress(RecursionError):
+            for path in unknown_fields(one.field.annotation, value, one.initial)[:1]:
+                if key in self.secrets:
+                    return SchemaError(f"{key}: the value has an entry that is not a field", key, "", HIDDEN)
+                field = ".".join((*one.path, *path))
+                return SchemaError(f"{key}: {field:.100}: there is no such field", key, field, value)
+        return None
 
     def _tree(self, plain: dict[str, Any]) -> dict[str, Any]:
         """Arrange the values in nested dicts.
@@ -137,30 +194,47 @@ class Binding:
             branch[name] = value
         return tree
 
-    def _without_secrets(self, reason: str, plain: dict[str, Any]) -> str:
+    def _public_part(self, path: tuple[str, ...]) -> tuple[str, ...]:
+        """Cut the location of an error off where it enters a secret value, because it consists of that value's keys."""
+        for length in range(len(path), 0, -1):
+            if (key := self.key_of(path[:length])) in self.fields:
+                return path[:length] if key in self.secrets else path
+        return path
+
+    def _without_secrets(self, reason: str, plain: Mapping[str, Any]) -> str:
         """Return the validator's error message, or a generic message if the original contains a secret."""
         secrets = [*self.secrets.values(), *(plain.get(key) for key in self.secrets)]
+        names = {name for one in self.fields.values() for name in (one.path[-1], one.field.argument)}
         with contextlib.suppress(RecursionError):
-            if not any(quotes(reason, text) for text in texts_of(secrets)):
+            texts = {*texts_of(secrets), *(set(texts_of(secrets, keys=True)) - names)}
+            if not any(quotes(reason, text) for text in texts):
                 return reason[:REASON_CHARACTERS_MAX]
         return f"{self.name} rejected the value; the reason is hidden because it may contain a secret"
 
-    def show(self, made: Any) -> None:
-        """Copy the values of a newly built object into the application's settings object."""
+    # -- the application's object --------------------------------------------------------------------------------------
+
+    def show(self, made: Version) -> None:
+        """Copy the values of a version into the application's settings object."""
         self._made = made
         with contextlib.suppress(SchemaError):  # the new values conflict with an override, so they have to wait
             self._update()
 
-    def value_at(self, path: tuple[str, ...]) -> Any:
-        """Return the current value at an attribute path of the application's object, or None if there is none."""
-        return functools.reduce(lambda parent, name: getattr(parent, name, None), path, self.settings)
+    def value_at(self, path: tuple[str, ...], settings: object = None) -> Any:
+        """Return the value at an attribute path of the application's object or of ``settings``, or None."""
+        root = self.settings if settings is None else settings
+        return functools.reduce(lambda parent, name: getattr(parent, name, None), path, root)
 
     def reset(self) -> None:
         """Restore the values that the object had when it was bound."""
-        self.show(self._template.original)
+        self.show(self.first)
 
     def add_override(self, values: dict[str, Any]) -> None:
         """Make these fields ignore the map. Raises SchemaError, in which case nothing is changed."""
+        for name, value in values.items():
+            if (key := self.key_of([name])) not in self.fields:
+                raise SchemaError(f"{name}: {self.name} has no such field", name, name, value)
+            if (error := self.unknown_in(key, value)) is not None:
+                raise SchemaError(str(error).removeprefix(f"{key}: "), name, error.field, error.value)
         self._overrides.append(values)
         try:
             self._update()
@@ -173,109 +247,40 @@ class Binding:
         self._overrides = [each for each in self._overrides if each is not values]
         self.show(self._made)
 
+    def _merged(self, inputs: Mapping[str, Any], values: Mapping[str, Any], above: tuple[str, ...]) -> dict[str, Any]:
+        merged = {**inputs, **values}
+        for name, value in values.items():
+            *_, before = interpretations(inputs.get(name))
+            one = self.fields.get(self.key_of((*above, name)))
+            if one is not None and one.is_nested and isinstance(before, dict) and isinstance(value, dict):
+                merged[name] = self._merged(before, value, one.path)
+        return merged
+
     def _update(self) -> None:
         made = self._made
         for values in self._overrides:
             try:
-                made = template_of(made).make(values)
+                made = self._template.make(self._merged(made.inputs, values, ()), made)
             except InvalidValueError as exc:
-                field = ".".join(exc.path)
-                key = "/".join(exc.path)
+                path = self._public_part(exc.path)
+                field, key = ".".join(path), "/".join(path)
                 reason = self._without_secrets(exc.reason, {self.prefix + name: v for name, v in values.items()})
                 value = HIDDEN if self.prefix + key in self.secrets else values.get(key)
                 raise SchemaError(f"{field or ', '.join(values)}: {reason}", key, field, value) from None
-        if made is not self._shown:
-            before = self._current_secrets()
-            update_in_place(self.settings, made, self._shown)
-            self._shown = made
-            for old, new in zip(before, self._current_secrets(), strict=True):
-                with contextlib.suppress(Exception):  # comparisons run the application's code
-                    if old is not new and old != new:
-                        self._former_secrets.append(old)
+        if made is self._shown:
+            return
+        # Leave the other attributes alone, because the application may have assigned to them.
+        shown, secrets = attributes_of(self._shown.settings), self._current_secrets()
+        names = {name for name, value in attributes_of(made.settings).items() if value is not shown.get(name, MISSING)}
+        old, new = self._shown.inputs, made.inputs
+        names |= {name for name in {*old, *new} if not same(old.get(name, MISSING), new.get(name, MISSING))}
+        update_in_place(self.settings, made.settings, names)
+        self._shown = made
+        self._former_secrets.extend(a for a, b in zip(secrets, self._current_secrets(), strict=True) if not same(a, b))
 
     def _current_secrets(self) -> list[object]:
-        return [self.value_at(self.paths[key]) for key in self.secrets]
+        return [self.value_at(self.fields[key].path) for key in self.secrets]
 
     def known_secrets(self) -> list[object]:
         """Return the original, recent and current values of the secret fields. Thread-safe."""
         return [*self.secrets.values(), *self._current_secrets(), *self._former_secrets.copy()]
-
-
-class EffectiveValues:
-    """The values that are in effect for a binding, according to one replica.
-
-    Normally these are the stored values. If the settings class rejects them, the retained changes are replayed in
-    order, and each change that the class accepts takes effect. A process that starts later therefore arrives at the
-    same values as the processes that saw the changes happen.
-    """
-
-    def __init__(self, binding: Binding) -> None:
-        self.binding = binding
-        self._stored: Values = {}
-        self._used: Values = {}
-        self.made = binding.make({}, {})
-        """A settings object that holds the effective values."""
-        self.refused: dict[str, str] = {}
-        """The keys whose latest write or deletion did not take effect, each mapped to the reason."""
-
-    def read(self, keyspace: Keyspace) -> None:
-        """Load the replica's values, skipping any that are invalid."""
-        self._stored = {key: keyspace.get_value(key) for key in self.binding.paths}
-        if self._apply(self._stored) is not None:
-            wanted: Values = {}
-            for changes in [*self._history(keyspace), self._stored]:
-                wanted = {**wanted, **changes}
-                self._apply_valid(wanted)
-                self._apply_valid(changes)
-                for key, data in wanted.items():
-                    self._apply({key: data})
-        errors = {key: self._apply({key: data}) for key, data in self._differences(self._stored).items()}
-        self.refused = {key: str(error) for key, error in errors.items() if error is not None}
-
-    def used(self, key: str) -> bytes | None:
-        """Return the value in effect for the key, or None if the field is not using a value from the replicated map."""
-        return self._used.get(key)
-
-    def check(self, changes: Values) -> None:
-        """Raise SchemaError unless these changes would take effect."""
-        if self.refused:
-            with contextlib.suppress(SchemaError):  # previously rejected values may be valid after these changes
-                self.binding.make(self._stored, changes)
-                return
-        self.binding.make(self._used, changes)
-
-    def _differences(self, values: Values) -> dict[str, bytes | None]:
-        return {key: data for key, data in values.items() if data != self._used.get(key)}
-
-    def _apply(self, values: Values) -> SchemaError | None:
-        """Apply all the values together, or apply none and return the validation error."""
-        if differences := self._differences(values):
-            try:
-                self.made = self.binding.make(self._used, differences)
-            except SchemaError as exc:
-                return exc
-            self._used = {**self._used, **differences}
-        return None
-
-    def _apply_valid(self, values: Values) -> None:
-        """Apply the values together, leaving out those that the class reports as invalid."""
-        differences = self._differences(values)
-        while (error := self._apply(differences)) is not None and error.field:
-            del differences[error.key]
-
-    def _history(self, keyspace: Keyspace) -> list[Values]:
-        """Return the changes in the key history that are newer than the values now in effect, grouped by revision.
-
-        If a key's history does not go back far enough, the saved copy of its last valid value is used as well.
-        """
-        revisions: dict[int, dict[str, bytes | None]] = {}
-        for key in self.binding.paths:
-            for record in keyspace.versions(key, VERSIONS_MAX):
-                data, _, revision, _, _ = unpack_record(record)
-                if key in self._used and data == self._used[key]:
-                    break
-                revisions.setdefault(revision, {})[key] = data
-            else:
-                if (copy := keyspace.get_value(LAST_VALID_PREFIX + key)) is not None:
-                    revisions.setdefault(0, {})[key] = copy
-        return [revisions[revision] for revision in sorted(revisions)]

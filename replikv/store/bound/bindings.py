@@ -11,14 +11,21 @@ import contextlib
 import difflib
 import itertools
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from functools import partial
 from typing import Final
 
 from replikv.errors import ClusterClosedError, ConfigurationError, SchemaError
+from replikv.machine.commands import Operation
 from replikv.machine.keyspace import Keyspace
+from replikv.machine.values import decode_value
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import LoopThread
-from replikv.store.bound.binding import LAST_VALID_PREFIX, Binding, EffectiveValues, Values
+from replikv.store.bound.attribution import current_attribution
+from replikv.store.bound.binding import Binding, Values
 from replikv.store.bound.copies import LastValidCopies
+from replikv.store.bound.effective import LAST_VALID_PREFIX, EffectiveValues
+from replikv.store.bound.history import setting_of
+from replikv.store.bound.recorder import Recorder
 from replikv.store.bound.secrets import redact
 from replikv.store.bound.writes import writes_of
 from replikv.store.replicator import Propose, Replicator
@@ -35,6 +42,9 @@ gateway stores them under its own prefix."""
 GATEWAY_TEXTS: Final = RESERVED + "json/"
 """The prefix under which the etcd gateway may store a second copy of a key's value (see ``etcd/values.py``)."""
 
+_DELETING_RANGES: Final = frozenset(map(int, (Operation.DELETE_PREFIX, Operation.TRANSACT, Operation.REVOKE)))
+"""The operations that can change a setting without naming its prefix."""
+
 
 class Bindings:
     """The settings objects bound to a Cluster.
@@ -45,7 +55,7 @@ class Bindings:
 
     def __init__(self, of: Bindings | None = None) -> None:
         self._all: list[Binding] = [] if of is None else of._all
-        self._changes_objects = of is None
+        self._owner = of
         self._effective_values: dict[Binding, EffectiveValues] = {}
         self._log = get_logger("settings")
         self._problems: dict[Binding, list[str]] = {} if of is None else of._problems
@@ -53,6 +63,9 @@ class Bindings:
         self._replicator: Replicator | None = None
         self._thread: LoopThread | None = None
         self._copies: LastValidCopies
+        self.recorder: Recorder
+        # The number of bindings that the recorder has seen.
+        self._recorded = 0
         # The keyspace and revision from which the effective values were read.
         self._keyspace: Keyspace | None = None
         self._revision = 0
@@ -63,15 +76,17 @@ class Bindings:
     def __len__(self) -> int:
         return len(self._all)
 
-    def add(self, prefix: str, settings: object, fields: Iterable[str] | None = None) -> None:  # noqa: ARG002
+    def add(self, prefix: str, settings: object, fields: Iterable[str] | None = None) -> None:
         """Implement :meth:`Cluster.bind`."""
         bound = next((each for each in self._all if each.settings is settings), None)
         if bound is None:
-            self._all.append(Binding(prefix, settings))
+            self._all.append(Binding(prefix, settings, fields))
         elif bound.prefix != prefix:
             raise ConfigurationError(f"this object is already bound to {bound.prefix!r}: bind another {bound.name}")
+        elif bound.paths != bound.select(fields):
+            raise ConfigurationError("this object is already bound with other fields: list all of them in one call")
         # If the cluster is closed or the process has forked, the object is populated when the cluster next starts.
-        self.call_in_loop(self._read)
+        self.call_in_loop(self._follow)
 
     def call_in_loop(self, function: Callable[[], object]) -> bool:
         """Call a function in the thread that updates the objects. If there is none, only return False."""
@@ -97,10 +112,10 @@ class Bindings:
         """
         self._copies = LastValidCopies(replicator, self._effective_values.values())
         self._thread, self._replicator, self._keyspace = LoopThread(), replicator, None
-        if self._changes_objects:
-            replicator.add_listener(self._read)
-            self._read()
-        bindings, propose = self._all, replicator.propose
+        self.recorder = recorder = Recorder(replicator, self.hides)
+        replicator.add_listener(self._follow)
+        self._follow()
+        bindings, propose, origin = self._all, replicator.propose, current_attribution.get
 
         def checked(kind: int, payload: bytes, deadline: float | None = None) -> Awaitable[bytes]:
             if bindings and self.may_concern(payload):
@@ -109,7 +124,9 @@ class Bindings:
                 fields = [key for each in bindings for key in each.paths]
                 for writes in writes_of(payload, replicator.replica.keyspace, fields):
                     self.check(writes)
-            return propose(kind, payload, deadline)
+            elif origin() is None and not (bindings and payload[0] in _DELETING_RANGES):
+                return propose(kind, payload, deadline)
+            return recorder.attribute(partial(propose, kind, payload, deadline), payload, origin())
 
         return checked
 
@@ -117,10 +134,10 @@ class Bindings:
         """Return whether the command's bytes contain any bound prefix. This is cheaper than decoding the command."""
         return bool(self._all) and any(binding.prefix.encode() in payload for binding in self._all)
 
-    def check(self, writes: Values) -> None:
+    def check(self, writes: Values, *, deletions: bool = False) -> None:
         """Raise SchemaError if any of the values would not take effect.
 
-        A write that consists only of deletions is always allowed.
+        A write that consists only of deletions is always allowed, unless ``deletions`` asks to check those, too.
         """
         self._read()
         for key, data in writes.items():
@@ -128,15 +145,18 @@ class Bindings:
                 raise SchemaError(reason, key, "", None)
         for binding, effective in self._effective_values.items():
             changes = {key: data for key, data in writes.items() if key in binding.paths}
-            if any(changes.values()):
+            if any(changes.values()) or (changes and deletions):
                 effective.check(changes)
 
     def hides(self, key: str) -> bool:
         """Return whether a key's value is a secret that must not be displayed."""
-        return any(
-            key.replace(GATEWAY_TEXTS, "", 1).removeprefix(LAST_VALID_PREFIX) in binding.secrets
-            for binding in self._all
-        )
+        key = setting_of(key) or key.replace(GATEWAY_TEXTS, "", 1).removeprefix(LAST_VALID_PREFIX)
+        return any(key in binding.secrets for binding in self._all)
+
+    def effective_values(self) -> list[EffectiveValues]:
+        """Return the values that are in effect for each binding, according to this replica."""
+        self._read()
+        return list(self._effective_values.values())
 
     def redact(self, text: str) -> str:
         """Return the text with the value of each secret field replaced by a placeholder. This method is thread-safe."""
@@ -153,6 +173,15 @@ class Bindings:
         """Return a message for each key whose value did not take effect. This method is thread-safe."""
         return [problem for problems in list(self._problems.values()) for problem in problems]
 
+    def _follow(self) -> None:
+        """Update the objects, and notice the changes that need a record."""
+        if self._all or self.recorder.has_authors:
+            if self._owner is None:
+                self._read()
+            bindings = list(self._all)
+            self.recorder.observe(((one.range, one.paths) for one in bindings), is_new=len(bindings) > self._recorded)
+            self._recorded = len(bindings)
+
     def _read(self) -> None:
         """Reload each binding whose keys have changed."""
         if not self._all or self._replicator is None:
@@ -165,8 +194,10 @@ class Bindings:
                 if binding not in self._effective_values:
                     self._effective_values[binding] = EffectiveValues(binding)
                 effective = self._effective_values[binding]
+                if self._owner is not None and binding in self._owner._effective_values:
+                    effective.resume_from(self._owner._effective_values[binding])
                 effective.read(keyspace)
-                if self._changes_objects:
+                if self._owner is None:
                     binding.show(effective.made)
                     self._report(binding, list(self._problems_of(effective, keyspace)))
                     self._copies.update()
@@ -182,15 +213,20 @@ class Bindings:
             what = "The stored value" if key in keyspace else "The deletion"
             stays = "the last valid value" if effective.used(key) else "this process's initial value"
             yield f"{reason}. {what} is not in effect, and {stays} is kept: put a valid value"
+        for key in effective.binding.paths:
+            if (data := effective.used(key)) and (error := effective.binding.unknown_in(key, decode_value(data))):
+                yield f"{error}. It is ignored, and the rest of the value is in effect: put the value without it"
         keys = keyspace.first_keys(effective.binding.range, sum(len(each.paths) for each in self._all) + UNKNOWN_MAX)
         yield from itertools.islice(filter(None, map(self._unknown, keys)), UNKNOWN_MAX)
 
     def _unknown(self, key: str) -> str | None:
-        """Return an error message if the key is under a bound prefix but matches no field, or None otherwise."""
+        """Return an error message if the key is under a bound prefix but matches no live field, or None."""
         bindings = [binding for binding in self._all if key.startswith(binding.prefix)]
         if not bindings or RESERVED in key or any(key in binding.paths for binding in bindings):
             return None
         binding = max(bindings, key=lambda each: len(each.prefix))
+        if binding.spellings.get(key.lower(), key) in binding.fields.keys() - binding.paths.keys():
+            return f"{key}: this field of {binding.name} is not live; to change it at run time, add it to bind's fields"
         names = [each.removeprefix(binding.prefix) for each in binding.paths]
         name = binding.spellings.get(key.lower(), key).removeprefix(binding.prefix)
         nearest = difflib.get_close_matches(name[:100], names, n=1, cutoff=0)

@@ -18,9 +18,10 @@ import typing
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from replikv.store.bound.fields import InvalidValueError, alternatives, fields_of, library_of
+from replikv.store.bound.annotations import alternatives
+from replikv.store.bound.fields import InvalidValueError, class_of, fields_of, hints_of, library_of
 
-__all__ = ["convert", "first_accepted", "interpretations"]
+__all__ = ["convert", "first_accepted", "interpretations", "unknown_fields"]
 
 _TRUTH: Final = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
 
@@ -29,6 +30,8 @@ _COLLECTIONS: Final[dict[Any, type]] = {
     **dict.fromkeys((collections.abc.Sequence, collections.abc.MutableSequence, collections.abc.Collection), list),
     collections.abc.Set: frozenset,
 }
+
+_MAPPINGS: Final = (dict, collections.abc.Mapping, collections.abc.MutableMapping)
 
 
 def interpretations(value: Any) -> Iterator[Any]:
@@ -66,6 +69,8 @@ def convert(annotation: Any, value: Any) -> Any:
     members = alternatives(annotation)
     if type(value) in members:
         return value
+    if len(members) > 1:  # conversion ignores unknown fields, so try the members that know all of them first
+        members.sort(key=lambda member: len(unknown_fields(member, value)))
     refusals = []
     for member in members:
         try:
@@ -79,6 +84,10 @@ def _convert(annotation: Any, value: Any) -> Any:
     kind, arguments = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
     if kind is Any or kind is object:
         return value
+    if isinstance(kind, typing.TypeVar):
+        return convert(typing.Union[kind.__constraints__ or (kind.__bound__ or Any,)], value)  # noqa: UP007
+    if isinstance(kind, str | typing.ForwardRef):
+        raise InvalidValueError("the annotation cannot be resolved; define its types at module level")
     if kind is typing.Literal:
         return _choose(arguments, value)
     if isinstance(kind, enum.EnumType):
@@ -90,11 +99,11 @@ def _convert(annotation: Any, value: Any) -> Any:
             raise InvalidValueError(f"expected {len(arguments)} items")
         return _COLLECTIONS[kind](map(convert, arguments, value))
     if isinstance(value, dict):
-        if kind in (dict, collections.abc.Mapping, collections.abc.MutableMapping):
+        if kind in _MAPPINGS:
             of_keys, of_values = arguments or (Any, Any)
             return {convert(of_keys, key): convert(of_values, item) for key, item in value.items()}
         if library_of(kind) or typing.is_typeddict(kind):
-            return _record(kind, value)
+            return _record(annotation, value)
     elif kind not in _COLLECTIONS and not library_of(kind):
         with contextlib.suppress(ValueError, TypeError, LookupError, ArithmeticError):
             return _atom(kind, value)
@@ -136,15 +145,60 @@ def _record(kind: Any, values: dict[str, Any]) -> Any:
     if library:
         annotations = {field.argument: field.annotation for field in fields_of(kind).values()}
     else:
-        annotations = typing.get_type_hints(kind)
+        annotations = _typed_dict_hints(kind)
         if missing := kind.__required_keys__ - values.keys():
             raise InvalidValueError("is missing", min(missing))
     converted = {}
     for name, value in values.items():
-        if name not in annotations:
-            raise InvalidValueError(f"{kind.__name__} has no such field", str(name))
         try:
-            converted[name] = convert(annotations[name], value)
+            if name in annotations:
+                converted[name] = convert(annotations[name], value)
         except InvalidValueError as exc:
             raise InvalidValueError.of(exc, name) from None
     return kind(**converted)
+
+
+def _typed_dict_hints(kind: Any) -> dict[str, Any]:
+    return {
+        name: typing.get_args(hint)[0] if typing.get_origin(hint) in (typing.Required, typing.NotRequired) else hint
+        for name, hint in hints_of(kind).items()
+    }
+
+
+def unknown_fields(annotation: Any, value: Any, current: object = None) -> list[tuple[str, ...]]:
+    """Return the paths of the dict keys in a value that match no field, and that conversion therefore ignores.
+
+    ``current`` is the object that the value changes, if any. Where there is none, pydantic and msgspec apply their own
+    rules for unknown fields. In a union, the member that fits best counts.
+    """
+    *_, value = interpretations(value)
+    if not isinstance(value, dict | list):
+        return []
+    members = alternatives(annotation) + ([class_of(current)] if library_of(type(current)) else [])
+    fits = [_unknown_in(member, value, current) for member in members]
+    return min((each for each in fits if each is not None), key=len, default=[])
+
+
+def _unknown_in(member: Any, value: Any, current: object) -> list[tuple[str, ...]] | None:
+    """Implement :func:`unknown_fields` for a type that is not a union. Return None if it cannot hold the value."""
+    kind, arguments = typing.get_origin(member) or member, typing.get_args(member)
+    if isinstance(value, list):
+        if kind not in _COLLECTIONS:
+            return None
+        types_of_items = arguments if kind is tuple and Ellipsis not in arguments else arguments[:1] * len(value)
+        return [path for each, item in zip(types_of_items, value, strict=False) for path in unknown_fields(each, item)]
+    if kind in _MAPPINGS:
+        return [path for item in value.values() for each in arguments[1:] for path in unknown_fields(each, item)]
+    if typing.is_typeddict(kind):
+        known = _typed_dict_hints(member)
+    elif not library_of(kind):
+        return None
+    elif library_of(kind) in ("pydantic", "msgspec") and not library_of(type(current)):
+        return []
+    else:
+        known = {key: one.annotation for name, one in fields_of(member).items() for key in (name, one.argument)}
+    found: list[tuple[str, ...]] = []
+    for name, item in value.items():
+        inner = unknown_fields(known[name], item, getattr(current, name, None)) if name in known else [()]
+        found += [(str(name), *path) for path in inner]
+    return found

@@ -14,7 +14,7 @@ from replikv.errors import OutcomeUnknownError, ReplikvError, UnavailableError
 from replikv.machine.envelope import CommandKind
 from replikv.machine.record import mod_revision_of
 from replikv.machine.txn import Comparison, Delete, Put, RawTxn, Relation, Target, encode_transact
-from replikv.store.bound.binding import LAST_VALID_PREFIX, EffectiveValues
+from replikv.store.bound.effective import LAST_VALID_PREFIX, EffectiveValues
 from replikv.store.replicator import Replicator
 
 __all__ = ["LastValidCopies"]

@@ -6,14 +6,17 @@ import contextlib
 import dataclasses
 import functools
 import importlib
-import types
+import inspect
 import typing
-from typing import Any, Literal, NamedTuple
+from collections.abc import Iterator
+from typing import Any, Final, Literal, NamedTuple
 
-from replikv.errors import ConfigurationError
-from replikv.store.typed.schema import resolved
+from replikv.store.bound.annotations import alternatives, evaluated, is_unresolved, substituted, type_arguments
 
-__all__ = ["Field", "InvalidValueError", "alternatives", "fields_of", "is_secret", "library_of"]
+__all__ = ["MISSING", "Field", "InvalidValueError", "class_of", "fields_of", "hints_of", "is_secret", "library_of"]
+
+MISSING: Final[Any] = object()
+"""Stands for a value that does not exist or is not known."""
 
 
 class InvalidValueError(Exception):
@@ -54,24 +57,50 @@ _LIMITS = {
 
 
 class Field(NamedTuple):
-    """A settable field of a settings class."""
+    """A field of a settings class."""
 
     annotation: Any
     argument: str
     """The field's parameter name in ``__init__``."""
     shown: bool = True
     """False if the class omits the field from its ``repr``."""
+    default: Any = MISSING
+    """The default value. It is MISSING if there is none, or if only the application's own factory can produce it."""
+    declaration: Any = None
+    """The library's own description of the field."""
+    settable: bool = True
+    """False if the field is not a parameter of ``__init__``."""
 
-    def nested_class(self, value: object) -> type | None:
+    def nested_class(self, value: object) -> Any:
         """Return the class of the nested settings in this field, or None. ``value`` is the field's current value."""
-        if library_of(type(value)):
-            return type(value)
         classes = [each for each in alternatives(self.annotation) if library_of(each)]
+        if library_of(type(value)):
+            return next((each for each in classes if typing.get_origin(each) is type(value)), class_of(value))
         return classes[0] if len(classes) == 1 else None
+
+    def type_with(self, value: object) -> Any:
+        """Return the field's type. If the class does not say, it is that of ``value``, provided that is plain data."""
+        is_untyped = getattr(self.declaration, "type", MISSING) is None  # attrs does not require annotations
+        if is_untyped and type(value) is int:
+            return int | float
+        if is_untyped and type(value) in _PLAIN:
+            return type(value)
+        if isinstance(self.annotation, typing.TypeVar) and value is not None:
+            return type(value)
+        return self.annotation
+
+
+_PLAIN: Final = (bool, int, float, str, list, tuple, set, dict)
+
+
+def class_of(settings: object) -> Any:
+    """Return an object's class, with its type arguments if it is generic and they are known."""
+    return getattr(settings, "__orig_class__", type(settings))
 
 
 def library_of(kind: object) -> Literal["pydantic", "msgspec", "attrs", "dataclasses"] | None:
     """Return the name of the library that a class was built with, or None if ``kind`` is not a supported class."""
+    kind = typing.get_origin(kind) or kind
     if not isinstance(kind, type) or type in kind.__mro__:
         return None
     if hasattr(kind, "__pydantic_root_model__"):
@@ -83,67 +112,88 @@ def library_of(kind: object) -> Literal["pydantic", "msgspec", "attrs", "datacla
     return "dataclasses" if dataclasses.is_dataclass(kind) else None
 
 
-@functools.lru_cache(256)
-def fields_of(kind: Any) -> dict[str, Field]:
-    """Return a class's fields by name. Raise ConfigurationError if its annotations cannot be resolved."""
-    library = library_of(kind)
-    if library == "pydantic":
-        return {name: Field(one.annotation, _alias(name, one), one.repr) for name, one in kind.model_fields.items()}
-    try:
-        if library == "msgspec":
-            fields = importlib.import_module("msgspec.structs").fields(kind)
-            return {one.name: Field(one.type, one.encode_name) for one in fields}
-        hints = typing.get_type_hints(kind, include_extras=True)
-    except NameError as exc:
-        raise ConfigurationError(
-            f"the annotations of {kind.__qualname__} cannot be read: {exc}; define their types at module level"
-        ) from exc
-    if library == "attrs":
-        return {
-            one.name: Field(hints.get(one.name, one.type or Any), one.alias, one.repr is not False)
-            for one in kind.__attrs_attrs__
-            if one.init
-        }
-    aliases = {name: _alias(name, one) for name, one in getattr(kind, "__pydantic_fields__", {}).items()}
+def hints_of(kind: Any) -> dict[str, Any]:
+    """Return the annotations of a class and its bases. Those that cannot be resolved are left as they are."""
+    origin, arguments = typing.get_origin(kind) or kind, type_arguments(kind)
     return {
-        one.name: Field(hints[one.name], aliases.get(one.name, one.name), one.repr)
-        for one in dataclasses.fields(kind)
-        if one.init
+        name: substituted(evaluated(annotation, base), arguments.get(base, {}))
+        for base in reversed(origin.__mro__)
+        for name, annotation in inspect.get_annotations(base).items()
     }
 
 
-def _alias(name: str, field: Any) -> str:
-    choices = getattr(field.validation_alias, "choices", [field.validation_alias])
-    return next((choice for choice in choices if isinstance(choice, str)), name)
+@functools.lru_cache(256)
+def fields_of(kind: Any, *, settable_only: bool = True) -> dict[str, Field]:
+    """Return a class's fields by name."""
+    return {name: field for name, field in _fields(kind) if field.settable or not settable_only}
 
 
-def alternatives(annotation: Any) -> list[Any]:
-    """Return the members of a union, or the type itself, with ``Annotated`` and similar wrappers removed."""
-    annotation, _ = resolved(annotation)
-    if typing.get_origin(annotation) in (typing.Union, types.UnionType):
-        return [each for member in typing.get_args(annotation) for each in alternatives(member)]
-    return [types.NoneType if annotation is None else annotation]
+def _fields(kind: Any) -> Iterator[tuple[str, Field]]:
+    library, origin = library_of(kind), typing.get_origin(kind) or kind
+    if library == "pydantic":
+        with contextlib.suppress(Exception):  # pydantic resolves forward references only when a model is first used
+            origin.model_rebuild(raise_errors=False)
+        for name, one in origin.model_fields.items():
+            yield name, _pydantic_field(name, one, evaluated(one.annotation, origin))
+        return
+    hints = hints_of(kind)
+    if library == "msgspec":
+        nothing, names = importlib.import_module("msgspec").NODEFAULT, origin.__struct_fields__
+        defaults = dict(zip(reversed(names), reversed(origin.__struct_defaults__), strict=False))
+        for name, argument in zip(names, origin.__struct_encode_fields__, strict=True):
+            yield name, Field(hints[name], argument, default=_default(defaults.get(name, nothing), nothing))
+    elif library == "attrs":
+        nothing = importlib.import_module("attr").NOTHING
+        for one in origin.__attrs_attrs__:
+            annotation, default = hints.get(one.name, one.type or Any), _default(one.default, nothing)
+            yield one.name, Field(annotation, one.alias, one.repr is not False, default, one, one.init)
+    else:
+        for one in dataclasses.fields(origin):
+            default = _default(one.default, dataclasses.MISSING, one.default_factory)
+            field = Field(hints[one.name], one.name, one.repr, default, one)
+            if (info := getattr(origin, "__pydantic_fields__", {}).get(one.name)) is not None:
+                field = _pydantic_field(one.name, info, substituted(info.annotation, type_arguments(kind)[origin]))
+            yield one.name, field._replace(shown=one.repr and field.shown, settable=one.init)
+
+
+def _pydantic_field(name: str, info: Any, annotation: Any) -> Field:
+    choices = getattr(info.validation_alias, "choices", [info.validation_alias])
+    argument = next((choice for choice in choices if isinstance(choice, str)), name)
+    nothing = importlib.import_module("pydantic_core").PydanticUndefined
+    return Field(annotation, argument, info.repr, _default(info.default, nothing, info.default_factory), info)
+
+
+def _default(value: Any, nothing: object, factory: Any = None) -> Any:
+    if type(value).__module__.startswith(("attr.", "msgspec")) and hasattr(value, "factory"):
+        value, factory = nothing, value.factory
+    if value is not nothing:
+        return value
+    return factory() if factory in (list, dict, set) else MISSING  # any other factory may have side effects
 
 
 def is_secret(annotation: Any, within: tuple[Any, ...] = ()) -> bool:
-    """Return whether a value of this type is or may contain a secret. ``within`` lists the enclosing types."""
+    """Return whether a value of this type may contain a secret, as it may if the type cannot be resolved.
+
+    ``within`` lists the enclosing types.
+    """
     if annotation in within:
         return False
     within = (*within, annotation)
     for each in alternatives(annotation):
         kind = typing.get_origin(each) or each
+        if is_unresolved(each):
+            return True
         if any(base.__name__ in ("Secret", "SecretStr", "SecretBytes") for base in getattr(kind, "__mro__", ())):
             return True
-        parts = list(typing.get_args(each))
+        parts = [] if kind is Literal else list(typing.get_args(each))
         if library_of(kind):
-            if not all(field.shown for field in fields_of(kind).values()):
+            if not all(field.shown for field in fields_of(each).values()):
                 return True
-            parts += [field.annotation for field in fields_of(kind).values()]
+            parts += [field.annotation for field in fields_of(each).values()]
         elif getattr(kind, "__pydantic_root_model__", False):
-            parts.append(kind.model_fields["root"].annotation)
+            parts.append(evaluated(kind.model_fields["root"].annotation, kind))
         elif hasattr(kind, "__required_keys__") or hasattr(kind, "_fields"):  # a TypedDict or a NamedTuple
-            with contextlib.suppress(NameError):
-                parts += typing.get_type_hints(kind).values()
+            parts += hints_of(each).values()
         if any(is_secret(part, within) for part in parts):
             return True
     return False

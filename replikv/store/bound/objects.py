@@ -1,4 +1,4 @@
-"""Updates an object in place, even if it is frozen."""
+"""Reads, copies and updates the attributes of an object, even if it is frozen."""
 
 from __future__ import annotations
 
@@ -7,66 +7,130 @@ import copy
 import functools
 import operator
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar, cast
 
-__all__ = ["clone", "set_field", "update_in_place"]
+from replikv.store.bound.caches import UPDATES, cached_names
+from replikv.store.bound.fields import library_of
+
+__all__ = ["FIELDS_SET", "attributes_of", "clone", "copied", "lacks", "same", "set_attribute", "update_in_place"]
 
 T = TypeVar("T")
+
+FIELDS_SET: Final = "__pydantic_fields_set__"
+_PRIVATE: Final = "__pydantic_private__"
+
+COPY_DEPTH_MAX: Final = 8
+
+
+def attributes_of(settings: Any) -> dict[str, Any]:
+    """Return an object's attributes, wherever it keeps them, except for cached properties."""
+    found = dict(getattr(settings, "__dict__", ()))
+    for name, slot in _slots(settings.__class__).items():
+        with contextlib.suppress(AttributeError):
+            found[name] = slot.__get__(settings)
+    found |= found.pop(_PRIVATE, None) or {}
+    for name in cached_names(settings.__class__):
+        found.pop(name, None)
+    return found
+
+
+def set_attribute(settings: object, name: str, value: object) -> None:
+    """Set an attribute directly, bypassing the class's ``__setattr__`` and validators."""
+    _setter(settings, getattr(settings, "__dict__", {}), name, value)()
+
+
+def _setter(settings: Any, namespace: dict[str, Any], name: str, value: object) -> Callable[[], object]:
+    if (slot := _slots(settings.__class__).get(name)) is not None:
+        return partial(slot.__set__, settings, value)
+    if name not in namespace and name.startswith("_") and (private := getattr(settings, _PRIVATE, None)) is not None:
+        namespace = private
+    return partial(namespace.__setitem__, name, value)
 
 
 def clone(settings: T) -> T:
     """Return a shallow copy without the values of cached properties."""
-    made = copy.copy(settings)
-    for name in _cached(made):
-        del vars(made)[name]
+    made: Any = copy.copy(settings)
+    for name in cached_names(made.__class__):
+        with contextlib.suppress(AttributeError):
+            object.__delattr__(made, name)
+    return cast("T", made)
+
+
+def copied(value: Any, depth: int = COPY_DEPTH_MAX) -> Any:
+    """Copy the containers and settings objects in a value, which a validator may mutate, and share everything else."""
+    if depth and type(value) is list:
+        return [copied(item, depth - 1) for item in value]
+    if depth and type(value) is dict:
+        return {key: copied(item, depth - 1) for key, item in value.items()}
+    if type(value) is set:
+        return value.copy()
+    if not depth or not library_of(type(value)):
+        return value
+    made = clone(value)
+    for name, item in attributes_of(made).items():
+        set_attribute(made, name, copied(item, depth - 1))
     return made
 
 
-def set_field(settings: object, name: str, value: object) -> None:
-    """Set an attribute directly, bypassing the class's ``__setattr__`` and validators."""
-    slot = getattr(type(settings), name, None)
-    if isinstance(slot, types.MemberDescriptorType):
-        slot.__set__(settings, value)
-    else:
-        vars(settings)[name] = value
+def same(one: Any, other: Any) -> bool:
+    """Return whether two values are interchangeable, which 1 and True, or 1.0 and 1.00, are not. Never raises."""
+    if one is other:
+        return True
+    with contextlib.suppress(Exception):  # comparisons run the application's code
+        if type(one) is not type(other):
+            return False
+        if type(one) is dict:
+            return same(list(one.items()), list(other.items()))
+        if type(one) in (list, tuple):
+            return len(one) == len(other) and all(map(same, one, other))
+        if library_of(type(one)):
+            left, right = attributes_of(one), attributes_of(other)
+            return left.keys() == right.keys() and all(same(left[n], right[n]) for n in left if n != FIELDS_SET)
+        return bool(one == other) and (
+            isinstance(one, set | frozenset) or str(one) == str(other) or lacks(one, "__repr__")
+        )
+    return False
 
 
-def update_in_place(settings: Any, new: Any, previous: Any) -> None:
-    """Copy the attributes of ``new`` into ``settings``, atomically with respect to other threads.
+def lacks(value: object, method: str) -> bool:
+    """Return whether a value's class has only ``object``'s implementation of a special method."""
+    return getattr(type(value), method) is getattr(object, method)
 
-    ``previous`` is the object that the current attributes of ``settings`` were copied from.
+
+def update_in_place(settings: Any, new: Any, names: Collection[str] | None = None) -> None:
+    """Copy the named attributes of ``new`` (by default, all) into ``settings``, and clear its cached properties.
+
+    The update is atomic with respect to other threads. It replaces the object's ``__dict__`` instead of modifying it,
+    because another thread may be iterating over it or be about to store a cached value in it.
     """
-    steps: list[Callable[[], object]] = []
+    steps: list[Callable[[], object]] = [partial(UPDATES.__setitem__, 0, object())]
+    namespace = dict(getattr(settings, "__dict__", ()))
     if hasattr(settings, "__dict__"):
-        steps += [partial(vars(settings).pop, name, None) for name in _cached(settings)]
-        steps.append(partial(vars(settings).update, vars(new)))
-    present, slots = _slots(settings), _slots(new)
-    steps += [partial(slot.__delete__, settings) for slot in present.keys() - slots.keys()]  # cached by attrs
-    for slot, value in slots.items():
-        if slot.__name__ == "__pydantic_private__" and value is not None:
-            # Copy only the private attributes that the class recomputed. The application may have set the others.
-            before = previous.__pydantic_private__
-            steps.append(partial(present[slot].update, {k: v for k, v in value.items() if v is not before.get(k)}))
-        else:
-            steps.append(partial(slot.__set__, settings, value))
+        steps.append(partial(namespace.update, vars(settings)))
+        steps.append(partial(object.__setattr__, settings, "__dict__", namespace))
+    for name in cached_names(settings.__class__):
+        if (slot := _slots(settings.__class__).get(name)) is None:
+            steps.append(partial(namespace.pop, name, None))
+        else:  # it is set first, because deleting an empty slot fails
+            steps += [partial(slot.__set__, settings, None), partial(slot.__delete__, settings)]
+    steps += [
+        _setter(settings, namespace, name, value)
+        for name, value in attributes_of(new).items()
+        if names is None or name in names
+    ]
+    replaced = attributes_of(settings)  # holding on to these keeps their finalizers from running between two steps
     # Every step and the loop itself run in C, so the interpreter cannot switch threads partway through.
     list(map(operator.call, steps))
+    del replaced
 
 
-def _cached(settings: object) -> list[str]:
-    names = list(getattr(settings, "__dict__", ()))
-    bases = type(settings).__mro__
-    return [name for name in names if any(isinstance(vars(b).get(name), functools.cached_property) for b in bases)]
-
-
-def _slots(settings: object) -> dict[types.MemberDescriptorType, Any]:
-    """Return the object's populated slots and their values."""
-    found = {}
-    for base in type(settings).__mro__:
-        for slot in vars(base).values():
-            if isinstance(slot, types.MemberDescriptorType) and slot.__name__ not in ("__dict__", "__weakref__"):
-                with contextlib.suppress(AttributeError):
-                    found[slot] = slot.__get__(settings)
-    return found
+@functools.lru_cache(256)
+def _slots(kind: Any) -> dict[str, types.MemberDescriptorType]:
+    return {
+        name: slot
+        for base in reversed(kind.__mro__)
+        for name, slot in vars(base).items()
+        if isinstance(slot, types.MemberDescriptorType) and name not in ("__dict__", "__weakref__")
+    }

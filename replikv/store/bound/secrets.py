@@ -13,7 +13,7 @@ from typing import Any, Final
 from replikv.store.bound.conversion import interpretations
 from replikv.store.bound.fields import fields_of, is_secret, library_of
 
-__all__ = ["HIDDEN", "quotes", "redact", "texts_of"]
+__all__ = ["HIDDEN", "holds_secret", "quotes", "redact", "texts_of", "without_passwords"]
 
 HIDDEN: Final = "**********"
 """The placeholder displayed instead of a secret, as in pydantic."""
@@ -23,6 +23,22 @@ SHORT_CHARACTERS_MAX: Final = 3
 
 FRAGMENT_CHARACTERS_MIN: Final = 12
 """The length from which the start or the end of a secret is hidden too. Many error messages abbreviate long values."""
+
+_URL_PASSWORD: Final = re.compile(r"(://[^\s/:@]{0,200}:)[^\s/]{1,1000}@")
+
+
+def without_passwords(text: str) -> str:
+    """Replace the password in each URL with the placeholder."""
+    return _URL_PASSWORD.sub(rf"\1{HIDDEN}@", text)
+
+
+def holds_secret(value: Any) -> bool:
+    """Return whether a value is or contains a secret, whatever its field's annotation says."""
+    if type(value) in (dict, list, tuple, set, frozenset):
+        return any(map(holds_secret, [*value, *value.values()] if type(value) is dict else value))
+    if library_of(type(value)):
+        return any(not f.shown or holds_secret(getattr(value, n, None)) for n, f in fields_of(value.__class__).items())
+    return is_secret(type(value))
 
 
 def _is_short(secret: str) -> bool:
@@ -36,16 +52,16 @@ def quotes(reason: str, secret: str) -> bool:
     return bool(secret) and (secret in reason or repr(secret)[1:-1] in reason)
 
 
-def texts_of(value: Any) -> Iterator[str]:
-    """Iterate over the texts as which a secret value, or a part of it, may appear in a message."""
+def texts_of(value: Any, *, keys: bool = False) -> Iterator[str]:
+    """Iterate over the texts as which a secret value or a part of it, optionally its dict keys, may appear."""
     if hasattr(value, "get_secret_value"):
         value = value.get_secret_value()
     if isinstance(value, str):
         yield value.strip()
         *_, value = interpretations(value)
-    if isinstance(value, dict | list | tuple | set):
-        for item in value.values() if isinstance(value, dict) else value:
-            yield from texts_of(item)
+    if isinstance(value, dict | list | tuple | set | frozenset):
+        for item in [*value.values(), *(value if keys else ())] if isinstance(value, dict) else value:
+            yield from texts_of(item, keys=keys)
     elif isinstance(value, bytes):
         yield repr(value)[2:-1]
     elif isinstance(value, str | int | float):
@@ -89,7 +105,7 @@ def _parts(value: Any) -> Iterator[object]:
     if hasattr(value, "get_secret_value"):
         yield from _parts(value.get_secret_value())
     elif isinstance(value, dict | list | tuple | set | frozenset):
-        for item in list(value.values() if isinstance(value, dict) else value):
+        for item in [*value.values(), *value] if isinstance(value, dict) else list(value):
             yield from _parts(item)
     elif library_of(type(value)):
         for name, field in fields_of(value.__class__).items():

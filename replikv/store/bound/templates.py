@@ -1,259 +1,293 @@
-"""Builds a copy of a settings object with some values changed, using its class's conversion and validation rules.
+"""Builds the successive versions of a settings object.
 
-The values in the original object have already been converted by its class, and converting them again is not always
-possible. For example, a converter that splits a string at commas fails when given the resulting list. Such values are
-therefore kept as they are. Validators that check the whole object still run on every change.
+A version differs from the previous one only where it has to:
+
+1. A value is converted and validated once, when it changes. The other fields are carried over as they are, so it does
+   not matter if they have become invalid since, or if their conversion cannot be repeated.
+2. The class's hooks (see ``tracing.py``) run again only if they access a field that has changed.
+3. ``__init__`` is not called, so default factories do not run again and the environment is not read again.
+
+The hooks always start from the values at ``bind`` plus the stored values, never from their own earlier results. The
+outcome therefore does not depend on the order of the changes, and is the same in a process that starts later.
 """
 
 from __future__ import annotations
 
 import contextlib
-import importlib
-from collections.abc import Callable, Iterator
-from functools import partial
-from typing import Any
+import datetime
+import numbers
+import typing
+import uuid
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Final, NamedTuple, TypeAlias
 
-from replikv.store.bound.conversion import convert, first_accepted, interpretations
-from replikv.store.bound.fields import InvalidValueError, alternatives, fields_of, library_of
-from replikv.store.bound.objects import clone, set_field
+from replikv.errors import ConfigurationError
+from replikv.store.bound.annotations import alternatives
+from replikv.store.bound.conversion import convert, interpretations, unknown_fields
+from replikv.store.bound.fields import MISSING, InvalidValueError, fields_of, library_of
+from replikv.store.bound.objects import FIELDS_SET, attributes_of, clone, copied, lacks, same, set_attribute
+from replikv.store.bound.tracing import Trace, trace
 
-__all__ = ["Template", "template_of"]
+__all__ = ["Live", "Template", "Version"]
+
+Live: TypeAlias = "Mapping[str, Live] | None"
+"""Maps each live field of an object to its own live fields. None means that all are live."""
+
+_SCALARS: Final = (str, bytes, numbers.Number, datetime.date, datetime.time, datetime.timedelta, uuid.UUID)
 
 
-def template_of(settings: object) -> Template:
-    """Return a template of the object's current values. May raise InvalidValueError or ConfigurationError."""
-    library = library_of(type(settings))
-    assert library is not None
-    return {"pydantic": _Model, "msgspec": _Struct, "attrs": _Attrs, "dataclasses": _Dataclass}[library](settings)
+class Version(NamedTuple):
+    """A settings object that is never modified, and what it was built from."""
+
+    settings: Any
+    inputs: Mapping[str, Any]
+    """The plain data for the fields that are set. For a nested object, this is usually a dict."""
+    values: Mapping[str, Any]
+    """The value of every field after conversion, before the hooks ran."""
+    nested: Mapping[str, Version]
+    trace: Trace
 
 
 class Template:
-    """The original values of a settings object, from which modified copies are built."""
+    """The values of a settings object at ``bind``, from which its versions are built.
 
-    def __init__(self, settings: Any) -> None:
-        self.original = clone(settings)
-        self._class = settings.__class__
-        self._fields = fields_of(self._class)
-        self._values = {name: getattr(settings, name) for name in self._fields}
-        self._nested = {name: template_of(value) for name, value in self._values.items() if library_of(type(value))}
-        try:
-            again = self._make({})
-        except Exception as exc:
-            raise InvalidValueError.of(exc) from exc
-        # The fields that come out with a different value when the object is rebuilt from its own values.
-        self._unstable = {name for name, value in self._values.items() if getattr(again, name) != value}
-
-    def make(self, changes: dict[str, Any]) -> Any:
-        """Build a modified copy of the object, or raise InvalidValueError. ``changes`` maps field names to plain data.
-
-        The changes to a nested object are given as a dict.
-        """
-        values = {}
-        for name, value in changes.items():
-            try:
-                values[name] = self._field(name, value)
-            except Exception as exc:
-                raise InvalidValueError.of(exc, str(name)) from None
-        try:
-            made = self._make(values)
-        except Exception as exc:
-            raise InvalidValueError.of(exc) from None
-        for name in self._unstable - changes.keys():
-            set_field(made, name, self._values[name])
-        return made
-
-    def _field(self, name: str, value: Any) -> Any:
-        if name not in self._fields:
-            raise InvalidValueError(f"{self._class.__name__} has no such field")
-        field = self._fields[name]
-        kind = field.nested_class(self._values[name])
-        *_, parsed = interpretations(value)
-        if kind is None or not isinstance(parsed, dict):
-            return self._convert(name, value)
-        if name not in self._nested:
-            return self._convert(name, _as_arguments(kind, parsed))
-        try:
-            return self._nested[name].make(parsed)
-        except InvalidValueError:
-            if field.nested_class(None) is not None or not any(map(library_of, alternatives(field.annotation))):
-                raise
-            return self._convert(name, parsed)  # the value may be for a different class in the union
-
-    def _convert(self, name: str, value: Any) -> Any:
-        """Convert plain data for a field to the form that :meth:`_make` expects."""
-        return convert(self._fields[name].annotation, value)
-
-    def _make(self, values: dict[str, Any]) -> Any:
-        """Build and validate a new object with these values. Exceptions from the class propagate."""
-        raise NotImplementedError
-
-    def _with(self, values: dict[str, Any]) -> dict[str, Any]:
-        """Return the values of all fields. Original values are copied, because a validator may mutate its input."""
-        return {name: values[name] if name in values else _copied(value) for name, value in self._values.items()}
-
-
-def _copied(value: Any) -> Any:
-    if type(value) in (list, set, dict):
-        return value.copy()
-    return clone(value) if library_of(type(value)) else value
-
-
-def _as_arguments(kind: type, values: dict[str, Any]) -> dict[str, Any]:
-    fields = fields_of(kind)
-    return {fields[name].argument if name in fields else name: value for name, value in values.items()}
-
-
-class _Dataclass(Template):
-    def _convert(self, name: str, value: Any) -> Any:
-        try:
-            return super()._convert(name, value)
-        except InvalidValueError:
-            if hasattr(self._class, "__pydantic_validator__"):  # pydantic dataclasses support more conversions
-                return value
-            raise
-
-    def _make(self, values: dict[str, Any]) -> Any:
-        return self._class(**_as_arguments(self._class, self._with(values)))
-
-
-class _Attrs(Template):
-    def _convert(self, name: str, value: Any) -> Any:
-        attribute = getattr(self._class.__attrs_attrs__, name)
-        if attribute.converter is None:
-            kind = type(self._values[name])
-            if attribute.type is None and kind in (bool, int, float, str, list, tuple, set, dict):
-                return convert(int | float if kind is int else kind, value)
-            return super()._convert(name, value)
-        if attribute.converter in (bool, list, tuple, set, frozenset):  # these misread strings, as in bool("false")
-            value = convert(attribute.converter, value)
-        return first_accepted(partial(importlib.import_module("attr").setters.convert, self.original, attribute), value)
-
-    def _make(self, values: dict[str, Any]) -> Any:
-        made = clone(self.original)
-        for name, value in self._with(values).items():
-            set_field(made, name, value)
-        for attribute in self._class.__attrs_attrs__:
-            if not attribute.init and getattr(attribute.default, "takes_self", False):
-                set_field(made, attribute.name, attribute.default.factory(made))
-            if attribute.validator is not None:
-                try:
-                    attribute.validator(made, attribute, getattr(made, attribute.name))
-                except Exception as exc:
-                    raise InvalidValueError.of(exc, attribute.name) from None
-        if hasattr(made, "__attrs_post_init__"):
-            made.__attrs_post_init__()
-        return made
-
-
-class _Struct(Template):
-    def _convert(self, name: str, value: Any) -> Any:
-        annotation = self._fields[name].annotation
-        if annotation is bool:  # msgspec does not accept "yes" or "on"
-            return convert(bool, value)
-        msgspec = importlib.import_module("msgspec")
-        return first_accepted(partial(msgspec.convert, type=annotation, strict=False, dec_hook=convert), value)
-
-    def _make(self, values: dict[str, Any]) -> Any:
-        return self._class(**self._with(values))
-
-
-def _validators_with_info(schema: Any) -> Iterator[Callable[[Any, Any], Any]]:
-    """Yield a field's "after" validators that take an ``info`` argument, in order, from its pydantic core schema."""
-    if schema["type"] in ("default", "nullable", "function-before", "function-wrap", "function-after"):
-        yield from _validators_with_info(schema["schema"])
-    if schema["type"] == "function-after" and schema["function"]["type"] == "with-info":
-        yield schema["function"]["function"]
-
-
-class _Model(Template):
-    """The template for a pydantic model.
-
-    It bypasses ``__init__`` and validates with a copy of the model's core schema, in which each field is wrapped.
-
-    Calling ``BaseSettings.__init__`` would read the environment, files and vaults again, inside the peer's event loop.
+    There is a subclass for each library. The constructor raises ConfigurationError if the class cannot be kept correct.
     """
 
-    def __init__(self, settings: Any) -> None:
-        self._core = importlib.import_module("pydantic_core")
-        self._config = None
-        self._fields = fields_of(settings.__class__)
-        self._definitions: dict[str, Any] = {}
-        schema = self._adapted(type(settings).__pydantic_core_schema__)
-        self._validator = self._core.SchemaValidator(schema, self._config)
-        # For each field, whether validating its original value again returns the same value. Set on the first build.
-        self._repeatable: dict[str, bool] = {}
-        # The same for the individual validators of the fields that fail that test, keyed by (field, validator index).
-        self._repeatable_checks: dict[tuple[str, int], bool] = {}
-        self._changed: set[str] = set()
-        self._made: Any = None
-        super().__init__(settings)
+    def __init__(self, settings: Any, kind: Any, live: Live, template_of: Callable[[Any, Any, Live], Template]) -> None:
+        self._class = typing.get_origin(kind) or kind
+        self._original = clone(settings)
+        self._fields = fields_of(kind)
+        self._values = {name: getattr(settings, name) for name in self._fields}
+        self._live = frozenset(self._fields if live is None else live)
+        self._template_of = template_of
+        self._nested: dict[str, Template] = {}
+        for name in self._live:
+            self._nested_template(name, None if live is None else live[name])
+        # The attributes that the class fills in if they are left at their default, mapped to that default.
+        self._derived: dict[str, Any] = {}
+        # The attributes that the hooks convert in place, mapped to the result of converting them a second time.
+        self._reconverted: dict[str, Any] = {}
+        self._prepare()
+        self.first: Version = self._probe(kind)
+        """The version in which no field is set."""
 
-    def _adapted(self, original: Any) -> Any:
-        schemas = self._core.core_schema
-        schema = {name: part for name, part in original.items() if name != "ref"}
-        if schema["type"] == "definitions":
-            self._definitions = {each["ref"]: each for each in schema["definitions"]}
-        if schema["type"] == "definition-ref":
-            return self._adapted(self._definitions[schema["schema_ref"]])
-        if schema["type"] == "model":
-            self._config = schema.get("config", {}) | {"loc_by_alias": False, "validate_by_alias": True}
-            return schemas.no_info_after_validator_function(self._construct, self._adapted(schema["schema"]))
-        if schema["type"] != "model-fields":
-            return schema | {"schema": self._adapted(schema["schema"])}
-        schema["fields"] = {
-            name: schemas.model_field(
-                schemas.with_info_after_validator_function(
-                    partial(self._check_kept, name, list(_validators_with_info(field["schema"]))),
-                    schemas.no_info_wrap_validator_function(partial(self._validate, name), field["schema"]),
-                ),
-                validation_alias=self._fields[name].argument,
-            )
-            for name, field in schema["fields"].items()
+    # -- what each library implements ----------------------------------------------------------------------------------
+
+    def _prepare(self) -> None:
+        """Finish initializing the subclass."""
+
+    def _convert(self, name: str, value: Any) -> Any:
+        """Convert plain data to a field's type."""
+        return convert(self._fields[name].type_with(self._values[name]), value)
+
+    def _validate(
+        self, values: dict[str, Any], inputs: Mapping[str, Any], changed: Collection[str], previous: Version | None
+    ) -> dict[str, Any]:
+        """Run the validators of the changed fields, and those that compare other fields with them."""
+        del inputs, changed, previous
+        return values
+
+    def _run_hooks(self, settings: Any, inputs: Mapping[str, Any]) -> None:
+        """Run the code that checks and completes a whole object."""
+        raise NotImplementedError
+
+    def _may_derive(self, name: str) -> bool:  # noqa: ARG002
+        """Return whether anything other than the hooks may compute a field from the others."""
+        return False
+
+    # -- building versions ---------------------------------------------------------------------------------------------
+
+    def make(self, inputs: Mapping[str, Any], previous: Version) -> Version:
+        """Build the version in which exactly these fields are set, or raise InvalidValueError."""
+        changed = {
+            name for name in self._fields if not same(inputs.get(name, MISSING), previous.inputs.get(name, MISSING))
         }
-        return schema
+        if not changed:
+            return previous
+        values, nested = self._values_for(inputs, changed, previous)
+        touched = changed | {name for name, value in values.items() if not same(value, previous.values[name])}
+        if touched.isdisjoint(previous.trace.reads) and touched.isdisjoint(previous.trace.writes):
+            settings, accessed = clone(previous.settings), previous.trace
+            for name in touched:
+                set_attribute(settings, name, values[name])
+        else:
+            settings, accessed = self._complete(values, inputs)
+            self._restore_unaffected(Version(settings, inputs, values, nested, accessed), previous, touched)
+        self._restore_reconverted(settings, inputs)
+        for name in changed & inputs.keys() if len(changed) == 1 else ():
+            if name not in accessed.reads and not same(getattr(settings, name), values[name]):
+                raise InvalidValueError(f"{self._class.__name__} computes this field, so it cannot be set", name)
+        if hasattr(settings, FIELDS_SET):
+            set_attribute(settings, FIELDS_SET, getattr(self._original, FIELDS_SET) | (inputs.keys() & self._fields))
+        return Version(settings, inputs, values, nested, accessed)
 
-    def _validate(self, name: str, value: Any, validate: Callable[[Any], Any]) -> Any:
-        if name not in self._repeatable:
-            self._repeatable[name] = False
-            with contextlib.suppress(Exception):
-                self._repeatable[name] = bool(validate(value) == value)
-        if name not in self._changed and not self._repeatable[name]:
-            return value
+    def _values_for(
+        self, inputs: Mapping[str, Any], changed: Collection[str], previous: Version | None
+    ) -> tuple[dict[str, Any], dict[str, Version]]:
+        values = {name: self._derived.get(name, value) for name, value in self._values.items()}
+        nested = {name: one for name, one in previous.nested.items() if name not in changed} if previous else {}
+        for name in self._fields:
+            try:
+                if name in inputs and name in changed:
+                    values[name] = self._field(name, inputs[name], nested, previous)
+                elif name in inputs and previous is not None:
+                    values[name] = previous.values[name]
+            except Exception as exc:
+                raise InvalidValueError.of(exc, name) from None
+        given = {name: nested[name].settings if name in nested else inputs[name] for name in values.keys() & inputs}
+        return self._validate(values, given, changed, previous), nested
+
+    def _field(self, name: str, value: Any, nested: dict[str, Version], previous: Version | None) -> Any:
+        field = self._fields[name]
+        *_, parsed = interpretations(value)
+        if not isinstance(parsed, dict) or (template := self._nested_template(name, None)) is None:
+            return self._convert(name, self._as_arguments(name, copied(value)))
+        is_union = sum(bool(library_of(each)) for each in alternatives(field.annotation)) > 1
+        current = self._values[name]
+        if is_union and unknown_fields(Any, parsed, current) and not unknown_fields(field.annotation, parsed, current):
+            return self._convert(name, copied(parsed))  # the fields belong to another member of the union
+        names: dict[Any, str] = {one.argument: other for other, one in template._fields.items()} | {
+            n: n for n in template._fields
+        }
         try:
-            return first_accepted(validate, value)
-        except InvalidValueError as exc:
-            with contextlib.suppress(Exception):  # a strict field accepts an enum or path only as an instance
-                if self._is_strict(name):
-                    return validate(convert(self._fields[name].annotation, value))
-            raise InvalidValueError.of(exc, name) from None
+            before = previous.nested.get(name, template.first) if previous else template.first
+            nested[name] = template.make({names.get(key, ""): item for key, item in parsed.items()}, before)
+        except InvalidValueError:
+            if not is_union:
+                raise
+            return self._convert(name, copied(parsed))
+        return nested[name].settings
 
-    def _check_kept(self, name: str, checks: list[Callable[[Any, Any], Any]], value: Any, info: Any) -> Any:
-        """Run the cross-field validators of a field that keeps its original value and skips normal validation."""
-        if name not in self._changed and not self._repeatable[name]:
-            for position, check in enumerate(checks):
-                if (name, position) not in self._repeatable_checks:
-                    self._repeatable_checks[name, position] = False
-                    with contextlib.suppress(Exception):
-                        self._repeatable_checks[name, position] = bool(check(_copied(value), info) == value)
-                elif self._repeatable_checks[name, position]:
-                    value = check(value, info)
-        return value
+    def _as_arguments(self, name: str, value: Any) -> Any:
+        """If the value is a dict for a nested object, replace its field names with those that the class expects."""
+        *_, parsed = interpretations(value)
+        if not isinstance(parsed, dict) or (kind := self._fields[name].nested_class(self._values[name])) is None:
+            return value
+        fields = fields_of(kind)
+        return {fields[key].argument if key in fields else key: item for key, item in parsed.items()}
 
-    def _is_strict(self, name: str) -> bool:
-        notes = self._class.model_fields[name].metadata
-        return self._class.model_config.get("strict") or any(getattr(note, "strict", False) for note in notes)
+    def _nested_template(self, name: str, live: Live) -> Template | None:
+        value = self._values[name]
+        if name not in self._nested and library_of(type(value)):
+            self._nested[name] = self._template_of(value, self._fields[name].nested_class(value), live)
+        return self._nested.get(name)
 
-    def _construct(self, validated: tuple[dict[str, Any], Any, Any]) -> Any:
-        made = self._made = clone(self.original)
-        vars(made).update(validated[0])
-        made.model_fields_set.update(self._changed)
-        made.model_post_init(None)
-        return made
+    def _assemble(self, values: Mapping[str, Any]) -> Any:
+        """Return an object with these values, on which the hooks have not run."""
+        settings = clone(self._original)
+        for name, value in {**self._derived, **values}.items():
+            set_attribute(settings, name, value)
+        return settings
 
-    def _convert(self, name: str, value: Any) -> Any:  # noqa: ARG002
-        return value
+    def _complete(self, values: Mapping[str, Any], inputs: Mapping[str, Any]) -> tuple[Any, Trace]:
+        """Return an object with these values on which the hooks have run, and what they accessed."""
+        settings = self._assemble(values)
+        accessed = trace(lambda stand_in: self._run_hooks(stand_in, inputs), copied(settings))
+        for name, value in attributes_of(settings).items():
+            if name in accessed.reads:
+                set_attribute(settings, name, copied(value))
+        try:
+            self._run_hooks(settings, inputs)
+        except Exception as exc:
+            raise InvalidValueError.of(exc) from None
+        return settings, accessed
 
-    def _make(self, values: dict[str, Any]) -> Any:
-        self._changed = set(values)
-        self._validator.validate_python(_as_arguments(self._class, self._with(values)))
-        return self._made  # as in ``__init__``, the return value of a model validator is ignored
+    @staticmethod
+    def _restore_unaffected(new: Version, previous: Version, touched: set[str]) -> None:
+        """Keep the previous value of each attribute that is still the same, or that cannot depend on the change."""
+        before = attributes_of(previous.settings)
+        for name, value in attributes_of(new.settings).items():
+            if name in touched or name not in before:
+                continue
+            sources = [version.trace.writes.get(name) for version in (new, previous)]
+            # The order of reads and writes says nothing about an object, which may be modified after it is assigned.
+            is_independent = isinstance(value, _SCALARS) and all(
+                each is not None and touched.isdisjoint(each) for each in sources
+            )
+            if is_independent or same(value, before[name]):
+                set_attribute(new.settings, name, before[name])
+
+    def _restore_reconverted(self, settings: Any, inputs: Mapping[str, Any]) -> None:
+        for name, twice in self._reconverted.items():
+            if name not in inputs:
+                value, original = getattr(settings, name), getattr(self._original, name)
+                if not same(value, twice) and not same(value, original):
+                    raise InvalidValueError(
+                        f"{self._class.__name__} combines this with the original input for {name}, which is not known;"
+                        f" set {name} too"
+                    )
+                set_attribute(settings, name, original)
+
+    # -- finding out what the class does -------------------------------------------------------------------------------
+
+    def is_derived(self, path: tuple[str, ...]) -> bool:
+        """Return whether the class computes the value at an attribute path from other fields."""
+        if len(path) > 1:
+            return path[0] in self._nested and self._nested[path[0]].is_derived(path[1:])
+        return path[0] in self._derived
+
+    def _rebuild(self) -> Version:
+        values, _ = self._values_for({}, (), None)
+        settings, accessed = self._complete(values, {})
+        return Version(settings, {}, values, {}, accessed)
+
+    def _differences(self, one: Any, other: Any) -> list[str]:
+        theirs = attributes_of(other)
+        return [n for n, v in attributes_of(one).items() if n != FIELDS_SET and not same(v, theirs.get(n, MISSING))]
+
+    def _probe(self, kind: Any) -> Version:
+        """Rebuild the original object, and find out from the differences how to keep each attribute correct."""
+        accessed = trace(lambda stand_in: self._run_hooks(stand_in, {}), copied(self._original))
+        for name, field in fields_of(kind, settable_only=False).items():
+            is_candidate = name in accessed.reads or name in accessed.writes or self._may_derive(name)
+            has_default = field.default is not MISSING or self._may_derive(name)
+            if is_candidate and has_default and not same(field.default, getattr(self._original, name, MISSING)):
+                self._try_deriving(name, field.default)
+        again = self._rebuild()
+        differences = self._differences(again.settings, self._original)
+        unstable = self._differences(again.settings, self._rebuild().settings) if differences else []
+        for name in differences:
+            value, sources = getattr(again.settings, name), again.trace.writes.get(name)
+            if name not in unstable:
+                if (sources is None or name in sources) and hasattr(self._original, name):
+                    self._reconverted[name] = value
+            elif isinstance(value, _SCALARS) and not self._live.isdisjoint(self._live if sources is None else sources):
+                raise self._refusal(
+                    f"it gives {name} a different value each time it is validated, so bind cannot tell whether {name}"
+                    " should follow the other fields; use a default_factory if not, and a cached_property if so"
+                )
+        if self._reconverted and (others := [name for name in differences if name not in self._reconverted]):
+            raise self._refusal(
+                f"it converts {min(self._reconverted)} in place, which cannot be repeated to recompute {others[0]};"
+                " store the converted value under another name"
+            )
+        return again._replace(settings=self._original)
+
+    def _try_deriving(self, name: str, default: Any) -> None:
+        """Treat an attribute as derived if the class arrives at its value when it starts from the default."""
+        self._derived[name] = default
+        with contextlib.suppress(InvalidValueError):
+            value, original = getattr(self._rebuild().settings, name), getattr(self._original, name, MISSING)
+            if same(value, original) or self._is_lookalike(value, original):
+                return
+        del self._derived[name]
+
+    @staticmethod
+    def _is_lookalike(value: object, original: object) -> bool:
+        """Return whether two objects without ``__eq__`` have the same class, and the same plain attributes."""
+        if type(value) is not type(original) or not lacks(value, "__eq__"):
+            return False
+        plain = {name: item for name, item in getattr(value, "__dict__", {}).items() if isinstance(item, _SCALARS)}
+        return bool(plain) and all(same(item, getattr(original, name, MISSING)) for name, item in plain.items())
+
+    def _reject_checks_in_init(self, init: Any) -> None:
+        """Raise ConfigurationError if a handwritten ``__init__``, which cannot be run again, uses a live field."""
+        if used := self._live.intersection(getattr(getattr(init, "__code__", None), "co_names", ())):
+            raise self._refusal(
+                f"its __init__ uses {min(used)}, and cannot be run again when that changes; move that code to a"
+                " validator or a post-init method"
+            )
+
+    def _refusal(self, reason: str) -> ConfigurationError:
+        return ConfigurationError(f"{self._class.__name__} cannot be bound, because {reason}")

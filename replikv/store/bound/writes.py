@@ -1,4 +1,4 @@
-"""Extracts the writes from a map command so that they can be validated.
+"""Extracts the writes from a map command so that they can be validated, and their revision from its result.
 
 All writes are submitted as commands, so no write can bypass validation.
 """
@@ -14,7 +14,36 @@ from replikv.machine.keyspace import Keyspace
 from replikv.machine.values import decode_value, encode_value
 from replikv.store.bound.binding import Values
 
-__all__ = ["writes_of"]
+__all__ = ["revision_made_by", "writes_of"]
+
+
+def revision_made_by(payload: bytes, result: bytes) -> int | None:
+    """Return the revision that a command created, or None if it changed nothing."""
+    operation, body = payload[0], result[1:]
+    if result[0]:
+        return None
+    if operation == Operation.TRANSACT:
+        revision, outcome = txn.decode_transact_result(body)
+        return revision if _has_written(outcome) else None
+    if operation in (Operation.DELETE_PREFIX, Operation.REVOKE):
+        step = commands.decode_delete_prefix_result(body)
+        return step.revision if step.deleted else None
+    if operation in (Operation.PUT, Operation.UPDATE, Operation.INCREMENT):
+        return int.from_bytes(body[: commands.NUMBER_RESULT.size])
+    if operation in (Operation.DELETE, Operation.POP, Operation.COMPARE_AND_SET, Operation.REPLACE):
+        revision, is_done = commands.OUTCOME_RESULT.unpack_from(body)
+        return revision if is_done else None
+    if operation == Operation.SETDEFAULT:
+        revision, existed = commands.OUTCOME_RESULT.unpack_from(body)
+        return None if existed else revision
+    return None
+
+
+def _has_written(outcome: txn.TransactResult) -> bool:
+    return any(
+        _has_written(each) if isinstance(each, txn.TransactResult) else each is None or (type(each) is int and each > 0)
+        for each in outcome.results
+    )
 
 
 def writes_of(payload: bytes, keyspace: Keyspace, fields: Collection[str]) -> Iterator[Values]:

@@ -16,6 +16,7 @@ from replikv.blocking.recipes import Schedule
 from replikv.cli import main
 from replikv.control.client import ControlClient, socket_of
 from replikv.etcd.values import JSON_TEXT_PREFIX
+from replikv.store.bound.history import HISTORY_PREFIX
 
 
 class Mail(BaseModel):
@@ -117,13 +118,14 @@ async def test_the_last_right_value_outlasts_the_history(autojump_clock):
         for value in (15, 95, 96):
             await store.put("s/discount", value)
             await trio.sleep(1)
+        await trio.sleep(3)  # for the records of the changes
         await store.compact(revision := store.revision)
         await trio.sleep(3)
         assert 1 == len(peers["c"].store._keyspace().versions("s/discount", 9))
         assert (15, revision) == (peers["c"].bind("s/", Shop()).discount, store.revision)
         await store.put("s/discount", 20)
         await trio.sleep(1)
-        assert ["s/discount"] == list(store)
+        assert ["s/discount"] == [key for key in store if not key.startswith(HISTORY_PREFIX)]
 
 
 async def test_a_validator_that_exits_only_refuses_the_value(autojump_clock):
@@ -183,7 +185,7 @@ def test_puts_and_callbacks_see_the_new_object_on_asyncio():
         cluster, seen = aio.Cluster("a"), asyncio.Queue()
         settings = cluster.bind("s/", Shop())
         async with cluster:
-            cluster.store.subscribe(lambda change: seen.put_nowait(settings.discount))
+            cluster.store.subscribe(lambda change: seen.put_nowait(settings.discount), prefix="s/")
             for number in range(90):
                 await cluster.store.put("s/discount", number)
                 assert number == settings.discount == await seen.get()

@@ -1,0 +1,122 @@
+"""The stored history of each setting: one key per change, as described in ``docs/format.md``.
+
+Records are ordinary keys, so they survive compaction and are included in snapshots, backups and exports. They are
+outside every bound prefix, so a program that lists or watches its own keys does not see them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any, Final, NamedTuple
+
+from replikv.errors import EncodingError
+from replikv.machine.keyspace import Keyspace
+from replikv.machine.ranges import KeyRange
+from replikv.machine.record import mod_revision_of, value_of
+from replikv.machine.values import decode_value
+from replikv.store.bound.secrets import without_passwords
+
+__all__ = [
+    "FORMAT",
+    "HISTORY_PREFIX",
+    "RECORDS_MAX",
+    "SECRET",
+    "UNKNOWN",
+    "Entry",
+    "checked",
+    "entries_of",
+    "read_record",
+    "record_key",
+    "setting_of",
+    "state_of",
+]
+
+HISTORY_PREFIX: Final = "_replikv/history/"
+
+FORMAT: Final = 1
+
+RECORDS_MAX: Final = 20
+"""The number of records that are kept for each setting."""
+
+VALUE_BYTES_MAX: Final = 32 * 1024
+"""The size of the largest encoded value that is recorded."""
+
+SECRET: Final = {"omitted": "secret"}
+UNKNOWN: Final = {"omitted": "unknown"}
+
+_FIELDS: Final[dict[str, tuple[type, ...]]] = {
+    "time": (float, int),
+    "author": (str,),
+    "via": (str,),
+    "comment": (str,),
+    "undoes": (int,),
+}
+"""The types of a record's optional fields."""
+
+
+class Entry(NamedTuple):
+    """The key of a record, and its place in the history."""
+
+    position: int
+    """The revision that orders the record. An import renumbers revisions, so a record may name a revision that is still
+    to come. Such a record is placed at the revision of the import."""
+    revision: int
+    key: str
+
+
+def record_key(key: str, revision: int) -> str:
+    """Return the key of the record for a setting's change at a revision."""
+    return f"{HISTORY_PREFIX}{key}@{revision:020}"
+
+
+def setting_of(key: str) -> str | None:
+    """Return the key of the setting that a record is about, or None if this is not the key of a record."""
+    return key.removeprefix(HISTORY_PREFIX).rpartition("@")[0] if key.startswith(HISTORY_PREFIX) else None
+
+
+def state_of(data: bytes | None, *, is_secret: bool) -> dict[str, Any] | None:
+    """Return what a record says about a key's encoded value. None means that the key does not exist."""
+    if data is None:
+        return None
+    if is_secret:
+        return SECRET
+    if len(data) > VALUE_BYTES_MAX:
+        return {"omitted": "too large"}
+    text = data.decode(errors="replace")  # CBOR contains strings verbatim
+    if without_passwords(text) != text:
+        return SECRET
+    with contextlib.suppress(EncodingError):
+        return {"value": decode_value(data)}
+    return UNKNOWN
+
+
+def entries_of(keyspace: Keyspace, key: str) -> list[Entry]:
+    """Return the entries of a setting's history, oldest first."""
+    prefix, found = f"{HISTORY_PREFIX}{key}@", []
+    for name in keyspace.first_keys(KeyRange(prefix=prefix), 5 * RECORDS_MAX):
+        digits, record = name.removeprefix(prefix), keyspace.get(name)
+        if len(digits) == 20 and digits.isdecimal() and record is not None:
+            found.append(Entry(min(int(digits), mod_revision_of(record)), int(digits), name))
+    return sorted(found)
+
+
+def read_record(keyspace: Keyspace, name: str) -> dict[str, Any]:
+    """Return the record under a key. Anyone can write to that key, so parts that are not valid count as unknown."""
+    record, stored = keyspace.get(name), {}
+    with contextlib.suppress(EncodingError):
+        if record is not None and type(value := decode_value(value_of(record))) is dict:
+            stored = value
+    return checked(stored)
+
+
+def checked(stored: dict[str, Any]) -> dict[str, Any]:
+    """Return a record with all of its fields, each of the right type."""
+    found = {name: stored[name] if type(stored.get(name)) in kinds else None for name, kinds in _FIELDS.items()}
+    if found["time"] is not None and not 0 <= found["time"] < 1e11:
+        found["time"] = None
+    for name in ("old", "new"):
+        state = stored.get(name, UNKNOWN)
+        is_valid = state is None or (type(state) is dict and ("value" in state or type(state.get("omitted")) is str))
+        found[name] = state if is_valid else UNKNOWN
+    together = stored.get("together")
+    return found | {"together": [key for key in together if type(key) is str] if type(together) is list else []}

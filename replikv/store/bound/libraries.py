@@ -1,0 +1,169 @@
+"""The templates for dataclasses, attrs classes and msgspec Structs. The one for pydantic is in ``models.py``."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import inspect
+import typing
+from collections.abc import Collection, Mapping
+from functools import partial
+from typing import Any
+
+from replikv.store.bound.annotations import alternatives
+from replikv.store.bound.conversion import convert, first_accepted
+from replikv.store.bound.fields import MISSING, InvalidValueError, library_of
+from replikv.store.bound.models import Model
+from replikv.store.bound.objects import same
+from replikv.store.bound.templates import Live, Template, Version
+
+__all__ = ["template_of"]
+
+
+def template_of(settings: object, kind: Any, live: Live) -> Template:
+    """Return a template of an object's current values. ``kind`` is its class, with type arguments if it has any.
+
+    Raises InvalidValueError if the class rejects those values, and ConfigurationError if it cannot be kept correct.
+    """
+    library = library_of(kind)
+    assert library is not None
+    if "__pydantic_validator__" in vars(type(settings)):
+        library = "pydantic"
+    make = {"pydantic": Model, "msgspec": _Struct, "attrs": _Attrs, "dataclasses": _Dataclass}[library]
+    return make(settings, kind, live, template_of)
+
+
+class _Plain(Template):
+    """The template for a class whose values are converted according to their annotations."""
+
+    def _prepare(self) -> None:
+        for name in sorted(self._live):
+            if any(isinstance(each, str | typing.ForwardRef) for each in alternatives(self._fields[name].annotation)):
+                raise self._refusal(
+                    f"the annotation of {name} cannot be resolved; define its types at module level, or leave it out"
+                    " with fields=[...]"
+                )
+
+    def _run_hooks(self, settings: Any, inputs: Mapping[str, Any]) -> None:  # noqa: ARG002
+        if hasattr(self._class, "__post_init__"):
+            self._class.__post_init__(settings)
+
+
+class _Dataclass(_Plain):
+    def _prepare(self) -> None:
+        super()._prepare()
+        init = self._class.__init__
+        self._has_own_init = getattr(getattr(init, "__code__", None), "co_filename", "<string>") != "<string>"
+        # The object does not keep the other arguments of ``__init__``, such as InitVars, so their defaults are used.
+        self._others = {
+            one.name: one.default
+            for one in list(inspect.signature(init).parameters.values())[1:]
+            if one.name not in self._fields and one.kind not in (one.VAR_KEYWORD, one.VAR_POSITIONAL)
+        }
+        if not self._has_own_init:
+            if not hasattr(self._class, "__post_init__"):
+                self._others = {}
+            self._others = {n: self._others[n] for n in self._class.__dataclass_fields__ if n in self._others}
+
+    def _probe(self, kind: Any) -> Version:
+        for name, default in self._others.items():
+            if not self._was_default(name, default):
+                raise self._refusal(
+                    f"it is built from the argument {name}, whose value the object does not keep; make {name} a field"
+                    " instead of an InitVar, and leave it out with fields=[...] if it must not change"
+                )
+        return super()._probe(kind)
+
+    def _was_default(self, name: str, default: Any) -> bool:
+        """Return whether the object proves that an argument had its default: that reproduces it, another does not."""
+        other = (
+            not default if type(default) is bool else default + 1 if type(default) in (int, float) else f"{default}?"
+        )
+        with contextlib.suppress(InvalidValueError):
+            if default is inspect.Parameter.empty or self._differences(self._rebuild().settings, self._original):
+                return False
+            try:
+                self._others[name] = other
+                return bool(self._differences(self._rebuild().settings, self._original))
+            finally:
+                self._others[name] = default
+        return False
+
+    def _run_hooks(self, settings: Any, inputs: Mapping[str, Any]) -> None:  # noqa: ARG002
+        if self._has_own_init:
+            self._class.__init__(settings, **{name: getattr(settings, name) for name in self._fields}, **self._others)
+        elif hasattr(self._class, "__post_init__"):
+            self._class.__post_init__(settings, *self._others.values())
+
+
+class _Struct(_Plain):
+    def _convert(self, name: str, value: Any) -> Any:
+        annotation = self._fields[name].type_with(self._values[name])
+        if annotation is bool:  # msgspec does not accept "yes" or "on"
+            return convert(bool, value)
+        msgspec = importlib.import_module("msgspec")
+        return first_accepted(partial(msgspec.convert, type=annotation, strict=False, dec_hook=convert), value)
+
+
+class _Attrs(_Plain):
+    def _prepare(self) -> None:
+        super()._prepare()
+        if hasattr(self._class, "__attrs_init__"):
+            self._reject_checks_in_init(self._class.__init__)
+        # The attributes whose value comes from a default that is computed from the other attributes.
+        self._computed = []
+        for one in self._class.__attrs_attrs__:
+            if getattr(one.converter, "takes_self", False) and one.name in self._live:
+                raise self._refusal(f"the converter of {one.name} depends on other fields; use __attrs_post_init__")
+            if getattr(one.default, "takes_self", False):
+                with contextlib.suppress(Exception):
+                    if not one.init or same(self._default(self._original, one), self._values[one.name]):
+                        self._computed.append(one)
+
+    def _convert(self, name: str, value: Any) -> Any:
+        attribute = self._fields[name].declaration
+        if attribute.converter is None:
+            return super()._convert(name, value)
+        if attribute.converter in (bool, list, tuple, set, frozenset):  # these misread strings, as in bool("false")
+            value = convert(attribute.converter, value)
+        return first_accepted(
+            partial(importlib.import_module("attr").setters.convert, self._original, attribute), value
+        )
+
+    def _validate(
+        self, values: dict[str, Any], inputs: Mapping[str, Any], changed: Collection[str], previous: Version | None
+    ) -> dict[str, Any]:
+        if previous is None:
+            return values
+        settings = self._assemble(values)
+        for attribute in self._class.__attrs_attrs__:
+            # A validator may compare its field with the changed ones. If it failed before, too, it is about its own.
+            if (error := _failure(settings, attribute)) is None:
+                continue
+            is_new = attribute.name in changed and attribute.name in inputs
+            if is_new or _failure(self._assemble(previous.values), attribute) is None:
+                raise error
+        return values
+
+    def _run_hooks(self, settings: Any, inputs: Mapping[str, Any]) -> None:
+        for attribute in self._computed:
+            if attribute.name not in inputs:
+                object.__setattr__(settings, attribute.name, self._default(settings, attribute))
+                if (error := _failure(settings, attribute)) is not None:
+                    raise error
+        if hasattr(self._class, "__attrs_post_init__"):
+            self._class.__attrs_post_init__(settings)
+
+    @staticmethod
+    def _default(settings: Any, attribute: Any) -> Any:
+        return importlib.import_module("attr").setters.convert(settings, attribute, attribute.default.factory(settings))
+
+
+def _failure(settings: Any, attribute: Any) -> InvalidValueError | None:
+    """Run the validator of an attrs attribute, and return its error."""
+    try:
+        if attribute.validator is not None and (value := getattr(settings, attribute.name, MISSING)) is not MISSING:
+            attribute.validator(settings, attribute, value)
+    except Exception as exc:
+        return InvalidValueError.of(exc, attribute.name)
+    return None

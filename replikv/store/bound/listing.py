@@ -1,0 +1,170 @@
+"""Describes bound fields for people: their type, bounds, description and values."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import enum
+import os
+import re
+import types
+import typing
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from replikv.store.bound.annotations import alternatives, is_unresolved, notes_of
+from replikv.store.bound.binding import Binding, BoundField
+from replikv.store.bound.fields import MISSING, fields_of, library_of
+from replikv.store.bound.objects import lacks
+from replikv.store.bound.secrets import HIDDEN, without_passwords
+
+__all__ = ["describe_field", "displayed", "is_in_environment"]
+
+_BOUNDS: Final = ("ge", "gt", "le", "lt", "multiple_of", "min_length", "max_length", "pattern")
+_OPERATORS: Final = {">=": "ge", ">": "gt", "<=": "le", "<": "lt"}
+
+DEPTH_MAX: Final = 32
+
+
+def describe_field(one: BoundField) -> dict[str, Any]:
+    """Return what the class says about a field, as in the ``settings`` call of the control socket."""
+    annotation = one.field.type_with(one.initial)
+    members = alternatives(annotation)
+    kinds = [member for member in members if member is not types.NoneType]
+    constraints = list(_constraints(one))
+    choices = _choices(kinds, constraints)
+    return {
+        "type": _name_of(annotation, 0),
+        "kind": "enum" if choices else _kind_of(kinds),
+        "nullable": len(kinds) < len(members),
+        "choices": displayed(choices) if choices else None,
+        "bounds": _bounds(constraints),
+        "description": _description(one),
+    }
+
+
+def _name_of(annotation: Any, depth: int) -> str:
+    names = []
+    for member in alternatives(annotation):
+        kind, arguments = typing.get_origin(member) or member, typing.get_args(member)
+        name = "None" if kind is types.NoneType else "..." if kind is Ellipsis else getattr(kind, "__name__", str(kind))
+        if kind is typing.Literal:
+            name = " | ".join(repr(displayed(each)) for each in arguments)
+        elif arguments and depth < 3:
+            name += f"[{', '.join(_name_of(each, depth + 1) for each in arguments)}]"
+        names.append(getattr(member, "__forward_arg__", name))
+    return " | ".join(names)
+
+
+def _kind_of(kinds: list[Any]) -> str:
+    if kinds in ([int, float], [float, int]):
+        return "float"
+    if len(kinds) != 1 or is_unresolved(kinds[0]) or kinds[0] in (Any, object):
+        return "json"
+    kind = typing.get_origin(kinds[0]) or kinds[0]
+    if kind in (bool, int, float):
+        return str(kind.__name__)
+    is_container = hasattr(kind, "__iter__") and isinstance(kind, type) and not issubclass(kind, str | bytes)
+    is_network = getattr(kind, "__module__", "") == "ipaddress"
+    return "json" if library_of(kind) or (is_container and not is_network) else "text"
+
+
+def _constraints(one: BoundField) -> Iterator[Any]:
+    """Yield the objects that constrain a field. Only those that the field's library enforces are included."""
+    declaration = one.field.declaration
+    if hasattr(declaration, "validator"):  # attrs
+        validators = [declaration.validator]
+        while validators:
+            validator = validators.pop()
+            if type(validator).__name__ == "_AndValidator":
+                validators += validator._validators
+            elif type(validator).__name__ == "_OptionalValidator":
+                validators.append(validator.validator)
+            else:
+                yield validator
+    elif declaration is None or hasattr(declaration, "validation_alias"):  # msgspec or pydantic
+        for note in [*notes_of(one.field.annotation), *getattr(declaration, "metadata", ())]:
+            yield from getattr(note, "metadata", [note])
+
+
+def _bounds(constraints: list[Any]) -> dict[str, Any]:
+    found = {
+        name: value for each in constraints for name in _BOUNDS if (value := getattr(each, name, None)) is not None
+    }
+    found |= {_OPERATORS[each.compare_op]: each.bound for each in constraints if hasattr(each, "compare_op")}
+    return {name: displayed(value) for name, value in found.items()}
+
+
+def _choices(kinds: list[Any], constraints: list[Any]) -> list[Any]:
+    for each in constraints:
+        if isinstance(options := getattr(each, "options", None), list | tuple | set | frozenset | enum.EnumType):
+            return list(options)
+    choices: list[Any] = []
+    for kind in kinds:
+        if typing.get_origin(kind) is typing.Literal:
+            choices += typing.get_args(kind)
+        elif isinstance(kind, enum.EnumType) and not issubclass(kind, enum.Flag):
+            choices += typing.cast("Any", kind)
+        else:
+            return []
+    return choices
+
+
+def _description(one: BoundField) -> str | None:
+    declaration = one.field.declaration
+    metadata = getattr(declaration, "metadata", None)
+    texts = [metadata.get(name) for name in ("description", "help", "doc")] if isinstance(metadata, Mapping) else []
+    for each in [declaration, *notes_of(one.field.annotation), *(metadata if isinstance(metadata, list) else ())]:
+        texts += [each, getattr(each, "description", None), getattr(each, "documentation", None)]
+    return next((text for text in texts if isinstance(text, str) and text), None)
+
+
+def is_in_environment(binding: Binding, one: BoundField) -> bool:
+    """Return whether the class reads a field from an environment variable that is set."""
+    config = getattr(binding.settings, "model_config", {})
+    if "env_prefix" not in config:
+        return False
+    top = binding.fields[binding.key_of(one.path[:1])].field
+    aliases = getattr(top.declaration.validation_alias, "choices", [top.argument])
+    roots = [*(each for each in aliases if isinstance(each, str)), config["env_prefix"] + one.path[0]]
+    delimiter = config.get("env_nested_delimiter") or "__"
+    names = {delimiter.join((root, *one.path[1:length])) for root in roots for length in range(1, len(one.path) + 1)}
+    return not {name.lower() for name in names}.isdisjoint(name.lower() for name in os.environ)
+
+
+def displayed(value: Any, depth: int = DEPTH_MAX) -> Any:
+    """Convert a field's value to plain data that the field would accept, hiding secrets and passwords in URLs."""
+    if isinstance(value, enum.Enum):
+        value = value.value
+    if value is None or value is MISSING or type(value) in (bool, int, float):
+        return None if value is MISSING else value
+    if hasattr(value, "get_secret_value"):
+        return HIDDEN
+    if not depth:
+        return "..."
+    if library_of(type(value)):
+        fields = fields_of(value.__class__)
+        value = {name: getattr(value, name, None) if one.shown else HIDDEN for name, one in fields.items()}
+    elif getattr(value, "__pydantic_root_model__", False):
+        return displayed(value.root, depth - 1)
+    if isinstance(value, Mapping):
+        return {str(displayed(key, depth - 1)): displayed(item, depth - 1) for key, item in list(value.items())}
+    if isinstance(value, list | tuple | set | frozenset):
+        items = [displayed(item, depth - 1) for item in list(value)]
+        return sorted(items, key=repr) if isinstance(value, set | frozenset) else items
+    if isinstance(value, datetime.timedelta):
+        return value // datetime.timedelta(seconds=1) if not value.microseconds else value.total_seconds()
+    return without_passwords(_text(value).encode(errors="backslashreplace").decode())
+
+
+def _text(value: Any) -> str:
+    if isinstance(value, datetime.date | datetime.time):
+        return value.isoformat()
+    if isinstance(value, bytes):
+        return value.decode(errors="backslashreplace")
+    if isinstance(value, re.Pattern):
+        return _text(value.pattern)
+    with contextlib.suppress(Exception):  # this runs the application's code
+        if not lacks(value, "__str__") or isinstance(value, int | float):
+            return str(value)
+    return f"<{type(value).__name__}>"  # the repr of a client or an engine may contain credentials

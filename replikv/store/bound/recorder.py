@@ -1,0 +1,292 @@
+"""Writes a history record for every change to a bound setting.
+
+Every process that has bound a setting sees each of its changes, whatever caused them, but only the process that made a
+change knows its author. That process writes the record at once, before the call that made the change returns. If no
+record appears within a second or two, the other processes write one without an author. That covers an expired lease, a
+peer that runs an earlier release, and a process that died between the change and its record.
+
+A process without the settings class cannot tell which keys are settings, or which are secret. It remembers who made its
+recent writes, and adds the author to the records of those writes when they appear.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import random
+import socket
+import sys
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from pathlib import PurePath
+from typing import Any, Final, NamedTuple
+
+import trio
+
+from replikv.errors import EncodingError, OutcomeUnknownError, ReplikvError, UnavailableError
+from replikv.machine.envelope import CommandKind
+from replikv.machine.keyspace import Keyspace
+from replikv.machine.ranges import KeyRange
+from replikv.machine.record import mod_revision_of, unpack_record
+from replikv.machine.txn import Comparison, Delete, Put, RawTxn, Relation, Step, Target, encode_transact
+from replikv.machine.values import encode_value
+from replikv.process.logs import get_logger
+from replikv.store.bound import history
+from replikv.store.bound.attribution import Attribution
+from replikv.store.bound.history import HISTORY_PREFIX, RECORDS_MAX, UNKNOWN, entries_of, read_record, record_key
+from replikv.store.bound.writes import revision_made_by
+from replikv.store.replicator import Replicator
+
+__all__ = ["Recorder"]
+
+GRACE_S: Final = 1.0
+"""How long the author of a change has to record it. Each process adds a random delay, so that usually only one acts."""
+
+AUTHORS_MAX: Final = 4096
+"""The number of recent writes whose authors are remembered."""
+
+TOGETHER_MAX: Final = 32
+"""The maximum number of other keys that a record lists as having changed in the same revision."""
+
+BATCH_RECORDS_MAX: Final = 50
+BATCH_BYTES_MAX: Final = 64 * 1024
+"""The size at which no further record is added to a command."""
+
+_HISTORY: Final = KeyRange(prefix=HISTORY_PREFIX)
+
+
+class _Seen(NamedTuple):
+    """The latest version of a setting that has been recorded or is waiting to be."""
+
+    revision: int
+    state: dict[str, Any] | None
+    data: bytes | None = None
+    """The encoded value, if it is known."""
+
+
+class Recorder:
+    """Records the changes to bound settings on one replica, for one run of the cluster."""
+
+    def __init__(self, replicator: Replicator, is_secret: Callable[[str], bool]) -> None:
+        self._replicator = replicator
+        self._is_secret = is_secret
+        self._seen: dict[str, _Seen] = {}
+        # Maps each setting to its records that may be missing, by revision. There are at most RECORDS_MAX of each.
+        self._pending: dict[str, dict[int, dict[str, Any]]] = {}
+        # Maps the revision of each recent write from this process to its origin and time.
+        self._authors: dict[int, tuple[Attribution, float]] = {}
+        self._keyspace: Keyspace | None = None
+        self._revision = 0
+        self._fallback_at = math.inf
+        self._is_writing = False
+        self._wake = trio.Event()
+        self._written = trio.Event()
+
+    @property
+    def has_authors(self) -> bool:
+        """Whether this process has made a write whose record it may have to add the author to."""
+        return bool(self._authors)
+
+    # -- noticing changes ----------------------------------------------------------------------------------------------
+
+    def observe(self, groups: Iterable[tuple[KeyRange, Iterable[str]]], *, is_new: bool = False) -> None:
+        """Look for changes to the settings, given as groups of keys. ``is_new`` says that a group was added."""
+        keyspace = self._replicator.replica.keyspace
+        is_reloaded = keyspace is not self._keyspace
+        since, self._keyspace, self._revision = self._revision, keyspace, keyspace.revision
+        if is_reloaded:
+            self._seen.clear()
+        found: dict[int, dict[str, dict[str, Any]]] = {}
+        for prefix, keys in groups:
+            if is_new or is_reloaded or not keyspace.unchanged_since(prefix, since):
+                for key in keys:
+                    for revision, record in self._changes_of(keyspace, key):
+                        found.setdefault(revision, {})[key] = record
+        for revision, records in sorted(found.items()):
+            for key, record in records.items():
+                record["together"] = [other for other in list(records)[: TOGETHER_MAX + 1] if other != key]
+                self._add(key, revision, record)
+        if self._authors:
+            self._notice_unsigned(keyspace, max(keyspace.floor, next(iter(self._authors)) if is_reloaded else since))
+
+    def _changes_of(self, keyspace: Keyspace, key: str) -> Iterable[tuple[int, dict[str, Any]]]:
+        is_live, latest = key in self._seen, keyspace.get(key)
+        seen = self._seen[key] if is_live else self._last_recorded(keyspace, key)
+        self._seen[key] = seen
+        if latest is not None and mod_revision_of(latest) <= seen.revision:
+            self._seen[key] = seen._replace(data=unpack_record(latest)[0])
+            return
+        now = time.time() if is_live else None  # otherwise, the change was made before this process started to look
+        versions = [unpack_record(each) for each in reversed(keyspace.versions(key, RECORDS_MAX + 1))]
+        if latest is None and not versions and seen.state is not None:  # its deletion has been compacted
+            versions = [(None, 0, seen.revision + 1, 0, 0)]
+        for position, (data, _, revision, version, lease) in enumerate(versions):
+            if revision <= seen.revision:
+                seen = seen._replace(data=data) if position == len(versions) - 1 or data else seen
+                continue
+            state, old = history.state_of(data, is_secret=self._is_secret(key)), seen.state
+            if old is None and version != 1 and (data is not None or not position):
+                old = UNKNOWN
+            is_same = data == seen.data if data is None or seen.data else state == old and "value" in (state or ())
+            if not is_same or (data is None and old is not None):
+                via = "lease" if data is None and lease else None
+                yield revision, {"time": now, "via": via, "old": old, "new": state}
+            seen = _Seen(revision, state, data)
+        self._seen[key] = seen
+
+    @staticmethod
+    def _last_recorded(keyspace: Keyspace, key: str) -> _Seen:
+        for entry in entries_of(keyspace, key)[-1:]:
+            return _Seen(entry.position, read_record(keyspace, entry.key)["new"])
+        return _Seen(0, None)
+
+    def _add(self, key: str, revision: int, record: dict[str, Any]) -> None:
+        records = self._pending.setdefault(key, {})
+        records[revision] = record
+        if len(records) > RECORDS_MAX:
+            del records[min(records)]
+        if self._fallback_at == math.inf:
+            self._fallback_at = trio.current_time() + GRACE_S * (1 + random.random())  # noqa: S311
+        self._start()
+
+    def _notice_unsigned(self, keyspace: Keyspace, since: int) -> None:
+        """Find the new records of this process's writes that another process has written without an author."""
+        if keyspace.unchanged_since(_HISTORY, since):
+            return
+        for _, changes in keyspace.changes_since(since):
+            for name, _, _ in changes:
+                if (key := history.setting_of(name)) and name[-20:].isdecimal() and name in keyspace:
+                    revision = int(name[-20:])
+                    if revision in self._authors and (record := read_record(keyspace, name))["via"] is None:
+                        self._add(key, revision, record)
+
+    # -- the writes of this process ------------------------------------------------------------------------------------
+
+    async def attribute(
+        self, propose: Callable[[], Awaitable[bytes]], payload: bytes, origin: Attribution | None
+    ) -> bytes:
+        """Wait for a command, and then for the records of the settings that it changed. Return the command's result."""
+        result = await propose()
+        if (revision := revision_made_by(payload, result)) is None:
+            return result
+        is_recorded = any(revision in records for records in self._pending.values())
+        if is_recorded or origin is not None:
+            self._authors[revision] = (origin or _this_process(), time.time())
+            if len(self._authors) > AUTHORS_MAX:
+                del self._authors[next(iter(self._authors))]
+        if is_recorded:
+            self._start()
+            # The change has been made, so the call must not fail. It waits only so that a script can exit afterwards.
+            with trio.move_on_after(self._replicator.settings.election_timeout_s):
+                while self._is_writing and any(revision in records for records in self._pending.values()):
+                    await self._written.wait()
+        return result
+
+    # -- reading -------------------------------------------------------------------------------------------------------
+
+    def records(self, key: str, limit: int = RECORDS_MAX) -> list[dict[str, Any]]:
+        """Return a setting's newest records, newest first, including those that have not been written yet."""
+        keyspace = self._replicator.replica.keyspace
+        found = {
+            (entry.position, entry.revision): read_record(keyspace, entry.key)
+            for entry in entries_of(keyspace, key)[-limit:]
+        }
+        for revision in self._pending.get(key, ()):
+            if revision in self._authors or (revision, revision) not in found:
+                found[revision, revision] = history.checked(self._record(key, revision))
+        newest = sorted(found, reverse=True)[:limit]
+        return [{"key": key, "revision": place[1]} | found[place] for place in newest]
+
+    def _record(self, key: str, revision: int) -> dict[str, Any]:
+        record = {"format": history.FORMAT} | self._pending[key][revision]
+        if revision in self._authors:
+            origin, at = self._authors[revision]
+            record |= {"time": at, "author": origin.author, "via": origin.via, "comment": origin.comment}
+            record["undoes"] = (origin.undoes or {}).get(key)
+        return {name: value for name, value in record.items() if value or name in ("old", "new")}
+
+    # -- writing -------------------------------------------------------------------------------------------------------
+
+    def _start(self) -> None:
+        self._wake.set()
+        if not self._is_writing:
+            with contextlib.suppress(ReplikvError):  # the peer is shutting down
+                self._replicator.start_soon(self._write_pending, "history of settings")
+                self._is_writing = True
+
+    async def _write_pending(self) -> None:
+        try:
+            while self._pending:
+                self._wake = trio.Event()
+                with contextlib.suppress(UnavailableError, OutcomeUnknownError):
+                    if await self._write_batch(own_only=True):
+                        continue
+                    if trio.current_time() >= self._fallback_at:
+                        # Catch up first, since most changes have a record already. Newer changes get their own grace.
+                        limit = self._revision
+                        await self._replicator.barrier()
+                        while await self._write_batch(own_only=False, limit=limit):
+                            pass
+                        self._fallback_at = trio.current_time() + GRACE_S
+                        continue
+                    with trio.move_on_at(self._fallback_at):
+                        await self._wake.wait()
+        except ReplikvError:
+            pass  # the cluster has closed; the next process to start records what is missing
+        finally:
+            self._is_writing, self._fallback_at = False, math.inf
+            self._written.set()
+            self._written = trio.Event()
+
+    async def _write_batch(self, *, own_only: bool, limit: float = math.inf) -> bool:
+        """Write some of the pending records. Return False if there were none."""
+        keyspace = self._replicator.replica.keyspace
+        batch: list[tuple[str, int]] = []
+        steps: list[Step] = []
+        size = 0
+        operations_max = self._replicator.replica.cluster_settings.limits.operations
+        for key, records in self._pending.items():
+            revisions = [each for each in records if (each in self._authors if own_only else each <= limit)]
+            if revisions:
+                step, step_bytes = self._step(keyspace, key, revisions[0])
+                batch.append((key, revisions[0]))
+                steps += step
+                size += step_bytes
+                if size >= BATCH_BYTES_MAX or len(batch) >= min(BATCH_RECORDS_MAX, operations_max // 8):
+                    break
+        if steps:
+            result = await self._replicator.propose(CommandKind.MAP, encode_transact(RawTxn((), steps, ())))
+            if result[0]:  # the map is full
+                get_logger("settings").warning("history not recorded", reason=result[1:].decode(errors="replace"))
+        for key, revision in batch:
+            self._pending[key].pop(revision, None)
+            if not self._pending[key]:
+                del self._pending[key]
+        self._written.set()
+        self._written = trio.Event()
+        return bool(batch)
+
+    def _step(self, keyspace: Keyspace, key: str, revision: int) -> tuple[list[Step], int]:
+        """Return the steps that write one record and delete the oldest ones, and the record's size."""
+        name, entries = record_key(key, revision), entries_of(keyspace, key)
+        new = history.Entry(revision, revision, name)
+        excess = sorted([*(entry for entry in entries if entry.key != name), new])[:-RECORDS_MAX]
+        if new in excess or (new in entries and revision not in self._authors):
+            return [], 0
+        record = self._record(key, revision)
+        try:
+            data = encode_value(record, sys.maxsize)
+        except EncodingError:  # a value is already nested as deeply as the map allows
+            data = encode_value(record | {"old": UNKNOWN, "new": UNKNOWN}, sys.maxsize)
+        step: Step = Put(name, data, 0)
+        if revision not in self._authors:  # never replace a record that has an author
+            step = RawTxn([Comparison(Target.MOD_REVISION, name, Relation.LESS, revision + 1)], [step], ())
+        return [step, *(Delete(entry.key) for entry in excess[:4])], len(data)
+
+
+def _this_process() -> Attribution:
+    program = PurePath(sys.argv[0] if sys.argv else "")
+    name = program.parent.name if program.name == "__main__.py" else program.name
+    name = name if name.strip("-c") else "python"
+    return Attribution(f"{name:.60} (pid {os.getpid()}) on {socket.gethostname():.100}", "process")
