@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import getpass
 import json
+import os
 import socket
 from collections.abc import Generator
 from pathlib import Path
@@ -53,6 +55,7 @@ class ControlClient:
         self._socket = socket.socket(socket.AF_UNIX)
         self._socket.settimeout(min(self._answer_s, GREETING_TIMEOUT_S))
         self._id = 0
+        self.attribute()
         try:
             with short_path(path) as address:
                 self._socket.connect(address)
@@ -86,6 +89,10 @@ class ControlClient:
         """Return the connection's file descriptor."""
         return self._socket.fileno()
 
+    def attribute(self, author: str | None = None, via: str = "cli", comment: str | None = None) -> None:
+        """Set what the history of settings records about later calls. The default author is ``user@host``."""
+        self._origin = {"author": author or _os_user(), "via": via, "comment": comment}
+
     def call(self, name: str, /, **arguments: Any) -> Any:
         """Make a call and return its result. Errors from the peer are re-raised as ``replikv`` exceptions."""
         items = self.items(name, **arguments)
@@ -103,7 +110,7 @@ class ControlClient:
         """
         self._socket.settimeout(None)
         self._id += 1
-        request = {"id": self._id, "call": name, "arguments": arguments}
+        request = {"id": self._id, "call": name, "arguments": arguments} | self._origin
         with contextlib.suppress(ConnectionError):  # the peer closed the connection; its response explains why
             self._send(request)
         return self._answers(self._id)
@@ -155,6 +162,16 @@ class ControlClient:
             raise NoPeerError("the peer closed the connection; it has stopped or is shutting down")
         answer: dict[str, Any] = json.loads(line)
         return answer
+
+
+def _os_user() -> str:
+    try:
+        user = getpass.getuser()
+    except (KeyError, OSError):  # a container may run with a user ID that has no name
+        user = str(os.getuid())
+    if (invoker := os.environ.get("SUDO_USER")) and invoker != user:  # only the peer's user can use the socket
+        user = f"{invoker} as {user}"
+    return f"{user:.99}@{socket.gethostname():.100}"
 
 
 def _error(name: str, message: str, for_cli: str | None) -> Exception:

@@ -20,9 +20,11 @@ from replikv.store.inspection import records
 from replikv.store.leadership import PREFIX as LEADING
 from replikv.store.store import Store
 
-__all__ = ["describe_record", "holders", "search"]
+__all__ = ["INTERNAL_PREFIX", "describe_record", "holders", "search"]
 
 T = TypeVar("T")
+
+INTERNAL_PREFIX: Final = "_replikv/"
 
 INLINE_VALUE_BYTES: Final = 1_000
 """The size of the largest encoded value that is included in a listing."""
@@ -57,7 +59,7 @@ def describe_record(key: str, record: Record) -> dict[str, Any]:
     return found | ({"value": to_json(decode_value(value))} if len(value) <= INLINE_VALUE_BYTES else {})
 
 
-async def search(store: Store, text: str, start: str, limit: int) -> dict[str, Any]:
+async def search(store: Store, text: str, start: str, limit: int, *, internal: bool) -> dict[str, Any]:
     """Return the keys that contain the text, ignoring case, starting at the key ``start``."""
     check_count("limit", limit, 1)
     wanted, until = check_text("text", text).lower(), time.perf_counter() + SEARCH_TIMEOUT_S
@@ -69,7 +71,7 @@ async def search(store: Store, text: str, start: str, limit: int) -> dict[str, A
             await trio.lowlevel.checkpoint()
             if time.perf_counter() >= until:
                 return {"found": found, "next": key}
-        if wanted in key.lower():
+        if wanted in key.lower() and (internal or not key.startswith(INTERNAL_PREFIX)):
             found.append(describe_record(key, record))
     return {"found": found, "next": None}
 

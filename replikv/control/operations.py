@@ -20,10 +20,11 @@ from typing import Any, Final
 
 import trio
 
-from replikv.control.inspection import describe_record, holders, search
+from replikv.control.inspection import INTERNAL_PREFIX, describe_record, holders, search
 from replikv.control.job_status import collect_job_findings
 from replikv.control.jobs import describe_job, describe_jobs, steer_job
 from replikv.control.served import ServedCluster
+from replikv.control.settings import LiveSettings
 from replikv.errors import (
     ClusterClosedError,
     ConfigurationError,
@@ -158,21 +159,20 @@ class Operations:
 
     # -- browsing the map ----------------------------------------------------------------------------------------------
 
-    async def search(self, text: str = "", start: str = "", limit: int = 50) -> dict[str, Any]:
+    async def search(self, text: str = "", start: str = "", limit: int = 50, internal: bool = True) -> dict[str, Any]:
         """Search the local replica for keys that contain the text, ignoring case, starting at the key ``start``.
 
         In the result, ``found`` lists the matches, and ``next`` is the ``start`` for the next call, or null when the
         search is complete. Searching a large map takes several calls, so there may be more matches even if fewer than
-        ``limit`` were returned.
+        ``limit`` were returned. Without ``internal``, replikv's own keys are left out.
         """
-        result = await search(self._cluster.store, text, start, limit)
+        result = await search(self._cluster.store, text, start, limit, internal=internal)
         return result | {"found": [self._masked(each) for each in result["found"]]}
 
-    async def changes(self, limit: int = 50) -> Sequence[dict[str, Any]]:
-        """Return the most recent changes that this peer retains, newest first."""
-        return [
-            self._masked(describe_record(key, record)) for key, record in newest_changes(self._cluster.store, limit)
-        ]
+    async def changes(self, limit: int = 50, internal: bool = True) -> Sequence[dict[str, Any]]:
+        """Return the most recent changes that this peer retains, newest first, optionally without replikv's own."""
+        found = newest_changes(self._cluster.store, limit, "" if internal else INTERNAL_PREFIX)
+        return [self._masked(describe_record(key, record)) for key, record in found]
 
     async def history(self, key: str, limit: int = 50) -> Sequence[dict[str, Any]]:
         """Return the most recent changes to one key that this peer retains, newest first."""
@@ -202,6 +202,25 @@ class Operations:
         """
         store = self._cluster.store
         self._cluster._bindings.check({key: store._value(key, from_json(value)) for key, value in values.items()})
+
+    async def settings(self) -> Sequence[dict[str, Any]]:
+        """Describe every live field of the bound settings, whether it is set or not, from the local replica."""
+        return await self._settings().describe()
+
+    async def setting_history(self, key: str) -> dict[str, Any]:
+        """Return the recorded changes to a setting, newest first, from the local replica."""
+        return self._settings().history(key)
+
+    async def change_settings(self, changes: dict[str, Any], revisions: dict[str, int] | None = None) -> dict[str, Any]:
+        """Set or reset settings atomically, unless one is invalid or has changed since the given revision."""
+        return await self._settings().change(changes, {} if revisions is None else revisions)
+
+    async def undo_settings(self, keys: Any, revisions: dict[str, int] | None = None) -> dict[str, Any]:
+        """Revert the latest change to each setting atomically, under the same conditions as ``change_settings``."""
+        return await self._settings().undo(keys, {} if revisions is None else revisions)
+
+    def _settings(self) -> LiveSettings:
+        return LiveSettings(self._cluster.store, self._cluster._bindings)
 
     def _masked(self, found: dict[str, Any]) -> dict[str, Any]:
         """If a secret is stored under the key of this entry or change, redact its values and its size."""

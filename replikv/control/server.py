@@ -24,6 +24,7 @@ from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
 from replikv.storage.filesystem import TEMPORARY_SUFFIX
 from replikv.storage.ownership import give_to_parent_owner
+from replikv.store.bound.attribution import Attribution, attributed
 from replikv.transport.connection import close_inherited
 from replikv.transport.sending import NoSigpipeStream
 
@@ -207,7 +208,8 @@ class ClientConnection:
 
         answer: dict[str, Any] = {"result": None}
         try:
-            with self._calls[call_id]:
+            origin = Attribution(request.get("author"), request.get("via", "cli"), request.get("comment"))
+            with self._calls[call_id], attributed(origin):
                 operations = Operations(self._cluster, send)
                 answer["result"] = await call(operations, request.get("call"), request.get("arguments", {}))
         except DISCONNECT_ERRORS:

@@ -1,0 +1,276 @@
+"""Listing, changing and undoing bound settings. ``docs/control.md`` describes the results."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import difflib
+import json
+import time
+from collections.abc import Mapping
+from typing import Any, Final
+
+import trio
+
+from replikv.errors import ConfigurationError, EncodingError, SchemaError
+from replikv.machine.json_values import from_json, to_json
+from replikv.machine.keyspace import Keyspace
+from replikv.machine.record import mod_revision_of
+from replikv.machine.values import decode_value
+from replikv.store.bound.attribution import Attribution, attributed, current_attribution
+from replikv.store.bound.binding import Binding
+from replikv.store.bound.bindings import Bindings
+from replikv.store.bound.conversion import interpretations
+from replikv.store.bound.effective import EffectiveValues
+from replikv.store.bound.fields import MISSING, library_of
+from replikv.store.bound.history import SECRET, entries_of
+from replikv.store.bound.listing import describe_field, displayed, is_in_environment
+from replikv.store.bound.objects import same
+from replikv.store.bound.secrets import HIDDEN
+from replikv.store.store import Store
+from replikv.store.txn import Compare, Delete, Put
+
+__all__ = ["LiveSettings"]
+
+SLICE_S: Final = 0.002
+"""How long to spend describing settings before yielding to other tasks."""
+
+_NOT_RECORDED: Final = {
+    "secret": "the previous value is a secret, and secrets are not recorded; set the value again",
+    "too large": "the previous value was too large to record; set the value again",
+}
+
+
+class LiveSettings:
+    """The settings that this process has bound, as seen on one replica."""
+
+    def __init__(self, store: Store, bindings: Bindings) -> None:
+        self._store = store
+        self._bindings = bindings
+
+    @property
+    def _keyspace(self) -> Keyspace:
+        return self._store._keyspace()
+
+    # -- reading -------------------------------------------------------------------------------------------------------
+
+    async def describe(self) -> list[dict[str, Any]]:
+        """Describe every live field."""
+        rows: dict[str, dict[str, Any]] = {}
+        until = time.perf_counter() + SLICE_S
+        for effective in self._bindings.effective_values():
+            for key in effective.binding.paths:
+                is_used = key in self._keyspace or key in effective.refused
+                if key not in rows and (is_used or not effective.binding.fields[key].is_nested):
+                    rows[key] = self._row(effective, key)
+                if time.perf_counter() >= until:
+                    await trio.lowlevel.checkpoint()
+                    self._bindings.effective_values()  # brings them up to date
+                    until = time.perf_counter() + SLICE_S
+        return list(rows.values())
+
+    def _row(self, effective: EffectiveValues, key: str) -> dict[str, Any]:
+        binding, is_secret = effective.binding, self._bindings.hides(key)
+        one, value = binding.fields[key], binding.value_at(binding.paths[key], effective.made.settings)
+
+        def shown(value: Any) -> Any:
+            return HIDDEN if is_secret and value is not None else to_json(displayed(value))
+
+        default, rejected = _default_of(binding, key), None
+        if key in effective.refused:
+            rejected = {"reason": _reason(effective.refused[key], key)}
+            if (data := self._keyspace.get_value(key)) is not None:
+                rejected["value"] = shown(decode_value(data))
+        if source_key := _source_key(effective, key):
+            source = "cluster"
+        elif not same(value, one.initial) and (one.initial is not None or not same(value, default)):
+            source = "derived"
+        elif is_in_environment(binding, one):
+            source = "environment"
+        else:
+            is_default = same(one.initial, default) or (not is_secret and shown(one.initial) == shown(default))
+            source = "default" if is_default else "derived" if binding.is_derived(one.path) else "application"
+        row = {"key": key, "prefix": binding.prefix, "name": "/".join(one.path), "secret": is_secret}
+        row |= to_json(describe_field(one))
+        row |= {"value": shown(value), "default": shown(default), "initial": shown(one.initial)}
+        row |= {"source": source, "source_key": source_key, "stored": key in self._keyspace, "rejected": rejected}
+        return row | {
+            "revision": sum(self._revisions(key).values()),
+            "last_change": next(iter(self._records(key, 1)), None),
+        }
+
+    def history(self, key: Any) -> dict[str, Any]:
+        """Return a setting's records, and say which of them an undo would revert."""
+        is_bound = self._binding_of(key) is not None
+        if not is_bound and not (isinstance(key, str) and entries_of(self._keyspace, key)):
+            raise self._unknown(key)
+        records = self._records(key)
+        target = _next_to_undo(records)
+        can_undo = is_bound and target is not None and "omitted" not in (target["old"] or ())
+        return {"records": records, "undo": target["revision"] if target and can_undo else None}
+
+    def _records(self, key: str, *limit: int) -> list[dict[str, Any]]:
+        records = self._bindings.recorder.records(key, *limit)
+        for record in records:
+            for name in ("old", "new"):
+                if "value" in (
+                    record[name] or ()
+                ):  # a release in which the field was not a secret may have recorded it
+                    record[name] = SECRET if self._bindings.hides(key) else {"value": to_json(record[name]["value"])}
+                elif record[name] is not None:
+                    record[name] = {"omitted": record[name]["omitted"]}
+        return records
+
+    def _binding_of(self, key: object) -> Binding | None:
+        return next((each for each in self._bindings if isinstance(key, str) and key in each.paths), None)
+
+    def _unknown(self, key: object) -> ConfigurationError:
+        keys = [other for binding in self._bindings for other in binding.paths]
+        nearest = difflib.get_close_matches(str(key)[:100], keys, n=1, cutoff=0)
+        hint = f"the closest match is {nearest[0]}" if nearest else "this process has not bound any settings"
+        return ConfigurationError(f"there is no setting {key!r:.200}; {hint}")
+
+    def _revisions(self, key: str) -> dict[str, int]:
+        """Return the revisions of the keys that can supply a field's value: its own, and those of its parents."""
+        if (binding := self._binding_of(key)) is None:
+            raise self._unknown(key)
+        path = binding.paths[key]
+        keys = [binding.key_of(path[:length]) for length in range(1, len(path) + 1)]
+        return {each: 0 if (record := self._keyspace.get(each)) is None else mod_revision_of(record) for each in keys}
+
+    # -- writing -------------------------------------------------------------------------------------------------------
+
+    async def change(self, changes: Mapping[str, Any], revisions: Mapping[str, int]) -> dict[str, Any]:
+        """Set or reset several settings atomically."""
+        if not isinstance(changes, dict) or not changes:
+            raise ConfigurationError("changes must be an object with at least one key")
+        values = {key: self._value_for(key, change) for key, change in changes.items()}
+        await self._store.barrier()
+        return await self._write(values, revisions, {})
+
+    def _value_for(self, key: str, change: Any) -> Any:
+        if (binding := self._binding_of(key)) is None:
+            raise self._unknown(key)
+        match change:
+            case {"reset": True}:
+                return MISSING
+            case {"value": value}:
+                return from_json(value)
+            case {"text": str(text)}:
+                field = describe_field(binding.fields[key])
+                if field["kind"] != "text" and text not in (field["choices"] or ()):
+                    with contextlib.suppress(ValueError, RecursionError):
+                        return json.loads(text)
+                return text
+        raise ConfigurationError(f'the change to {key} must be {{"text": ...}}, {{"value": ...}} or {{"reset": true}}')
+
+    async def undo(self, keys: Any, revisions: Mapping[str, int]) -> dict[str, Any]:
+        """Revert the latest change to each setting that has not been undone yet."""
+        if not isinstance(keys, list) or not keys:
+            raise ConfigurationError("keys must be a list with at least one key")
+        for key in keys:
+            if self._binding_of(key) is None:
+                raise self._unknown(key)
+        await self._store.barrier()
+        if conflicts := self._conflicts(keys, revisions):
+            return {"conflicts": conflicts}
+        targets, errors = {}, {}
+        for key in keys:
+            if (target := _next_to_undo(self._records(key))) is None:
+                errors[key] = "there is no recorded change to undo"
+            elif "omitted" in (old := target["old"] or {}):
+                errors[key] = _NOT_RECORDED.get(old["omitted"], "the previous value is not known; set the value again")
+            else:
+                targets[key] = target
+        if errors:
+            return {"errors": errors}
+        values = {key: from_json(one["old"]["value"]) if one["old"] else MISSING for key, one in targets.items()}
+        result = await self._write(values, revisions, {key: one["revision"] for key, one in targets.items()})
+        return result | {"undone": list(targets.values())} if "revision" in result else result
+
+    def _conflicts(self, keys: list[str], revisions: Mapping[str, int]) -> list[str]:
+        if not isinstance(revisions, dict) or not all(type(each) is int for each in revisions.values()):
+            raise ConfigurationError("revisions must be an object that maps keys to integers")
+        return [key for key in keys if key in revisions and revisions[key] != sum(self._revisions(key).values())]
+
+    async def _write(
+        self, values: dict[str, Any], revisions: Mapping[str, int], undoes: dict[str, int]
+    ) -> dict[str, Any]:
+        if conflicts := self._conflicts(list(values), revisions):
+            return {"conflicts": conflicts}
+        if errors := self._errors(values):
+            return {"errors": errors}
+        seen = {key: self._revisions(key) for key in values if key in revisions or key in undoes}
+        compares = [Compare.mod_revision(key, "==", at) for each in seen.values() for key, at in each.items()]
+        steps: list[Put | Delete] = [Delete(key) if v is MISSING else Put(key, v) for key, v in values.items()]
+        origin = current_attribution.get() or Attribution(None, "cli")
+        with attributed(dataclasses.replace(origin, undoes=undoes)):
+            result = await self._store.txn(compares, steps)
+        if not result:
+            return {"conflicts": [key for key, before in seen.items() if self._revisions(key) != before] or list(seen)}
+        return {"revision": result.revision}
+
+    def _errors(self, values: dict[str, Any]) -> dict[str, str]:
+        """Return the reason for each value that would not take effect."""
+        errors: dict[str, str] = {}
+        writes: dict[str, bytes | None] = {}
+        for key, value in values.items():
+            try:
+                writes[key] = data = None if value is MISSING else self._store._value(key, value)
+            except EncodingError as exc:
+                errors[key] = "this value cannot be stored" if self._bindings.hides(key) else str(exc)
+            else:
+                if data is not None and f":{HIDDEN}@".encode() in data:
+                    errors[key] = "the asterisks stand for a hidden password: enter the real one"
+        while writes:
+            try:
+                self._bindings.check(writes, deletions=True)
+                break
+            except SchemaError as exc:
+                if exc.field:
+                    errors[exc.key] = _reason(str(exc), exc.key)
+                    del writes[exc.key]
+                    continue
+                # An error about the whole object may be due to the values that were left out.
+                return errors or dict.fromkeys(writes, _reason(str(exc), exc.key))
+        return errors
+
+
+def _reason(message: str, key: str) -> str:
+    """Remove the keys from the start of a SchemaError's message. ``key`` is the first of them."""
+    return message.removeprefix(key).partition(": ")[2] or message
+
+
+def _default_of(binding: Binding, key: str) -> Any:
+    """Return a field's default. The default of an enclosing object takes precedence over the field's own."""
+    one = binding.fields[key]
+    for length in range(1, len(one.path)):
+        if library_of(type(outer := binding.fields[binding.key_of(one.path[:length])].field.default)):
+            return binding.value_at(one.path[length:], outer)
+    return one.initial if one.field.default is MISSING else one.field.default
+
+
+def _source_key(effective: EffectiveValues, key: str) -> str | None:
+    """Return the key whose value is in effect for a field: its own, or that of a parent."""
+    path = effective.binding.paths[key]
+    for length in range(len(path), 0, -1):
+        candidate = effective.binding.key_of(path[:length])
+        if (data := effective.used(candidate)) is not None:
+            value = decode_value(data) if length < len(path) else None
+            for name in path[length:]:
+                *_, value = interpretations(value)
+                value = value.get(name, MISSING) if isinstance(value, dict) else value
+            if value is not MISSING:
+                return candidate
+    return None
+
+
+def _next_to_undo(records: list[dict[str, Any]]) -> dict[str, Any] | None:
+    """Return the newest record that is not an undo and has not been undone."""
+    undone = set()
+    for record in records:
+        if record["undoes"] is not None:
+            undone.add(record["undoes"])
+        elif record["revision"] not in undone:
+            return record
+    return None
