@@ -73,6 +73,7 @@ class ReplikvProvider(AbstractProvider):
         self._closing_store: replikv.Store | None = None
         # The thread that is installing the provider.
         self._installing_thread: threading.Thread | None = None
+        self._is_detached = False
         # The thread in which the SDK is about to record the outcome of ``initialize``, and whether that is READY.
         self._outcome: tuple[threading.Thread, bool] | None = None
 
@@ -81,7 +82,13 @@ class ReplikvProvider(AbstractProvider):
     def attach(self, on_emit: Callable[[FeatureProvider, ProviderEvent, ProviderEventDetails], None]) -> None:
         """Connect the provider to the SDK, which calls this from ``set_provider``."""
         super().attach(on_emit)
-        self._installing_thread = threading.current_thread()
+        self._installing_thread, self._is_detached = threading.current_thread(), False
+
+    def detach(self) -> None:
+        """Disconnect the provider from the SDK, which calls this after :meth:`shutdown`."""
+        self._is_detached = True
+        self.shutdown()
+        super().detach()
 
     def initialize(self, evaluation_context: EvaluationContext) -> None:
         """Start following the cluster. The SDK calls this. It neither starts the cluster nor waits for it."""
@@ -99,6 +106,9 @@ class ReplikvProvider(AbstractProvider):
         self._listener = listener
         _active.add(self)
         self._trio_cluster._listeners.add(listener)
+        if self._is_detached:  # the SDK initializes providers in a thread, which its shutdown may overtake
+            self.shutdown()
+            return
         problem, thread = self._problem(), threading.current_thread()
         # The SDK turns an exception into the ERROR status, but set_provider_and_wait would also raise it.
         would_propagate = hasattr(api, "set_provider_and_wait") and thread is self._installing_thread

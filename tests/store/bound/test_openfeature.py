@@ -110,6 +110,15 @@ def test_the_cluster_may_start_before_the_sdk_has_recorded_that_it_was_not_runni
         assert ProviderStatus.READY == api.get_client().get_provider_status()
 
 
+def test_an_initialization_that_was_overtaken_by_shutdown_opens_no_watch(client_of):
+    cluster = blocking.Cluster("a")
+    provider = client_of(cluster).provider
+    api.clear_providers()
+    provider.initialize(api.get_evaluation_context())
+    with cluster:
+        assert 0 == cluster.metrics().watches
+
+
 def test_a_failed_peer_is_an_error(client_of):
     cluster = Cluster("a")
 
