@@ -12,6 +12,7 @@ from typing import Any, Final
 from starlette.responses import Response
 
 from replikv.control.client import NoPeerError
+from replikv.control.inspection import INTERNAL_PREFIX
 from replikv.errors import ConfigurationError, ReplikvError, UnavailableError
 from replikv.web.access import Visitor
 from replikv.web.encoding import encode_record, encode_setting, json_response, with_preview
@@ -30,8 +31,6 @@ VERSIONS_MAX: Final = 50
 KEYS_MAX: Final = 500
 """The per-request limits on the number of changes, key versions and search results returned."""
 
-INTERNAL_PREFIX: Final = "_replikv/"
-
 Query = Mapping[str, str]
 
 
@@ -41,6 +40,7 @@ class Overview:
     def __init__(self, target: Target, *, is_writable: bool) -> None:
         self._target = target
         self._is_writable = is_writable
+        self._has_settings = False
         self._lock = threading.Lock()
         # The time and outcome of the last fetch, with and without internal keys. All viewers share these, so they must
         # not contain anything about the visitor.
@@ -65,11 +65,13 @@ class Overview:
     def _fetch(self, internal: bool) -> dict[str, Any]:
         with connect(self._target, READ_TIMEOUT_S) as peer:
             changes = _call_hiding(peer, "changes", internal, limit=CHANGES_MAX)
+            # Describing every setting is expensive. Once the peer is known to support it, a cheaper call is enough.
+            self._has_settings = bool(_list_if_supported(peer, "bindings" if self._has_settings else "settings"))
             return {
                 "at": time.monotonic(),
                 "now": time.time(),
                 "jobs": _list_if_supported(peer, "jobs"),
-                "has_settings": bool(_list_if_supported(peer, "settings")),
+                "has_settings": self._has_settings,
                 "status": peer.call("status"),
                 "latency": peer.call("metrics")["commit_latency_s"],
                 "doctor": peer.call("doctor"),

@@ -68,9 +68,7 @@ def _post(path: str, target: Target, write: Callable[[Client, writes.Body], Resp
     def run(visitor: Visitor, data: bytes) -> Response:
         body = writes.Body(data)
         with connect(target) as peer:
-            comment = body.take("comment", str, "") or None
-            if hasattr(peer, "attribute"):
-                peer.attribute(author=visitor.author, via="dashboard", comment=comment)
+            peer.attribute(author=visitor.author, via="dashboard", comment=body.take("comment", str, "") or None)
             return write(peer, body)
 
     async def endpoint(request: Request) -> Response:

@@ -1,0 +1,164 @@
+"""The dashboard's JSON API for settings, both in the peer's process and through its control socket."""
+
+from __future__ import annotations
+
+import json
+import socket
+import socketserver
+import threading
+from typing import Literal
+
+import pytest
+from pages import FROM_PAGE, TOKEN, mounted, running
+from pydantic import BaseModel, Field, SecretStr
+
+
+class Shop(BaseModel):
+    discount: int = Field(0, ge=0, le=90, description="In percent")
+    ratio: float = 1.0
+    banner: str = ""
+    level: Literal["info", "debug"] = "info"
+    tags: list[str] = []
+    password: SecretStr = SecretStr("initial password")
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with running(tmp_path) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def shop(cluster):
+    return cluster.bind("s/", Shop())
+
+
+@pytest.fixture(params=["in process", "socket"])
+def client(request, cluster, shop, tmp_path):
+    target = tmp_path if request.param == "socket" else cluster
+    with mounted(target, authorize=lambda request: request.headers.get("user", "admin")) as client:
+        client.headers.update(FROM_PAGE)
+        yield client
+
+
+def rows(client):
+    return {row["name"]: row for row in client.get("api/settings").json()["settings"]}
+
+
+def save(client, changes, **members):
+    return client.post("api/settings", json={"changes": changes, **members})
+
+
+def history(client, key):
+    return client.get("api/settings/history", params={"key": key}).json()
+
+
+def test_settings_that_were_never_set_are_listed_with_values_as_json_text(client):
+    found = rows(client)
+    assert list(found) == list(Shop.model_fields)
+    assert [found["ratio"][name] for name in ("value", "default", "initial")] == ["1.0"] * 3
+    assert found["discount"]["bounds"] == {"ge": "0", "le": "90"}
+    assert found["level"]["choices"] == ['"info"', '"debug"']
+    assert "initial password" not in json.dumps(found)
+    assert client.get("api/overview").json()["has_settings"]
+
+
+def test_a_change_is_attributed_and_can_be_undone(client, shop):
+    changes = {"s/discount": {"text": "15"}, "s/banner": {"text": "Sale"}, "s/tags": {"json": '["new"]'}}
+    revision = save(client, changes, comment="spring sale").json()["revision"]
+    assert (shop.discount, shop.banner, shop.tags) == (15, "Sale", ["new"])
+
+    (record,) = history(client, "s/banner")["records"]
+    assert (record["author"], record["via"], record["comment"]) == ("admin", "dashboard", "spring sale")
+    assert (record["revision"], record["old"], record["new"]) == (revision, None, {"value": '"Sale"'})
+    assert rows(client)["banner"]["last_change"] == record
+
+    assert client.post("api/settings/undo", json={"keys": ["s/banner"]}, headers={"user": "editor"}).status_code == 200
+    assert save(client, {"s/discount": {"reset": True}}).status_code == 200
+    assert (shop.discount, shop.banner, shop.tags) == (0, "", ["new"])
+    assert [record["author"] for record in history(client, "s/banner")["records"]] == ["editor", "admin"]
+
+
+def test_errors_and_conflicts_name_their_keys_and_save_nothing(client, cluster, shop):
+    seen = {"s/discount": rows(client)["discount"]["revision"]}
+    for key, change, reason in [("s/discount", {"text": "95"}, "90"), ("s/tags", {"json": "[new]"}, "invalid JSON")]:
+        response = save(client, {"s/banner": {"text": "Sale"}, key: change})
+        assert (response.status_code, list(response.json()["errors"])) == (422, [key])
+        assert reason in response.json()["errors"][key]
+
+    cluster.store["s/discount"] = 5
+    for response in (
+        save(client, {"s/discount": {"text": "10"}, "s/banner": {"text": "Sale"}}, revisions=seen),
+        client.post("api/settings/undo", json={"keys": ["s/discount"], "revisions": seen}),
+    ):
+        assert (response.status_code, response.json()["conflicts"]) == (409, ["s/discount"])
+    assert (shop.discount, shop.banner) == (5, "")
+
+
+def test_malformed_requests_change_nothing(client, cluster):
+    valid, revision = {"s/discount": {"text": "1"}}, cluster.store.revision
+    for path, body in [
+        ("settings", {}),
+        ("settings", {"changes": {"s/discount": 1}}),
+        ("settings", {"changes": {"s/discount": {"text": 1}}}),
+        ("settings", {"changes": {"s/discount": {"reset": False}}}),
+        ("settings", {"changes": {"s/discount": {"text": "1", "json": "1"}}}),
+        ("settings", {"changes": {"s/\ud800": {"text": "1"}}}),
+        ("settings", {"changes": {"not a setting": {"text": "1"}}}),
+        ("settings", {"changes": valid, "revisions": {"s/discount": "0"}}),
+        ("settings", {"changes": valid, "revision": {"s/discount": 7}}),
+        ("settings", {"changes": valid, "comment": "x" * 501}),
+        ("settings", {"changes": valid, "author": "someone else"}),
+        ("settings/undo", {"keys": "s/discount"}),
+        ("settings/undo", {"keys": [["s/discount"]]}),
+    ]:
+        response = client.post(f"api/{path}", content=json.dumps(body))
+        assert response.status_code in {400, 422}, body
+        assert response.json()["message"]
+    assert cluster.store.revision == revision
+    assert "s/discount" in history(client, "s/discont")["message"]
+
+
+def test_raw_writes_are_attributed_too(cluster, shop):
+    with mounted(cluster, token=TOKEN) as client:
+        put = {"key": "s/discount", "value": "5", "revision": 0}
+        assert client.post("api/put", json=put, headers={"Replikv-Token": TOKEN}).status_code == 200
+    with mounted(cluster, authorize=lambda request: "x" * 300) as client:
+        assert client.post("api/delete", json={"key": "s/discount"}, headers=FROM_PAGE).status_code == 200
+        records = history(client, "s/discount")["records"]
+    assert [(each["author"], each["via"]) for each in records] == [
+        ("x" * 200, "dashboard"),
+        ("token holder", "dashboard"),
+    ]
+
+
+def test_internal_keys_can_be_hidden(client, cluster):
+    cluster.store["s/discount"] = 5
+    for path, member in [("api/keys", "found"), ("api/overview", "changes")]:
+        assert any(each["key"].startswith("_replikv/") for each in client.get(path).json()[member])
+        assert [each["key"] for each in client.get(f"{path}?internal=0").json()[member]] == ["s/discount"]
+
+
+def test_a_peer_of_an_earlier_release_has_no_settings_and_still_hides_internal_keys(cluster, shop, tmp_path):
+    class EarlierPeer(socketserver.StreamRequestHandler):
+        """A proxy that makes the peer reject the calls and arguments that earlier releases lack."""
+
+        def handle(self):
+            with socket.socket(socket.AF_UNIX) as peer, peer.makefile("rb") as answers:
+                peer.connect(str(tmp_path / "control.sock"))
+                self.wfile.write(answers.readline())
+                for line in self.rfile:
+                    peer.sendall(line.replace(b'"settings"', b'"unknown"').replace(b'"internal"', b'"unknown"'))
+                    self.wfile.write(answers.readline())
+
+    cluster.store["s/discount"] = 5
+    with socketserver.ThreadingUnixStreamServer(str(tmp_path / "old.sock"), EarlierPeer) as server:
+        threading.Thread(target=server.serve_forever, args=[0.01]).start()
+        try:
+            with mounted(server.server_address) as client:
+                overview = client.get("api/overview?internal=0").json()
+                found = client.get("api/keys?internal=0").json()["found"]
+                assert (rows(client), overview["has_settings"]) == ({}, False)
+        finally:
+            server.shutdown()
+    assert [each["key"] for each in overview["changes"] + found] == ["s/discount"] * 2
