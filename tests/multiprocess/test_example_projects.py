@@ -26,6 +26,10 @@ pytestmark = pytest.mark.slow
 TIMEOUT_S = 60.0
 """Each step takes a few seconds at most, so this leaves room for an overloaded machine."""
 
+PASSWORD = "a password for tests"
+
+CREATE_ADMIN = "python manage.py createsuperuser --username admin --email admin@example.com"
+
 
 class Commands(NamedTuple):
     """A project's commands, exactly as its README gives them."""
@@ -61,11 +65,11 @@ class Project:
         self.directory = parent / "project"
         leftovers = shutil.ignore_patterns(".replikv", ".venv", "*.sqlite3*", "__pycache__", ".pytest_cache")
         shutil.copytree(EXAMPLES / f"{framework}_shop", self.directory, ignore=leftovers)
-        self._log = parent / "server.log"
+        self.log = parent / "server.log"
         self._port = free_ports(1)[0]
         self._environment = {
             name: value for name, value in os.environ.items() if not name.startswith(("REPLIKV_", "PYTEST_", "DJANGO_"))
-        }
+        } | {"SHOP_ADMIN_PASSWORD": PASSWORD, "DJANGO_SUPERUSER_PASSWORD": PASSWORD}
 
     def _argv(self, command: str) -> list[str]:
         """Translate a command from the README into one that uses this interpreter and a free port."""
@@ -74,9 +78,9 @@ class Project:
         program, *arguments = shlex.split(command.replace("8000", str(self._port)))
         return [sys.executable, *arguments] if program == "python" else [sys.executable, "-m", program, *arguments]
 
-    def run(self, command: str, *, status: int = 0) -> subprocess.CompletedProcess[str]:
+    def run(self, command: str, *options: str, status: int = 0) -> subprocess.CompletedProcess[str]:
         result = subprocess.run(
-            self._argv(command),
+            [*self._argv(command), *options],
             cwd=self.directory,
             env=self._environment,
             stdin=subprocess.DEVNULL,
@@ -95,7 +99,7 @@ class Project:
     @contextlib.contextmanager
     def serving(self) -> Iterator[None]:
         """Run the server for the duration of the block, and check that it shuts down gracefully."""
-        with self._log.open("wb") as log:
+        with self.log.open("wb") as log:
             self._server = subprocess.Popen(
                 self._argv(self.commands.serve),
                 cwd=self.directory,
@@ -108,17 +112,31 @@ class Project:
         try:
             yield
             self._server.terminate()
-            assert self._server.wait(TIMEOUT_S) == 0, self._log.read_text("utf-8")
+            assert self._server.wait(TIMEOUT_S) == 0, self.log.read_text("utf-8")
         finally:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self._server.pid, signal.SIGKILL)  # includes the workers
             self._server.wait()
-        assert "Traceback" not in self._log.read_text("utf-8")
+        assert "Traceback" not in self.log.read_text("utf-8")
 
     def request(self, method: str, path: str) -> Any:
         response = httpx.request(method, f"http://{HOST}:{self._port}{path}", timeout=TIMEOUT_S, trust_env=False)
-        assert response.is_success, self._log.read_text("utf-8")
+        assert response.is_success, self.log.read_text("utf-8")
         return response.json()
+
+    def client(self) -> Any:
+        """Return an HTTP client whose URLs are relative to the dashboard. Every request opens a new connection."""
+        url = f"http://{HOST}:{self._port}/replikv/"
+        return httpx.Client(base_url=url, headers={"Connection": "close"}, timeout=TIMEOUT_S, trust_env=False)
+
+    def log_in(self, client: Any) -> None:
+        if self.framework == "fastapi":
+            client.auth = ("admin", PASSWORD)
+        else:
+            self.run(CREATE_ADMIN, "--noinput")
+            login_url = client.get("", follow_redirects=True).url
+            form = {"username": "admin", "password": PASSWORD, "csrfmiddlewaretoken": client.cookies["csrftoken"]}
+            assert client.post(login_url, data=form).headers["Location"] == "/replikv/"
 
     def wait_for(self, path: str, condition: Callable[[Any], object]) -> None:
         """Poll the server until it is up and its response meets the condition."""
@@ -127,8 +145,8 @@ class Project:
             with contextlib.suppress(httpx.TransportError):
                 if condition(self.request("GET", path)):
                     return
-            assert self._server.poll() is None, self._log.read_text("utf-8")
-            assert time.monotonic() < deadline, self._log.read_text("utf-8")
+            assert self._server.poll() is None, self.log.read_text("utf-8")
+            assert time.monotonic() < deadline, self.log.read_text("utf-8")
             time.sleep(0.05)
 
 
@@ -163,7 +181,35 @@ def test_server_and_command_share_the_setting_and_the_job_runs_once(project: Pro
             assert [project.request("POST", "/products/tea/like")["likes"] for _ in range(3)] == [1, 2, 3]
         assert [report["stock"] for report in project.request("GET", "/reports")] == [20]
 
+        with project.client() as client:
+            check_dashboard(project, client)
+
     assert "tea: 300 cents, 50 in stock" in project.run(f"{inventory} tea --stock 50").stdout
+
+
+def check_dashboard(project: Project, client: Any) -> None:
+    """Anonymous users get nothing. The admin changes settings, is named in their history, and undoes a change."""
+    for path in ("", "page.js", "api/overview", "api/keys", "api/settings"):
+        assert client.get(path).status_code == (401 if project.framework == "fastapi" else 302)
+    project.log_in(client)
+    assert "page.js" in client.get(str(client.base_url).removesuffix("/"), follow_redirects=True).text
+
+    changes = {"changes": {"settings/discount": {"text": "50"}, "settings/log_level": {"text": "INFO"}}}
+    assert client.post("api/settings", json=changes).status_code == 403  # a request that another site could forge
+    client.headers["Replikv-Request"] = "1"
+    client.post("api/settings", json=changes).raise_for_status()
+    project.wait_for("/products", lambda products: products["tea"]["cents"] == 200)
+
+    def logs_sales(_: object) -> bool:
+        client.post(client.base_url.join("/products/tea/buy"))
+        return "sold one tea" in project.log.read_text("utf-8")
+
+    assert "sold one" not in project.log.read_text("utf-8")
+    project.wait_for("/products", logs_sales)
+
+    (undone,) = client.post("api/settings/undo", json={"keys": ["settings/discount"]}).json()["undone"]
+    assert (undone["author"], undone["via"]) == ("admin", "dashboard")
+    project.wait_for("/products", lambda products: products["tea"]["cents"] == 300)
 
 
 def test_command_without_a_cluster_warns_and_uses_the_defaults(project: Project) -> None:

@@ -1,11 +1,16 @@
 """The views."""
 
+import logging
+
 from django.http import JsonResponse
 from django.shortcuts import aget_object_or_404, get_object_or_404
+from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.http import require_GET, require_POST
 
-from shop.cluster import cluster
+from shop.cluster import cluster, live_settings
 from shop.models import Product, Report
+
+logger = logging.getLogger(__name__)
 
 
 @require_GET
@@ -14,8 +19,11 @@ def list_products(request):
     return JsonResponse({each.name: {"cents": each.discounted_cents, "stock": each.stock} for each in products})
 
 
+@csrf_exempt  # an API for anonymous clients, which uses no cookies
 @require_POST
 def buy(request, name):
+    if not live_settings.accept_orders:
+        return JsonResponse({"detail": "sales are paused"}, status=503)
     with cluster.lock(f"stock-{name}"):
         product = get_object_or_404(Product, name=name)
         if product.stock == 0:
@@ -23,9 +31,11 @@ def buy(request, name):
         # A real shop would charge the customer here. Meanwhile, the lock keeps other workers from selling the item.
         product.stock -= 1
         product.save()
+    logger.info("sold one %s", name)
     return JsonResponse({"cents": product.discounted_cents})
 
 
+@csrf_exempt
 @require_POST
 async def like(request, name):
     product = await aget_object_or_404(Product, name=name)

@@ -1,14 +1,20 @@
-"""The web application and its scheduled job."""
+"""The web application, its dashboard and its scheduled job."""
 
 import contextlib
+import logging
 from collections.abc import AsyncIterator
 from typing import Any
 
 from fastapi import FastAPI, HTTPException
 
 from replikv.aio.recipes import Schedule
+from replikv.web import status_page
 from shop.cluster import cluster, settings
 from shop.database import database
+from shop.login import authorize
+
+logging.basicConfig()
+logger = logging.getLogger("shop")
 
 schedule = Schedule(cluster, autostart=False)  # the job needs the database, so the lifespan starts the schedule
 
@@ -17,6 +23,12 @@ schedule = Schedule(cluster, autostart=False)  # the job needs the database, so 
 def report_stock() -> None:
     """Record the total stock. Each run happens in only one process, however many workers there are."""
     database.execute("INSERT INTO reports (stock) SELECT sum(stock) FROM products")
+
+
+@cluster.on_change("settings/log_level")
+def apply_log_level() -> None:
+    """Runs in every worker, at startup and after each change."""
+    logger.setLevel(settings.log_level)
 
 
 @contextlib.asynccontextmanager
@@ -32,6 +44,9 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
 
 app = FastAPI(lifespan=lifespan)
 
+# FastAPI does not apply `dependencies=` to mounts, so the dashboard must check the login itself.
+app.mount("/replikv", status_page(cluster, authorize=authorize, hosts=settings.hosts))
+
 
 @app.get("/products")
 def list_products() -> dict[str, Any]:
@@ -43,6 +58,8 @@ def list_products() -> dict[str, Any]:
 
 @app.post("/products/{name}/buy")
 def buy(name: str) -> dict[str, int]:
+    if not settings.accept_orders:
+        raise HTTPException(503, "sales are paused")
     # FastAPI runs a plain `def` endpoint in a thread, so it uses the blocking API of the same cluster.
     with cluster.blocking.lock(f"stock-{name}"):
         products = database.execute("SELECT * FROM products WHERE name = ?", name)
@@ -52,6 +69,7 @@ def buy(name: str) -> dict[str, int]:
             raise HTTPException(409, "sold out")
         # A real shop would charge the customer here. Meanwhile, the lock keeps other workers from selling the item.
         database.execute("UPDATE products SET stock = stock - 1 WHERE name = ?", name)
+    logger.info("sold one %s", name)
     return {"cents": settings.discounted(products[0]["cents"])}
 
 

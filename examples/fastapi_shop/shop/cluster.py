@@ -1,18 +1,29 @@
 """The cluster and the live settings. Importing this module starts nothing."""
 
-from pydantic import BaseModel, Field
+from typing import Literal
+
+from pydantic import Field, SecretStr
+from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from replikv.aio import Cluster
 
 
-class Settings(BaseModel):
-    """Settings that can change while the shop is running: ``replikv put settings/discount 15``."""
+class Settings(BaseSettings):
+    """The shop's settings. Each starts out with its default, or with an environment variable such as SHOP_DISCOUNT."""
 
-    discount: int = Field(default=0, ge=0, le=90, description="In percent")
+    model_config = SettingsConfigDict(env_prefix="SHOP_")
+
+    discount: int = Field(default=0, ge=0, le=90, description="The discount on every product, in percent.")
+    accept_orders: bool = Field(default=True, description="Turn this off to pause all sales.")
+    log_level: Literal["DEBUG", "INFO", "WARNING"] = Field(default="WARNING", description="INFO logs every sale.")
+
+    # These are not live, so users of the dashboard cannot see or change them.
+    admin_password: SecretStr = SecretStr("")
+    hosts: list[str] = ["127.0.0.1", "localhost"]
 
     def discounted(self, cents: int) -> int:
         return cents * (100 - self.discount) // 100
 
 
 cluster = Cluster.from_env()
-settings = cluster.bind("settings/", Settings())
+settings = cluster.bind("settings/", Settings(), fields=["discount", "accept_orders", "log_level"])

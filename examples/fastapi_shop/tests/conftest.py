@@ -19,5 +19,5 @@ def _temporary_database(tmp_path, monkeypatch):
 
 @pytest.fixture
 def client():
-    with TestClient(app) as client:  # runs the lifespan
+    with TestClient(app, "http://localhost") as client:  # runs the lifespan
         yield client

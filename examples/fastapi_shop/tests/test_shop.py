@@ -23,6 +23,11 @@ def test_discount_above_90_percent_is_rejected():
         cluster.blocking.store.put("settings/discount", 95)
 
 
+def test_sales_can_be_paused(client):
+    with override(settings, accept_orders=False):
+        assert client.post("/products/tea/buy").status_code == 503
+
+
 def test_concurrent_buyers_cannot_oversell(client):
     with ThreadPoolExecutor(12) as pool:
         statuses = pool.map(lambda _: client.post("/products/tea/buy").status_code, range(12))
