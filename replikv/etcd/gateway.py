@@ -26,7 +26,6 @@ from replikv.etcd.cluster import HEALTH, AuthService, ClusterService, Maintenanc
 from replikv.etcd.concurrency import ElectionService, LockService
 from replikv.etcd.grpc import Method, serve_grpc
 from replikv.etcd.json_api import JsonApi
-from replikv.etcd.keys import HISTORY_PREFIX
 from replikv.etcd.kv import KVService
 from replikv.etcd.leases import LeaseService
 from replikv.etcd.time_slices import TimeSlice
@@ -34,6 +33,7 @@ from replikv.etcd.urls import publish_url
 from replikv.etcd.users import Users, parse_users
 from replikv.etcd.watches import WatchService
 from replikv.process.logs import get_logger
+from replikv.store.bound.history import HISTORY_PREFIX
 
 __all__ = ["EtcdGateway", "services_of"]
 

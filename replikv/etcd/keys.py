@@ -20,10 +20,10 @@ import dataclasses
 from typing import Final
 
 from replikv.etcd.grpc import GrpcError, Status
+from replikv.store.bound.history import HISTORY_PREFIX
 
 __all__ = [
     "GATEWAYS_PREFIX",
-    "HISTORY_PREFIX",
     "RESERVED_PREFIX",
     "KeyRange",
     "decode_key",
@@ -36,9 +36,6 @@ __all__ = [
 
 RESERVED_PREFIX: Final = "_replikv/"
 """The prefix of replikv's internal keys, such as those used by ``cluster.leading``. These are hidden from clients."""
-
-HISTORY_PREFIX: Final = RESERVED_PREFIX + "history/"
-"""The prefix of the records that say who changed a bound setting."""
 
 GATEWAYS_PREFIX: Final = RESERVED_PREFIX + "gateways/"
 """The prefix of the keys that store gateway URLs for compatibility with members that run an earlier release.
