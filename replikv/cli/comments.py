@@ -12,7 +12,7 @@ __all__ = ["attach_comment"]
 
 
 def attach_comment(peer: ControlClient, comment: str | None, keys: Collection[str], *, prefix: bool = False) -> None:
-    """Attach a comment to the writes that follow, and warn if no history will keep it.
+    """Attach a comment to the writes that follow, and warn if it is unlikely to be kept.
 
     ``keys`` are the keys that will be written or, if ``prefix`` is true, their prefixes.
     """
@@ -22,9 +22,14 @@ def attach_comment(peer: ControlClient, comment: str | None, keys: Collection[st
     try:
         bound = tuple({row["prefix"] for row in peer.call("settings")})
     except ConfigurationError:
-        reason = "this peer runs an earlier release of replikv"
-    else:
-        if any(key.startswith(bound) or (prefix and any(each.startswith(key) for each in bound)) for key in keys):
-            return
-        reason = "only changes to bound settings have a history; 'replikv settings' lists them"
-    print(f"replikv: the comment is ignored, because {reason}", file=sys.stderr)
+        print("replikv: the comment is ignored, because this peer runs an earlier release", file=sys.stderr)
+        return
+    # A peer without an application, such as 'replikv run', cannot tell which keys the other members have bound.
+    if bound and not any(
+        key.startswith(bound) or (prefix and any(each.startswith(key) for each in bound)) for key in keys
+    ):
+        print(
+            "replikv: comments are only kept for bound settings, and this change affects none of those that"
+            " 'replikv settings' lists",
+            file=sys.stderr,
+        )

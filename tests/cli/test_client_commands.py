@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import pty
@@ -10,11 +9,11 @@ import re
 import signal
 import subprocess
 import sys
-import termios
 import threading
 import time
 
 import pytest
+from terminals import on_terminal
 
 from replikv import Settings
 from replikv.blocking import Cluster
@@ -53,29 +52,6 @@ def asked(capfdbinary):
         return code, capfdbinary.readouterr().out.decode()
 
     return run
-
-
-def on_terminal(monkeypatch, *words):
-    """Run a command whose output is a terminal; returns what it wrote there."""
-    ours, theirs = pty.openpty()
-    termios.tcsetwinsize(theirs, (24, 80))
-    written = []
-
-    def read():
-        with contextlib.suppress(OSError):  # the other side is closed, and everything is read
-            while True:
-                written.append(os.read(ours, 10_000))
-
-    reader = threading.Thread(target=read)
-    reader.start()
-    with monkeypatch.context() as patched, open(theirs, "w", encoding="utf-8") as terminal:
-        patched.setattr(sys, "stdout", terminal)
-        patched.setattr(sys, "stderr", terminal)
-        patched.setenv("TERM", "xterm")
-        main([*words])
-    reader.join()
-    os.close(ours)
-    return b"".join(written).decode()
 
 
 # -- the map -----------------------------------------------------------------------------------------------------------

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import base64
+import itertools
 import os
 import signal
 import sys
 import threading
+from collections.abc import Iterator
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import click
 
@@ -20,6 +22,9 @@ from replikv.control.client import ControlClient
 from replikv.errors import SchemaError
 
 __all__ = ["delete", "get", "ls", "put", "watch"]
+
+_HISTORY_PREFIX: Final = "_replikv/history/"
+"""The prefix of the history of settings, whose records would outnumber the application's own keys in a listing."""
 
 _prefix = click.option("--prefix", is_flag=True, help="Select all keys that start with KEY.")
 _revision = click.option("--revision", type=int, metavar="N", help="Read the map as it was at this revision.")
@@ -44,10 +49,9 @@ def get(peer: ControlClient, key: str, prefix: bool, revision: int | None, local
     """
     if prefix:
         found = False
-        for page in peer.items("list", prefix=key, revision=revision, local=local):
-            found = found or bool(page)
-            for entry in page:
-                _write_entry(entry, as_json)
+        for entry in _entries(peer, key, revision=revision, local=local):
+            found = True
+            _write_entry(entry, as_json)
         return Exit.DONE if found else _not_found(f"no key starts with {key}")
     entry = peer.call("get", key=key, revision=revision, local=local)
     if entry is None:
@@ -57,6 +61,20 @@ def get(peer: ControlClient, key: str, prefix: bool, revision: int | None, local
     else:
         _write_value(entry["value"])
     return Exit.DONE
+
+
+def _is_hidden(key: str, prefix: str) -> bool:
+    """Return whether to leave a key out. The history of settings is shown only for a prefix within ``_replikv/``."""
+    return key.startswith(_HISTORY_PREFIX) and not prefix.startswith("_replikv/")
+
+
+def _entries(peer: ControlClient, prefix: str, limit: int | None = None, **options: Any) -> Iterator[dict[str, Any]]:
+    """Return the entries under a prefix, without the hidden ones."""
+    # The peer would count hidden keys towards the limit, so apply it here if the prefix covers any.
+    own_limit = limit if limit and limit > 0 and _HISTORY_PREFIX.startswith(prefix) else None
+    pages = peer.items("list", prefix=prefix, limit=None if own_limit else limit, **options)
+    entries = (entry for page in pages for entry in page if not _is_hidden(entry["key"], prefix))
+    return itertools.islice(entries, own_limit and min(own_limit, sys.maxsize))
 
 
 def _write_entry(entry: dict[str, Any], as_json: bool) -> None:
@@ -186,17 +204,13 @@ def ls(
     as_json: bool,
 ) -> None:
     """List the keys that start with PREFIX, in order. With --json, each line also includes the value and revisions."""
-    pages = peer.items(
-        "list", prefix=prefix, limit=limit, reverse=reverse, revision=revision, local=local, values=as_json
-    )
     found = False
-    for page in pages:
-        found = found or bool(page)
-        for entry in page:
-            if as_json:
-                write_json(entry)
-            else:
-                print(printable(entry["key"]))
+    for entry in _entries(peer, prefix, limit, reverse=reverse, revision=revision, local=local, values=as_json):
+        found = True
+        if as_json:
+            write_json(entry)
+        else:
+            print(printable(entry["key"]))
     if not found:
         print_if_tty(f"no key starts with {prefix}" if prefix else "there are no keys", sys.stderr)
 
@@ -214,7 +228,7 @@ def watch(peer: ControlClient, key: str, prefix: bool, since: int | None, snapsh
         signal.signal(signal.SIGINT, lambda *_: os._exit(Exit.INTERRUPTED))
     which = {"prefix": key} if prefix or not key else {"key": key}
     for change in peer.items("watch", **which, since=since, snapshot=snapshot):
-        if change is None:  # signals that the watch has started
+        if change is None or _is_hidden(change["key"], key):  # None signals that the watch has started
             continue
         if as_json:
             write_json(change)

@@ -181,7 +181,8 @@ def _state(state: dict[str, Any] | None) -> str:
 
 def _type(row: Row) -> str:
     parts = [row["type"]]
-    if row["choices"] and not row["type"].startswith("Literal["):  # a Literal already spells out its choices
+    # The type of a Literal field already spells out its choices.
+    if not all(repr(choice) in row["type"].split(" | ") for choice in row["choices"] or ()):
         parts.append(f"one of {', '.join(map(_value, row['choices']))}")
     parts += [form.format(row["bounds"][name]) for name, form in _BOUNDS.items() if name in row["bounds"]]
     return ", ".join(parts)
@@ -224,4 +225,4 @@ def _comment(record: Record) -> str:
 
 def _notes(record: Record) -> list[str]:
     notes = [] if record["undoes"] is None else [f"undoes revision {record['undoes']}"]
-    return [*notes, f"saved together with {format_keys(record['together'])}"] if record["together"] else notes
+    return [*notes, f"saved together with {format_keys(sorted(record['together']))}"] if record["together"] else notes
