@@ -123,7 +123,7 @@ function area(attributes, format, enterSaves) {
 }
 
 function text() {
-  const control = area({}, (value) => unquoted(value).replace(/\r\n?/g, "\n"), true);
+  const control = area({ title: "Shift+Enter starts a new line" }, (value) => unquoted(value).replace(/\r\n?/g, "\n"), true);
   let lineEnding = "\n"; // a text area reports every line ending as "\n"
   return {
     ...control,

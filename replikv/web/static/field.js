@@ -201,7 +201,7 @@ function clash(row, seenChange) {
   const record = row.last_change?.revision === seenChange ? null : row.last_change;
   return [
     element("strong", {}, record?.author ? authorOf(record) : "Someone else"),
-    " changed this setting while you were editing it. Its value is ",
+    " changed this setting while you were editing it. Their value: ",
     row.secret ? stateNode({ omitted: "secret" }) : valueNode(row.value),
     record?.comment && element("p", {}, element("q", {}, visible(record.comment))),
   ];

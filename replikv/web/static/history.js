@@ -95,10 +95,10 @@ export class History {
     parts.undo.hidden = !record || !this.#panel.mayWrite;
     parts.all.hidden = !companions?.length;
     if (record) parts.one.textContent = `Undo: restore ${restored(one[0])}`;
-    parts.all.textContent = `Undo all ${count(this.#plans.all.length)} together`;
+    parts.all.textContent = `Undo ${companions?.length === 1 ? "both" : `all ${count(this.#plans.all.length)}`} together`;
     parts.others.textContent = othersInWords(companions);
     const names = records.map(({ together }) => together.map((key) => this.#panel.rowOf(key)?.name ?? key));
-    update(parts.records, [records, names, record?.revision], recordList);
+    update(parts.records, [records, names], recordList);
     if (focused && focused.closest("[hidden]")) this.toggle.focus();
   }
 
@@ -125,9 +125,10 @@ const note = (text) => element("p", { class: "note" }, text);
 
 /** Describe the value that undoing a record brings back. */
 function restored({ row, record }) {
-  if (record.old) return brief(record.old.value);
+  const quoted = (json) => (/^"[^"]/.test(json) ? `“${brief(json)}”` : brief(json));
+  if (record.old) return quoted(record.old.value);
   const name = row.initial === row.default ? "the default" : "the startup value";
-  return row.secret ? name : `${name} (${brief(row.initial)})`;
+  return row.secret ? name : `${name} (${quoted(row.initial)})`;
 }
 
 function othersInWords(companions) {
@@ -142,14 +143,14 @@ function refusal(error) {
   return reasons.length ? `Nothing was undone: ${sentence(reasons.join("; "), false)}` : explained(error);
 }
 
-function recordList([records, names, undoable]) {
+function recordList([records, names]) {
   if (!records.length) return note("No changes have been recorded.");
   const undone = new Set(records.map((record) => record.undoes));
   const items = records.map((record, index) => {
     const mark = record.undoes ? "undo" : undone.has(record.revision) && "undone";
     return element(
       "li",
-      { class: record.revision === undoable && "undoable" },
+      {},
       element("small", {}, moment(record.time) ?? "Time unknown"),
       element(
         "div",

@@ -37,6 +37,7 @@ export function render() {
   const bar = byId("save-bar");
   if (!names.length) {
     failure = () => null;
+    for (const field of panel.fields()) field.error = null; // a rejected save may have blamed a setting that was not edited
     if (bar.contains(document.activeElement)) panel.lastEdited.item.focus({ preventScroll: true });
   }
   bar.hidden = !names.length;

@@ -1,0 +1,243 @@
+"""The dashboard's settings form in Chromium, mounted behind an application's login and operated by keyboard."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import socket
+import threading
+from typing import Literal
+
+import pytest
+import uvicorn
+from browser import CHROMIUM, Browser
+from pages import running
+from pydantic import BaseModel, Field, SecretStr
+from starlette.applications import Starlette
+from starlette.responses import RedirectResponse
+from starlette.routing import Mount
+
+from replikv.control.client import ControlClient
+from replikv.web import Access, status_page
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
+
+MARKUP = "<b id=injected>"
+
+
+class Mail(BaseModel):
+    footer: str = "Thanks"
+    password: SecretStr = SecretStr("hunter2")
+
+
+class Shop(BaseModel):
+    discount: int = Field(0, ge=0, le=90, description=f"Percentage off every order {MARKUP}")
+    maintenance: bool = False
+    log_level: Literal["info", "debug"] = "info"
+    quota: int | None = 10
+    mail: Mail = Mail()
+    ids: list[int] = []
+
+
+@contextlib.contextmanager
+def mounted(cluster):
+    """Serve the dashboard at a sub-path, behind a login that trusts the ``user`` cookie, and yield its address."""
+
+    def authorize(request):
+        user = request.cookies.get("user")
+        return Access(user, write=user == "admin") if user else RedirectResponse("/login")
+
+    application = Starlette(routes=[Mount("/admin", status_page(cluster, authorize=authorize))])
+    server = uvicorn.Server(uvicorn.Config(application, log_config=None, lifespan="off", ws="none"))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        thread = threading.Thread(target=server.run, args=[[listener]])
+        thread.start()
+        try:
+            yield f"http://127.0.0.1:{listener.getsockname()[1]}/admin/"
+        finally:
+            server.should_exit = True
+            thread.join()
+
+
+class Form:
+    """A user of the form. A target is the name of a setting or a CSS selector that starts with ``#``."""
+
+    def __init__(self, browser, address):
+        self.browser = browser
+        self.address = address
+
+    def sign_in(self, user):
+        self.browser.call("Network.setCookie", name="user", value=user, url=self.address)
+
+    def find(self, target, part=""):
+        selector = target if target.startswith("#") else f'[data-key="shop/{target}"]'
+        return f"document.querySelector({json.dumps(f'{selector} {part}')})"
+
+    def control(self, target):
+        return self.find(target, "" if target.startswith("#") else ".control [id]")
+
+    def focus(self, target):
+        self.browser.until(f"{self.control(target)}.checkVisibility() && !{self.control(target)}.disabled")
+        self.browser.run(f"{self.control(target)}.focus()")
+
+    def type(self, target, text):
+        self.focus(target)
+        self.browser.type(text)
+
+    def activate(self, target, label):
+        """Press Enter on the button or link whose text starts with the label."""
+        found = (
+            f"[...{self.find(target)}.querySelectorAll('button, a')]"
+            f".find((each) => each.checkVisibility() && each.textContent.startsWith({json.dumps(label)}))"
+        )
+        self.browser.until(f"({found}.focus(), true)")
+        self.browser.press("Enter")
+
+    def wait_for(self, target, text):
+        self.browser.until(f"{self.find(target)}.innerText.includes({json.dumps(text)})")
+
+    def value(self, target):
+        return self.browser.run(f"{self.control(target)}.value")
+
+    def has_focus(self, target):
+        return self.browser.run(f"document.activeElement === {self.control(target)}")
+
+    def save(self):
+        self.browser.press("Enter")
+        self.browser.until("document.querySelector('#save-bar').hidden")
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with running(tmp_path / "a") as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def shop(cluster):
+    shop = Shop()
+    cluster.bind("shop/", shop)
+    return shop
+
+
+@pytest.fixture(scope="module")
+def browser(tmp_path_factory):
+    with Browser(tmp_path_factory.mktemp("browser")) as browser:
+        yield browser
+
+
+@pytest.fixture
+def form(browser, cluster, shop):
+    with mounted(cluster) as address:
+        form = Form(browser, address)
+        form.sign_in("admin")
+        yield form
+        browser.call("Page.navigate", url="about:blank")
+    assert [] == [line for line in browser.console if not line.startswith("Failed to load resource")]
+
+
+def test_settings_can_be_found_changed_and_undone_on_a_phone(browser, form, cluster, shop):
+    browser.show(form.address, 360, 740, dark=True)
+    form.wait_for("#user", "admin")
+    form.type("#settings-search", "every order")
+    form.wait_for("#settings-found", "1 setting")
+    form.wait_for("discount", "0 to 90")
+    form.type("#search", "mainten")
+    form.activate("#suggested", "shop/maintenance")
+    browser.until("document.activeElement.role === 'switch'")
+    browser.press(" ")
+
+    # An invalid value blocks the whole save, and keeps the input.
+    for text, reason in [("", "Enter a whole number"), ("1,5", "“,” cannot be part"), ("95", "most 90")]:
+        form.type("discount", text)
+        form.focus("#comment")
+        browser.press("Enter")
+        form.wait_for("discount", reason)
+        assert form.has_focus("discount")
+    assert ["95", "true"] == [form.value("discount"), browser.run("document.activeElement.ariaInvalid")]
+    error_id = browser.run(f"{form.find('discount', '.error')}.id")
+    assert error_id in browser.run("document.activeElement.getAttribute('aria-describedby')").split()
+    assert Shop() == shop
+
+    form.type("discount", "15")
+    form.focus("log_level")
+    browser.press("ArrowDown")
+    form.type("quota", str(2**53 + 1))
+    form.type("ids", f"[{2**64 + 1}]")
+    form.type("mail/footer", "007")
+    browser.press("Enter", shift=True)
+    browser.press('"')
+    form.type("#comment", MARKUP)
+    form.save()
+    mail = Mail(footer='007\n"')
+    assert Shop(discount=15, maintenance=True, log_level="debug", quota=2**53 + 1, ids=[2**64 + 1], mail=mail) == shop
+    assert [str(2**53 + 1), ""] == [form.value("quota"), form.value("mail/password")]
+    form.wait_for("discount", f"by admin (dashboard): {MARKUP}")
+
+    form.activate("discount", "History")
+    form.wait_for("discount", "not set → 15")
+    assert browser.run("document.documentElement.scrollWidth <= 360 && !document.querySelector('#injected')")
+    form.activate("discount", "Undo all 6 together")
+    form.wait_for("#result", "Restored 6 settings")
+    assert Shop() == shop
+
+    form.type("mail/password", "swordfish")
+    form.focus("quota")
+    browser.press("Tab")
+    browser.press(" ")
+    form.save()
+    assert ("swordfish", None) == (shop.mail.password.get_secret_value(), shop.quota)
+    assert "" == form.value("mail/password")
+    form.activate("quota", "Reset to default")
+    form.save()
+    assert "shop/quota" not in cluster.store
+    form.activate("quota", "History")
+    form.activate("quota", "Undo: restore None")
+    form.wait_for("#result", "Restored quota to None")
+    assert shop.quota is None
+
+    form.type("#search", "")
+    form.wait_for("#keys", "shop/quota")
+    assert "_replikv/" not in browser.run("document.body.innerText")
+    form.focus("#internal")
+    browser.press(" ")
+    for place in ("#keys", "#changes"):
+        form.wait_for(place, "_replikv/")
+
+
+def test_edits_survive_concurrent_changes_and_an_expired_login(browser, form, cluster, shop, tmp_path):
+    def change_as_operator(**values):
+        with ControlClient(tmp_path / "a" / "control.sock") as peer:
+            peer.attribute(author="operator", via="cli")
+            peer.call("change_settings", changes={f"shop/{name}": {"value": value} for name, value in values.items()})
+
+    browser.show(form.address, 1400)
+    form.type("discount", "20")
+    change_as_operator(discount=30, quota=5)
+    form.wait_for("discount", "operator (command line) changed this setting while you were editing it")
+    assert ["20", "5", True] == [form.value("discount"), form.value("quota"), form.has_focus("discount")]
+    browser.press("Enter")
+    form.wait_for("#save-bar", "Nothing was saved")
+    assert 30 == shop.discount
+    form.activate("discount", "Keep mine")
+    form.save()
+    assert 20 == shop.discount
+
+    form.type("discount", "21")
+    change_as_operator(discount=31)
+    browser.press("Enter")
+    form.activate("discount", "Use theirs")
+    assert (31, "31") == (shop.discount, form.value("discount"))
+
+    form.type("discount", "22")
+    form.sign_in("")
+    browser.press("Enter")
+    form.wait_for("#save-bar", "Sign in again")
+    form.sign_in("viewer")
+    form.wait_for("#settings-note", "Read-only")
+    assert browser.run("[...document.querySelectorAll('.control [id]')].every((each) => each.disabled)")
+    assert browser.run("document.querySelector('#new').hidden")
+    form.sign_in("admin")
+    form.focus("discount")
+    form.save()
+    assert 22 == shop.discount
