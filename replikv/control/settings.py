@@ -176,8 +176,10 @@ class LiveSettings:
             return {"conflicts": conflicts}
         targets, errors = {}, {}
         for key in keys:
-            if (target := _next_to_undo(self._records(key))) is None:
+            if (target := _next_to_undo(records := self._records(key))) is None:
                 errors[key] = "there is no recorded change to undo"
+            elif not self._is_latest(records[0]):
+                errors[key] = "the latest change was not recorded; set the value again"
             elif "omitted" in (old := target["old"] or {}):
                 errors[key] = _NOT_RECORDED.get(old["omitted"], "the previous value is not known; set the value again")
             else:
@@ -187,6 +189,13 @@ class LiveSettings:
         values = {key: from_json(one["old"]["value"]) if one["old"] else MISSING for key, one in targets.items()}
         result = await self._write(values, revisions, {key: one["revision"] for key, one in targets.items()})
         return result | {"undone": list(targets.values())} if "revision" in result else result
+
+    def _is_latest(self, record: dict[str, Any]) -> bool:
+        """Return whether a record accounts for the key's value. If the map is full, a change goes unrecorded."""
+        data, new = self._keyspace.get_value(record["key"]), record["new"]
+        if data is None or new is None:
+            return data is new
+        return "value" not in new or same(from_json(new["value"]), decode_value(data))
 
     def _conflicts(self, keys: list[str], revisions: Mapping[str, int]) -> list[str]:
         if not isinstance(revisions, dict) or not all(type(each) is int for each in revisions.values()):

@@ -33,11 +33,9 @@ def cached_names(kind: Any) -> frozenset[str]:
 
 
 def _is_cache(attribute: object) -> bool:
-    """Return whether a class attribute is a descriptor that may keep its result under its own name in the instance."""
-    if isinstance(attribute, property):
-        return type(attribute) is not property and not hasattr(attribute, "__wrapped__")  # as in Werkzeug
-    is_descriptor = hasattr(type(attribute), "__get__") and not hasattr(type(attribute), "__set__")
-    return is_descriptor and not callable(attribute) and not isinstance(attribute, classmethod)
+    """Return whether a class attribute is a cached property: that of functools, or its namesake in another library."""
+    is_namesake = any(base.__name__.endswith("cached_property") for base in type(attribute).__mro__)
+    return is_namesake or isinstance(attribute, _GuardedCache)
 
 
 def guard_caches(kind: Any) -> None:

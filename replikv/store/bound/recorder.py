@@ -18,7 +18,7 @@ import random
 import socket
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple
 
@@ -107,33 +107,31 @@ class Recorder:
             for key, record in records.items():
                 record["together"] = [other for other in list(records)[: TOGETHER_MAX + 1] if other != key]
                 self._add(key, revision, record)
+        if self._pending and not keyspace.unchanged_since(_HISTORY, since):
+            self._discard_recorded(keyspace)
         if self._authors:
             self._notice_unsigned(keyspace, max(keyspace.floor, next(iter(self._authors)) if is_reloaded else since))
 
-    def _changes_of(self, keyspace: Keyspace, key: str) -> Iterable[tuple[int, dict[str, Any]]]:
-        is_live, latest = key in self._seen, keyspace.get(key)
-        seen = self._seen[key] if is_live else self._last_recorded(keyspace, key)
-        self._seen[key] = seen
-        if latest is not None and mod_revision_of(latest) <= seen.revision:
-            self._seen[key] = seen._replace(data=unpack_record(latest)[0])
-            return
-        now = time.time() if is_live else None  # otherwise, the change was made before this process started to look
-        versions = [unpack_record(each) for each in reversed(keyspace.versions(key, RECORDS_MAX + 1))]
-        if latest is None and not versions and seen.state is not None:  # its deletion has been compacted
+    def _changes_of(self, keyspace: Keyspace, key: str) -> Iterator[tuple[int, dict[str, Any]]]:
+        """Yield the revision and the record of each change to a setting since it was last seen."""
+        now = time.time() if key in self._seen else None  # otherwise, the change predates this process
+        seen = self._seen[key] = self._seen.get(key) or self._last_recorded(keyspace, key)
+        latest = keyspace.get(key)
+        is_current = seen.state is None if latest is None else mod_revision_of(latest) <= seen.revision
+        versions = [unpack_record(each) for each in keyspace.versions(key, 1 if latest and is_current else RECORDS_MAX)]
+        if not versions and not is_current:  # its deletion has been compacted
             versions = [(None, 0, seen.revision + 1, 0, 0)]
-        for position, (data, _, revision, version, lease) in enumerate(versions):
+        for data, _, revision, version, lease in reversed(versions):
             if revision <= seen.revision:
-                seen = seen._replace(data=data) if position == len(versions) - 1 or data else seen
+                seen = self._seen[key] = seen._replace(data=data if seen.state else None)
                 continue
-            state, old = history.state_of(data, is_secret=self._is_secret(key)), seen.state
-            if old is None and version != 1 and (data is not None or not position):
+            old, new = seen.state, history.state_of(data, is_secret=self._is_secret(key))
+            if old is None and version != 1:  # the key existed, but the change that created it is out of reach
                 old = UNKNOWN
-            is_same = data == seen.data if data is None or seen.data else state == old and "value" in (state or ())
-            if not is_same or (data is None and old is not None):
+            if data is None or data != seen.data:
                 via = "lease" if data is None and lease else None
-                yield revision, {"time": now, "via": via, "old": old, "new": state}
-            seen = _Seen(revision, state, data)
-        self._seen[key] = seen
+                yield revision, {"time": now, "via": via, "old": old, "new": new}
+            seen = self._seen[key] = _Seen(revision, new, data)
 
     @staticmethod
     def _last_recorded(keyspace: Keyspace, key: str) -> _Seen:
@@ -149,6 +147,18 @@ class Recorder:
         if self._fallback_at == math.inf:
             self._fallback_at = trio.current_time() + GRACE_S * (1 + random.random())  # noqa: S311
         self._start()
+
+    def _discard(self, key: str, revision: int) -> None:
+        self._pending.get(key, {}).pop(revision, None)
+        if not self._pending.get(key):
+            self._pending.pop(key, None)
+
+    def _discard_recorded(self, keyspace: Keyspace) -> None:
+        """Forget the changes that their authors have recorded."""
+        for key, revision in [(key, each) for key, records in self._pending.items() for each in records]:
+            record = keyspace.get(name := record_key(key, revision))
+            if record and mod_revision_of(record) > revision and read_record(keyspace, name)["via"] is not None:
+                self._discard(key, revision)
 
     def _notice_unsigned(self, keyspace: Keyspace, since: int) -> None:
         """Find the new records of this process's writes that another process has written without an author."""
@@ -222,7 +232,7 @@ class Recorder:
                 with contextlib.suppress(UnavailableError, OutcomeUnknownError):
                     if await self._write_batch(own_only=True):
                         continue
-                    if trio.current_time() >= self._fallback_at:
+                    if self._pending and trio.current_time() >= self._fallback_at:
                         # Catch up first, since most changes have a record already. Newer changes get their own grace.
                         limit = self._revision
                         await self._replicator.barrier()
@@ -260,9 +270,7 @@ class Recorder:
             if result[0]:  # the map is full
                 get_logger("settings").warning("history not recorded", reason=result[1:].decode(errors="replace"))
         for key, revision in batch:
-            self._pending[key].pop(revision, None)
-            if not self._pending[key]:
-                del self._pending[key]
+            self._discard(key, revision)
         self._written.set()
         self._written = trio.Event()
         return bool(batch)

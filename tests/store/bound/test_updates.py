@@ -1,0 +1,580 @@
+"""A write changes its field and what the class derives from it, and nothing else."""
+
+import dataclasses
+import functools
+import itertools
+import logging
+import random
+import threading
+import time
+import uuid
+from pathlib import Path
+from typing import Annotated, Generic, TypedDict, TypeVar
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+from pydantic import BaseModel, Field, FilePath, field_validator, model_validator
+from pydantic_settings import BaseSettings
+
+from replikv import Cluster, ConfigurationError, SchemaError
+from replikv.testing import override
+
+T = TypeVar("T")
+
+
+@pytest.fixture
+async def cluster(autojump_clock):
+    async with Cluster("a") as cluster:
+        yield cluster
+
+
+# -- derived values ----------------------------------------------------------------------------------------------------
+
+
+@dataclasses.dataclass(frozen=True)
+class Frozen:
+    host: str = "a"
+    port: int = 1
+    debug: bool = False
+    level: str = "info"
+    url: str = ""
+    names: list[str] = dataclasses.field(init=False, default_factory=list)
+
+    def __post_init__(self):
+        if self.debug:
+            object.__setattr__(self, "level", "debug")
+        object.__setattr__(self, "url", self.url or self.address)
+        self.names.append(self.host)
+
+    @property
+    def address(self):
+        return f"{self.host}:{self.port}"
+
+
+@dataclasses.dataclass
+class Converting:
+    host: str = "a"
+    port: int = 1
+    debug: bool = False
+
+    def __post_init__(self):
+        self.port += 8000
+
+
+@dataclasses.dataclass
+class OwnInit:
+    host: str
+    port: int
+    debug: bool
+
+    def __init__(self, host="a", port=1, debug=False):
+        self.host, self.port, self.debug, self.url = host, port, debug, f"{host}:{port}"
+
+
+@attrs.define
+class Defaults:
+    host: str = "a"
+    port: int = 1
+    debug: bool = False
+    url: str = attrs.Factory(lambda self: f"{self.host}:{self.port}", takes_self=True)
+    loud: str = attrs.field(init=False, default=attrs.Factory(lambda self: self.url.upper(), takes_self=True))
+
+
+class Struct(msgspec.Struct):
+    host: str = "a"
+    port: int = 1
+    debug: bool = False
+    url: str | None = None
+
+    def __post_init__(self):
+        if self.url is None:
+            self.url = f"{self.host}:{self.port}"
+
+
+class Base(BaseSettings, env_prefix="UNSET_"):
+    host: str = "a"
+    port: int = 1
+    debug: bool = False
+
+
+class ByFieldValidator(Base):
+    url: str | None = None
+
+    @field_validator("url", mode="before")
+    @classmethod
+    def assemble(cls, url, info):
+        return url or f"{info.data['host']}:{info.data['port']}"
+
+
+class ByInputValidator(Base):
+    url: str = ""
+
+    @model_validator(mode="before")
+    @classmethod
+    def assemble(cls, data):
+        return {"url": f"{data.get('host', 'a')}:{data.get('port', 1)}"} | data
+
+
+class ByWrapValidator(Base):
+    url: str = ""
+
+    @model_validator(mode="wrap")
+    @classmethod
+    def assemble(cls, data, handler):
+        made = handler(data)
+        made.url = made.url or f"{made.host}:{made.port}"
+        return made
+
+
+class ByDump(Base):
+    _text: str = ""
+
+    def model_post_init(self, context):
+        self._text = self.model_dump_json()
+
+
+@pydantic.dataclasses.dataclass
+class Validated:
+    host: str = "a"
+    port: int = 1
+    debug: bool = False
+    url: str = ""
+
+    @model_validator(mode="after")
+    def assemble(self):
+        self.url = f"{self.host}:{self.port}"
+        return self
+
+
+def state(settings):
+    if isinstance(settings, BaseModel):
+        return vars(settings), settings.__pydantic_private__
+    return getattr(settings, "__dict__", settings)
+
+
+CLASSES = [Frozen, Converting, OwnInit, Defaults, Struct, ByFieldValidator, ByInputValidator, ByWrapValidator, ByDump]
+
+
+@pytest.mark.parametrize("kind", [*CLASSES, Validated])
+@pytest.mark.parametrize("given", [{}, {"host": "given", "debug": True}], ids=["defaults", "arguments"])
+async def test_a_bound_object_equals_one_built_from_the_same_values(cluster, kind, given):
+    """It does so after any sequence of writes and deletions, and in a process that binds later."""
+    settings, stored, draw = cluster.bind("s/", kind(**given)), {}, random.Random(1)
+    choices = {"host": ["a", "b", "c"], "port": [1, 2, 3], "debug": [True, False]}
+    for _ in range(25):
+        name = draw.choice(list(choices))
+        if name in stored and draw.random() < 0.4:
+            del stored[name]
+            await cluster.store.delete(f"s/{name}")
+        else:
+            stored[name] = draw.choice(choices[name])
+            await cluster.store.put(f"s/{name}", stored[name])
+        assert state(kind(**given | stored)) == state(settings)
+    assert (state(settings), []) == (state(cluster.bind("s/", kind(**given))), cluster.doctor())
+
+
+async def test_a_given_value_is_not_replaced_by_a_derived_one(cluster):
+    """A stored value is not either, until it is deleted."""
+    given, derived = cluster.bind("s/", Frozen(url="given")), cluster.bind("s/", Frozen())
+    await cluster.store.put("s/host", "b")
+    assert ("given", "b:1") == (given.url, derived.url)
+    await cluster.store.update({"s/url": "stored", "s/port": 2})
+    assert "stored" == given.url == derived.url
+    await cluster.store.delete("s/url")
+    assert ("given", "b:2") == (given.url, derived.url)
+
+
+async def test_a_field_that_the_class_overwrites_cannot_be_set(cluster):
+    """The write would have no effect."""
+    cluster.bind("s/", Validated())
+    with pytest.raises(SchemaError, match="s/url: Validated computes this field"):
+        await cluster.store.put("s/url", "other")
+
+
+async def test_a_derived_object_follows_its_field_and_no_other(cluster):
+    """It has no ``__eq__``, and is configured after it has been assigned."""
+
+    def derive(self):
+        self.handler = handler = logging.NullHandler()
+        handler.setFormatter(logging.Formatter(self.line))
+        return self
+
+    class Model(BaseModel, arbitrary_types_allowed=True):
+        line: str = "old %(message)s"
+        other: int = 0
+        handler: logging.Handler | None = None
+        check = model_validator(mode="after")(derive)
+
+    @dataclasses.dataclass
+    class Plain:
+        line: str = "old %(message)s"
+        other: int = 0
+        handler: logging.Handler | None = None
+        __post_init__ = derive
+
+    bound = [cluster.bind("s/", kind()) for kind in (Model, Plain)]
+    await cluster.store.put("s/line", "new %(message)s")
+    handlers = [each.handler for each in bound]
+    assert ["new x"] * 2 == [each.format(logging.makeLogRecord({"msg": "x"})) for each in handlers]
+    await cluster.store.put("s/other", 1)
+    assert handlers == [each.handler for each in bound]
+
+
+async def test_factories_do_not_run_again(cluster):
+    """Neither does a random value change that the hooks draw before they read anything."""
+    count = itertools.count().__next__
+
+    @dataclasses.dataclass
+    class Plain:
+        x: int = 0
+        number: int = dataclasses.field(init=False, default_factory=count)
+        lock: object = dataclasses.field(init=False, default_factory=threading.Lock)
+
+        def __post_init__(self):
+            self.token = uuid.uuid4()
+            self.label = f"{self.number}-{self.x}"
+
+    @attrs.define
+    class Attrs:
+        x: int = 0
+        number: int = attrs.field(init=False, factory=count)
+
+    class Model(BaseModel):
+        x: int = 0
+        drawn: int = Field(default_factory=count)
+        _number: int = pydantic.PrivateAttr(default_factory=count)
+
+    plain, other, model = (cluster.bind("s/", kind()) for kind in (Plain, Attrs, Model))
+    before = (plain.token, plain.lock)
+    await cluster.store.put("s/x", 5)
+    assert ("0-5", 1, 2, 3, 4) == (plain.label, other.number, model.drawn, model._number, count())
+    assert before == (plain.token, plain.lock)
+
+
+async def test_an_assignment_lasts_until_its_own_field_changes(cluster):
+    """Even if the stored value is the one that the field had before."""
+    settings = cluster.bind("s/", Base())
+    settings.debug = True
+    await cluster.store.put("s/port", 2)
+    assert settings.debug
+    await cluster.store.put("s/debug", False)
+    assert not settings.debug
+
+
+async def test_fields_that_share_an_alias_are_independent(cluster):
+    """So are two fields of which one is named like the other's alias."""
+
+    class Shop(BaseModel, populate_by_name=True):
+        cache: str = Field("old", validation_alias="URL")
+        broker: str = Field("old", validation_alias="URL")
+        first: str = Field("old", alias="second")
+        second: str = "old"
+
+    for name in Shop.model_fields:
+        settings = cluster.bind(f"{name}/", Shop())
+        await cluster.store.put(f"{name}/{name}", "new")
+        assert dict.fromkeys(Shop.model_fields, "old") | {name: "new"} == vars(settings)
+
+
+# -- classes that cannot be kept correct -------------------------------------------------------------------------------
+
+
+@dataclasses.dataclass
+class Staged:
+    enabled: bool = True
+    stage: dataclasses.InitVar[str] = "dev"
+
+    def __post_init__(self, stage):
+        self.database = f"db-{stage}" if self.enabled else None
+
+
+@dataclasses.dataclass
+class Salted:
+    password: str = ""
+
+    def __post_init__(self):
+        self.digest = self.password + uuid.uuid4().hex
+
+
+@dataclasses.dataclass
+class Scaled:
+    timeout: int = 1
+
+    def __post_init__(self):
+        self.timeout *= 1000
+        self.double = 2 * self.timeout
+
+
+class WithInit(Base):
+    def __init__(self, **values):
+        super().__init__(**values)
+        if self.port < 0:
+            raise ValueError
+
+
+@dataclasses.dataclass
+class Unresolved:
+    x: int = 0
+    client: "Undefined" = None  # noqa: F821
+
+
+@pytest.mark.parametrize(
+    ("settings", "reason"),
+    [
+        (Staged(stage="prod"), "argument stage, whose value the object does not keep"),
+        (Staged(enabled=False, stage="prod"), "argument stage"),
+        (Salted(), "gives digest a different value each time"),
+        (Scaled(timeout=2), "converts timeout in place"),
+        (WithInit(), "its __init__ uses port"),
+        (Unresolved(), "annotation of client cannot be resolved"),
+    ],
+)
+def test_bind_rejects_what_it_cannot_keep_correct(settings, reason):
+    """The error says why."""
+    with pytest.raises(ConfigurationError, match=f"^{type(settings).__name__} cannot be bound, because .*{reason}"):
+        Cluster("a").bind("s/", settings)
+
+
+async def test_an_init_var_that_evidently_has_its_default_is_accepted(cluster):
+    """Any other value would show in the object."""
+    settings = cluster.bind("s/", Staged())
+    for enabled, database in ((False, None), (True, "db-dev")):
+        await cluster.store.put("s/enabled", enabled)
+        assert database == settings.database
+
+
+async def test_a_value_whose_input_is_lost_is_not_guessed(cluster):
+    """The class has overwritten the input that it would combine with the changed field."""
+
+    @dataclasses.dataclass
+    class Prefixed:
+        prefix: str = "a/"
+        queue: str = "default"
+
+        def __post_init__(self):
+            self.queue = self.prefix + self.queue
+
+    settings = cluster.bind("s/", Prefixed(queue="given"))
+    with pytest.raises(SchemaError, match="set queue too"):
+        await cluster.store.put("s/prefix", "b/")
+    await cluster.store.update({"s/prefix": "b/", "s/queue": "mail"})
+    assert "b/mail" == settings.queue
+
+
+# -- values that have become invalid -----------------------------------------------------------------------------------
+
+
+def exists(path):
+    if not path.exists():
+        raise ValueError("does not exist")
+    return path
+
+
+class ByType(BaseModel):
+    path: FilePath
+    x: int = Field(0, le=9)
+
+
+class ByContextualValidator(BaseModel):
+    x: int = Field(0, le=9)
+    path: Annotated[Path, pydantic.AfterValidator(lambda path, info: exists(path))]
+
+
+class ByModelValidator(BaseModel):
+    path: Path
+    x: int = Field(0, le=9)
+    check = model_validator(mode="after")(lambda self: exists(self.path) and self)
+
+
+@attrs.define
+class ByAttrsValidator:
+    path: Path = attrs.field(validator=lambda self, attribute, path: exists(path))
+    x: int = attrs.field(default=0, validator=attrs.validators.le(9))
+
+
+@pytest.mark.parametrize("kind", [ByType, ByContextualValidator, ByModelValidator, ByAttrsValidator])
+@pytest.mark.parametrize("is_stored", [False, True], ids=["initial", "stored"])
+async def test_a_value_that_has_become_invalid_holds_up_no_other(cluster, tmp_path, kind, is_stored):
+    """It stays in effect, and the other fields are still validated."""
+    paths = [tmp_path / "initial", tmp_path / "stored"]
+    for path in paths:
+        path.touch()
+    settings = cluster.bind("s/", kind(path=paths[0]))
+    if is_stored:
+        await cluster.store.put("s/path", str(paths[1]))
+    for path in paths:
+        path.unlink()
+    await cluster.store.put("s/x", 5)
+    assert (5, paths[is_stored]) == (settings.x, settings.path)
+    with pytest.raises(SchemaError, match=r"^s/x: .*9"):
+        await cluster.store.put("s/x", 10)
+    await cluster.store.delete("s/x")
+    assert (0, []) == (settings.x, cluster.doctor())
+
+
+# -- cached properties -------------------------------------------------------------------------------------------------
+
+
+class late_cached_property:  # noqa: N801
+    """Like Django's, it looks up ``__dict__`` only once it has the value."""
+
+    def __init__(self, function):
+        self.function = function
+
+    def __get__(self, settings, owner=None):
+        if settings is None:
+            return self
+        value = settings.__dict__[self.function.__name__] = self.function(settings)
+        return value
+
+
+@pytest.mark.parametrize(
+    ("define", "cache"),
+    [
+        (dataclasses.dataclass, functools.cached_property),
+        (dataclasses.dataclass, late_cached_property),
+        (attrs.define, functools.cached_property),
+    ],
+)
+async def test_a_value_computed_during_an_update_is_not_cached(cluster, define, cache):
+    """Values that are computed at any other time are."""
+    started, updated, calls = threading.Event(), threading.Event(), []
+
+    @define
+    class Shop:
+        host: str = "old"
+
+        @cache
+        def client(self):
+            calls.append(host := self.host)
+            started.set()
+            updated.wait()
+            return host
+
+    settings = cluster.bind("s/", Shop())
+    thread = threading.Thread(target=lambda: settings.client)
+    thread.start()
+    started.wait()
+    await cluster.store.put("s/host", "new")
+    updated.set()
+    thread.join()
+    assert (["new", "new"], ["old", "new"]) == ([settings.client, settings.client], calls)
+    await cluster.store.put("s/host", "newer")
+    assert "newer" == settings.client
+
+
+async def test_an_update_does_not_break_an_iteration(cluster):
+    """``repr`` iterates over the ``__dict__`` of a model, from which an update removes the cached values."""
+
+    class Shop(Base):
+        started = functools.cached_property(lambda self: time.time())
+
+    settings = cluster.bind("s/", Shop())
+    assert settings.started
+    parts = iter(settings.__repr_args__())
+    assert ("host", "a") == next(parts)
+    await cluster.store.put("s/port", 2)
+    assert [("port", 1), ("debug", False)] == list(parts)
+
+
+# -- nested and generic classes ----------------------------------------------------------------------------------------
+
+
+class Limits(TypedDict):
+    rate: int
+
+
+@pytest.mark.parametrize("define", [dataclasses.dataclass(frozen=True), pydantic.dataclasses.dataclass(frozen=True)])
+async def test_a_dropped_field_leaves_the_rest_of_a_dict_in_effect(cluster, define):
+    """It is reported. A new write with an unknown field is refused, because that is usually a typo."""
+
+    @define
+    class Mail:
+        host: str = "localhost"
+        port: int = 25
+
+    shop = dataclasses.make_dataclass(
+        "Shop", [("mail", Mail, Mail()), ("relays", tuple[Mail, ...], ()), ("limits", Limits | None, None)]
+    )
+    old = {"host": "mx", "legacy": True}
+    await cluster.store.update({"s/mail": old, "s/relays": [old], "s/limits": {"rate": "1", "legacy": 2}})
+    settings = cluster.bind("s/", shop())
+    await cluster.store.put("s/mail/port", 587)
+    assert shop(Mail("mx", 587), (Mail("mx"),), {"rate": 1}) == settings
+    assert ["s/mail", "s/relays", "s/limits"] == [problem.partition(":")[0] for problem in cluster.doctor()]
+    with pytest.raises(SchemaError, match=r"^s/mail: mail.hots: there is no such field$"):
+        await cluster.store.put("s/mail", {"hots": "x"})
+
+
+@dataclasses.dataclass(frozen=True)
+class Range(Generic[T]):
+    low: T
+    steps: tuple[T, ...] = ()
+
+
+@dataclasses.dataclass(frozen=True)
+class Ports(Range[int]):
+    pass
+
+
+@dataclasses.dataclass
+class Ranges:
+    one: Range[float] = Range(0.0)
+    optional: Range[int] | None = None
+    many: tuple[Range[int], ...] = ()
+
+
+async def test_generic_dataclasses_convert_to_their_type_arguments(cluster):
+    """Without a type argument, a field has the type of its value at ``bind``."""
+    ports, bare, ranges = cluster.bind("p/", Ports(1)), cluster.bind("b/", Range(1)), cluster.bind("r/", Ranges())
+    await cluster.store.update({"p/low": "2", "p/steps": ["3"], "b/low": "4"})
+    await cluster.store.update({"r/one/low": "1.5", "r/optional/low": "5", "r/many": [{"low": "6"}]})
+    assert (Ports(2, (3,)), Range(4), Ranges(Range(1.5), Range(5), (Range(6),))) == (ports, bare, ranges)
+    for key in ("p/low", "b/low", "r/optional/low"):
+        with pytest.raises(SchemaError, match="expected int"):
+            await cluster.store.put(key, "many")
+
+
+# -- fields= -----------------------------------------------------------------------------------------------------------
+
+
+class Mail(BaseModel):
+    host: str = "localhost"
+    port: int = 25
+
+
+class Site(BaseModel):
+    discount: int = 0
+    database_url: str = "postgres://real"
+    mail: Mail = Mail()
+    relay: Mail = Mail()
+
+
+async def test_only_the_named_fields_are_live(cluster):
+    """A write to another field is refused, and a value that is stored already is ignored and reported."""
+    await cluster.store.put("s/database_url", "postgres://stored")
+    settings = cluster.bind("s/", Site(), fields=["discount", "mail.port", "relay"])
+    await cluster.store.update({"s/discount": 5, "s/mail/port": 1, "s/relay/host": "mx"})
+    assert Site(discount=5, mail=Mail(port=1), relay=Mail(host="mx")) == settings
+    for key, value in (("s/database_url", "x"), ("s/mail/host", "x"), ("s/mail", {"host": "x"})):
+        with pytest.raises(SchemaError, match=f"^{key}: this field of Site is not live"):
+            await cluster.store.put(key, value)
+    assert ["s/database_url"] == [problem.partition(":")[0] for problem in cluster.doctor()]
+    with override(settings, database_url="sqlite://"):
+        assert "sqlite://" == settings.database_url
+    await cluster.store.delete("s/database_url")
+    assert ([], "postgres://real") == (cluster.doctor(), settings.database_url)
+
+
+def test_fields_must_name_fields():
+    """What is wrong with the fields that are left out does not matter."""
+    cluster = Cluster("a")
+    for fields, words in ((["discont"], "closest match is 'discount'"), ("discount", "must list"), ([], "must list")):
+        with pytest.raises(ConfigurationError, match=words):
+            cluster.bind("s/", Site(), fields=fields)
+    cluster.bind("u/", Unresolved(), fields=["x"])
+    settings = cluster.bind("w/", WithInit(), fields=["debug"])
+    with pytest.raises(ConfigurationError, match="other fields"):
+        cluster.bind("w/", settings, fields=["host"])
