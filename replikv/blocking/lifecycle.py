@@ -379,7 +379,9 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
             return
         if (wrapped._is_from_env or wrapped._is_isolated) and asyncio._get_running_loop() is not None:
             # An ASGI server imports the application from inside its event loop, before it starts serving requests.
-            with ThreadPoolExecutor(1) as pool, _exit_if_server_is_stopping():
+            blocks_callbacks = (twin := self._caller.twin) is not None and twin.has_users
+            callbacks = wrapped._listeners.not_awaited() if blocks_callbacks else contextlib.nullcontext()
+            with ThreadPoolExecutor(1) as pool, _exit_if_server_is_stopping(), callbacks:
                 pool.submit(self._start, timeout_s).result()
             return
         if self._run.has_ended:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Final, TypeAlias
 
@@ -31,6 +31,7 @@ class Listeners:
 
     def __init__(self) -> None:
         self._listeners: dict[Listener, None] = {}
+        self._delays_startup = True
         # -- state of the current run --
         self._current: tuple[Replicator, Store] | None = None
         self._tasks: dict[Listener, tuple[trio.CancelScope, trio.Event]] = {}
@@ -51,11 +52,20 @@ class Listeners:
             with contextlib.suppress(ClusterClosedError):
                 current[0].call_soon(function)
 
+    @contextlib.contextmanager
+    def not_awaited(self) -> Iterator[None]:
+        """Start without waiting for the listeners, because the caller blocks the event loop that they need."""
+        self._delays_startup = False
+        try:
+            yield
+        finally:
+            self._delays_startup = True
+
     async def start(self, replicator: Replicator, store: Store) -> None:
         """Start the listeners, and wait briefly for them to handle the initial state. This may not be a checkpoint."""
         self._tasks, self._current = {}, (replicator, store)
         self._update()
-        deadline = trio.current_time() + STARTUP_WAIT_S
+        deadline = trio.current_time() + (STARTUP_WAIT_S if self._delays_startup else 0)
         for _, is_ready in list(self._tasks.values()):
             with trio.move_on_at(deadline):
                 await is_ready.wait()

@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 import functools
 import importlib
+import math
 import queue
 import sys
 import threading
@@ -306,6 +307,20 @@ def test_threaded_callbacks_can_use_a_cluster_that_starts_on_first_use():
             cluster.store["s/level"] = "DEBUG"
             for seen in (plain, coroutines):
                 assert ["INFO", "DEBUG"] == [seen.get(timeout=WAIT_S) for _ in range(2)]
+
+
+def test_an_isolated_start_does_not_wait_for_the_loop_that_it_blocks(monkeypatch):
+    monkeypatch.setattr("replikv.cluster.listeners.STARTUP_WAIT_S", math.inf)
+    cluster, called = aio.Cluster("a"), asyncio.Event()
+    cluster.bind("s/", Logging())
+    cluster.on_change("s/level")(called.set)
+
+    async def main():
+        async with cluster:
+            await called.wait()
+
+    with isolated(cluster):
+        asyncio.run(main())
 
 
 def test_threaded_calls_do_not_overlap_across_a_restart(monkeypatch):
