@@ -12,6 +12,7 @@ LOGGERS = [
     "divergence",
     "driver",
     "etcd",
+    "history not recorded",
     "jobs",
     "joining",
     "leadership",

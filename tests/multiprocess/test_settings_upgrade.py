@@ -1,0 +1,50 @@
+"""The history of settings is complete in a cluster in which some processes run a release that does not record it."""
+
+import json
+from pathlib import Path
+
+import pytest
+from releases import check_out
+from serving import CLUSTER, SETTINGS, open_project, separate_hosts, wait_for
+
+import replikv
+
+RELEASE = "9b14919"
+
+NOTE_CHANGES = """
+    import replikv
+
+    with cluster:
+        cluster.store.subscribe(lambda _: note("changed", discount=settings.discount), prefix="settings/")
+        note("following", package=replikv.__file__)
+        threading.Event().wait()
+"""
+
+
+@pytest.mark.slow
+def test_changes_through_a_released_peer_are_recorded_and_can_be_undone(tmp_path):
+    """The current CLI writes through both peers. The released process sees nothing but the changes themselves."""
+    sources = {"a": check_out(RELEASE, tmp_path / "released"), "b": Path(replikv.__file__).parents[1]}
+    hosts = separate_hosts("ab")
+    with open_project(tmp_path) as project:
+        project.write(CLUSTER, SETTINGS, NOTE_CHANGES)
+        pids = {
+            node: project.start("python shop.py", PYTHONPATH=str(sources[node]), **hosts[node]).pid for node in hosts
+        }
+        for node, pid in pids.items():
+            [note] = wait_for(lambda: project.notes("following", pid=pid))  # noqa: B023 - not deferred
+            assert Path(note["package"]).is_relative_to(sources[node])
+
+        def wait_for_change(count):
+            project.wait_for_notes("changed", count, pid=pids["a"])
+
+        project.cli("put settings/discount 5", **hosts["b"])
+        wait_for_change(1)
+        project.cli("put settings/discount 10", **hosts["a"])
+        wait_for_change(2)
+        project.cli("settings undo discount", **hosts["b"])
+        wait_for_change(3)
+        lines = project.cli("settings history discount --json", **hosts["b"]).splitlines()
+        assert [(5, "cli"), (10, None), (5, "cli")] == [(r["new"]["value"], r["via"]) for r in map(json.loads, lines)]
+        assert [5, 10, 5] == [note["discount"] for note in project.notes("changed", pid=pids["a"])]
+        assert "Traceback" not in project.log
