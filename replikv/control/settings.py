@@ -20,7 +20,7 @@ from replikv.machine.values import decode_value
 from replikv.store.bound.attribution import Attribution, attributed, current_attribution
 from replikv.store.bound.binding import Binding
 from replikv.store.bound.bindings import Bindings
-from replikv.store.bound.conversion import interpretations
+from replikv.store.bound.conversion import structured
 from replikv.store.bound.effective import EffectiveValues
 from replikv.store.bound.fields import MISSING, library_of
 from replikv.store.bound.history import SECRET, entries_of
@@ -267,7 +267,7 @@ def _source_key(effective: EffectiveValues, key: str) -> str | None:
         if (data := effective.used(candidate)) is not None:
             value = decode_value(data) if length < len(path) else None
             for name in path[length:]:
-                *_, value = interpretations(value)
+                value = structured(value)
                 value = value.get(name, MISSING) if isinstance(value, dict) else value
             if value is not MISSING:
                 return candidate

@@ -13,7 +13,7 @@ from replikv.errors import ConfigurationError, SchemaError
 from replikv.machine.ranges import KeyRange
 from replikv.machine.values import decode_value
 from replikv.store.bound.caches import guard_caches
-from replikv.store.bound.conversion import interpretations, unknown_fields
+from replikv.store.bound.conversion import structured, unknown_fields
 from replikv.store.bound.fields import MISSING, Field, InvalidValueError, class_of, fields_of, is_secret, library_of
 from replikv.store.bound.libraries import template_of
 from replikv.store.bound.objects import attributes_of, same, update_in_place
@@ -186,7 +186,7 @@ class Binding:
                 raise InvalidValueError("this is the placeholder for a hidden secret: put the real value", *above, name)
             branch = tree
             for step in above:
-                *_, parsed = interpretations(branch.get(step, {}))
+                parsed = structured(branch.get(step, {}))
                 if not isinstance(parsed, dict):
                     raise InvalidValueError(f"{step} is set to a value without fields, but {key} is also set", *above)
                 branch[step] = dict(parsed)
@@ -250,7 +250,7 @@ class Binding:
     def _merged(self, inputs: Mapping[str, Any], values: Mapping[str, Any], above: tuple[str, ...]) -> dict[str, Any]:
         merged = {**inputs, **values}
         for name, value in values.items():
-            *_, before = interpretations(inputs.get(name))
+            before = structured(inputs.get(name))
             one = self.fields.get(self.key_of((*above, name)))
             if one is not None and one.is_nested and isinstance(before, dict) and isinstance(value, dict):
                 merged[name] = self._merged(before, value, one.path)

@@ -21,7 +21,7 @@ from typing import Any, Final
 from replikv.store.bound.annotations import alternatives
 from replikv.store.bound.fields import InvalidValueError, class_of, fields_of, hints_of, library_of
 
-__all__ = ["convert", "first_accepted", "interpretations", "unknown_fields"]
+__all__ = ["convert", "first_accepted", "interpretations", "structured", "unknown_fields"]
 
 _TRUTH: Final = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
 
@@ -46,6 +46,13 @@ def interpretations(value: Any) -> Iterator[Any]:
             yield json.loads(value)
         elif isinstance(value, int | float):
             yield json.dumps(value)
+
+
+def structured(value: Any) -> Any:
+    """Return the dict or list that a string contains as JSON, and any other value as it is."""
+    if isinstance(value, str) and value.lstrip().startswith(("{", "[")):
+        *_, value = interpretations(value)
+    return value
 
 
 def first_accepted(accept: Callable[[Any], Any], value: Any) -> Any:
@@ -171,8 +178,7 @@ def unknown_fields(annotation: Any, value: Any, current: object = None) -> list[
     ``current`` is the object that the value changes, if any. Where there is none, pydantic and msgspec apply their own
     rules for unknown fields. In a union, the member that fits best counts.
     """
-    *_, value = interpretations(value)
-    if not isinstance(value, dict | list):
+    if not isinstance(value := structured(value), dict | list):
         return []
     members = alternatives(annotation) + ([class_of(current)] if library_of(type(current)) else [])
     fits = [_unknown_in(member, value, current) for member in members]

@@ -117,9 +117,10 @@ class Recorder:
         now = time.time() if key in self._seen else None  # otherwise, the change predates this process
         seen = self._seen[key] = self._seen.get(key) or self._last_recorded(keyspace, key)
         latest = keyspace.get(key)
-        is_current = seen.state is None if latest is None else mod_revision_of(latest) <= seen.revision
-        versions = [unpack_record(each) for each in keyspace.versions(key, 1 if latest and is_current else RECORDS_MAX)]
-        if not versions and not is_current:  # its deletion has been compacted
+        if latest is not None and seen.data is not None and mod_revision_of(latest) == seen.revision:
+            return
+        versions = [unpack_record(each) for each in keyspace.versions(key, RECORDS_MAX)]
+        if not versions and seen.state is not None:  # its deletion has been compacted
             versions = [(None, 0, seen.revision + 1, 0, 0)]
         for data, _, revision, version, lease in reversed(versions):
             if revision <= seen.revision:

@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from replikv.errors import ConfigurationError
 from replikv.store.bound.annotations import alternatives
-from replikv.store.bound.conversion import convert, interpretations, unknown_fields
+from replikv.store.bound.conversion import convert, structured, unknown_fields
 from replikv.store.bound.fields import MISSING, InvalidValueError, fields_of, library_of
 from replikv.store.bound.objects import FIELDS_SET, attributes_of, clone, copied, lacks, same, set_attribute
 from replikv.store.bound.tracing import Trace, trace
@@ -140,7 +140,7 @@ class Template:
 
     def _field(self, name: str, value: Any, nested: dict[str, Version], previous: Version | None) -> Any:
         field = self._fields[name]
-        *_, parsed = interpretations(value)
+        parsed = structured(value)
         if not isinstance(parsed, dict) or (template := self._nested_template(name, None)) is None:
             return self._convert(name, self._as_arguments(name, copied(value)))
         is_union = sum(bool(library_of(each)) for each in alternatives(field.annotation)) > 1
@@ -161,7 +161,7 @@ class Template:
 
     def _as_arguments(self, name: str, value: Any) -> Any:
         """If the value is a dict for a nested object, replace its field names with those that the class expects."""
-        *_, parsed = interpretations(value)
+        parsed = structured(value)
         if not isinstance(parsed, dict) or (kind := self._fields[name].nested_class(self._values[name])) is None:
             return value
         fields = fields_of(kind)
