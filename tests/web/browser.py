@@ -120,6 +120,7 @@ class Browser:
         scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
         self.call("Emulation.setEmulatedMedia", features=[scheme])
         self.call("Page.navigate", url="about:blank")  # a new part after the # alone would not load the page again
+        self.until("location.href === 'about:blank'")
         self.call("Page.navigate", url=address)
 
     def run(self, script):

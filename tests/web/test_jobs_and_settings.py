@@ -87,8 +87,10 @@ def test_jobs_settings_and_locks_in_a_browser(cluster, runs, directory, tmp_path
         browser.until("document.body.innerText.includes('This dashboard is private')")
         browser.run(f"location.hash = '#token={TOKEN}'")
         browser.until("document.querySelector('#jobs').innerText.includes('<b id=injected> no rates')")
+        browser.run("document.querySelector('#internal').click()")
+        browser.until("document.body.innerText.includes('released')")
         text = browser.run("document.body.innerText")
-        assert [True, False, False] == [word in text for word in ("released", "expired", "hunter2")]
+        assert [False, False] == [word in text for word in ("expired", "hunter2")]
         for words in ("Pause", "Resume", "Run now"):
             press(browser, words)
         assert "rates" == runs.get(timeout=60).name

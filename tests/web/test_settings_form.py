@@ -102,8 +102,8 @@ class Form:
     def has_focus(self, target):
         return self.browser.run(f"document.activeElement === {self.control(target)}")
 
-    def save(self):
-        self.browser.press("Enter")
+    def save(self, *, ctrl=False):
+        self.browser.press("Enter", ctrl=ctrl)
         self.browser.until("document.querySelector('#save-bar').hidden")
 
 
@@ -115,6 +115,7 @@ def cluster(tmp_path):
 
 @pytest.fixture
 def shop(cluster):
+    cluster.store["shop/log_level"] = "loud"  # stored before the class could reject it
     shop = Shop()
     cluster.bind("shop/", shop)
     return shop
@@ -141,6 +142,7 @@ def test_settings_can_be_found_changed_and_undone_on_a_phone(browser, form, clus
     form.wait_for("#user", "admin")
     form.type("#settings-search", "every order")
     form.wait_for("#settings-found", "1 setting")
+    assert "maintenance" not in browser.run("document.body.innerText")
     form.wait_for("discount", "0 to 90")
     form.type("#search", "mainten")
     form.activate("#suggested", "shop/maintenance")
@@ -160,8 +162,6 @@ def test_settings_can_be_found_changed_and_undone_on_a_phone(browser, form, clus
     assert Shop() == shop
 
     form.type("discount", "15")
-    form.focus("log_level")
-    browser.press("ArrowDown")
     form.type("quota", str(2**53 + 1))
     form.type("ids", f"[{2**64 + 1}]")
     form.type("mail/footer", "007")
@@ -170,16 +170,21 @@ def test_settings_can_be_found_changed_and_undone_on_a_phone(browser, form, clus
     form.type("#comment", MARKUP)
     form.save()
     mail = Mail(footer='007\n"')
-    assert Shop(discount=15, maintenance=True, log_level="debug", quota=2**53 + 1, ids=[2**64 + 1], mail=mail) == shop
+    assert Shop(discount=15, maintenance=True, quota=2**53 + 1, ids=[2**64 + 1], mail=mail) == shop
     assert [str(2**53 + 1), ""] == [form.value("quota"), form.value("mail/password")]
     form.wait_for("discount", f"by admin (dashboard): {MARKUP}")
 
     form.activate("discount", "History")
     form.wait_for("discount", "not set → 15")
     assert browser.run("document.documentElement.scrollWidth <= 360 && !document.querySelector('#injected')")
-    form.activate("discount", "Undo all 6 together")
-    form.wait_for("#result", "Restored 6 settings")
+    form.activate("discount", "Undo all 5 together")
+    form.wait_for("#result", "Restored 5 settings")
     assert Shop() == shop
+
+    form.focus("log_level")
+    browser.press("ArrowDown")
+    form.save()
+    assert "debug" == shop.log_level
 
     form.type("mail/password", "swordfish")
     form.focus("quota")
@@ -212,6 +217,7 @@ def test_edits_survive_concurrent_changes_and_an_expired_login(browser, form, cl
             peer.call("change_settings", changes={f"shop/{name}": {"value": value} for name, value in values.items()})
 
     browser.show(form.address, 1400)
+    form.wait_for("log_level", "The stored value loud is not in effect")
     form.type("discount", "20")
     change_as_operator(discount=30, quota=5)
     form.wait_for("discount", "operator (command line) changed this setting while you were editing it")
@@ -238,6 +244,6 @@ def test_edits_survive_concurrent_changes_and_an_expired_login(browser, form, cl
     assert browser.run("[...document.querySelectorAll('.control [id]')].every((each) => each.disabled)")
     assert browser.run("document.querySelector('#new').hidden")
     form.sign_in("admin")
-    form.focus("discount")
-    form.save()
+    form.focus("ids")
+    form.save(ctrl=True)
     assert 22 == shop.discount

@@ -63,6 +63,7 @@ function typed(input, format) {
     nodes: [input],
     textOf,
     show(value) {
+      input.placeholder = value === "null" ? "None" : "";
       if (input.value === textOf(value)) return;
       input.value = textOf(value);
       if (input === document.activeElement) input.select(); // otherwise the next keystroke is appended to the new value
@@ -78,7 +79,7 @@ function number({ kind, bounds }) {
     inclusive ?? (whole && /^-?\d+$/.test(exclusive) ? BigInt(exclusive) + step : exclusive);
   const range = { min: limit(bounds.ge, bounds.gt, 1n), max: limit(bounds.le, bounds.lt, -1n) };
   const input = element("input", { class: "number", step: whole ? 1 : "any", ...range, ...VERBATIM });
-  const control = typed(input, (value) => (value.startsWith("{") ? (JSON.parse(value).$float ?? value) : unquoted(value)));
+  const control = typed(input, unquoted);
 
   // Browsers drop characters that cannot be part of a number, which would silently turn "1,5" into 15.
   const decimalMark = (1.5).toLocaleString().charAt(1);
@@ -181,8 +182,14 @@ function password() {
 function nullable(control, { name }) {
   const none = element("input", { type: "checkbox", "aria-label": `Set ${visible(name)} to None` });
   let shown = "null";
-  control.input.addEventListener("input", () => (none.checked = false));
-  none.addEventListener("input", () => control.show(none.checked ? "null" : shown));
+  control.input.addEventListener("input", () => {
+    none.checked = false;
+    control.input.placeholder = "";
+  });
+  none.addEventListener("input", () => {
+    control.show(none.checked ? "null" : shown);
+    if (!none.checked && shown === "null") control.input.placeholder = "";
+  });
   return {
     input: control.input,
     nodes: [...control.nodes, element("label", { class: "check" }, none, "None")],

@@ -69,7 +69,7 @@ export const counted = (number, noun) => `${count(number)} ${noun}${number === 1
 
 /** Make a message from the server a sentence. Pass `capitalize = false` if it may start with a name. */
 export function sentence(text, capitalize = true) {
-  const start = capitalize ? text.replace(/^[a-z]+\b(?![/_])/, (word) => word[0].toUpperCase() + word.slice(1)) : text;
+  const start = capitalize ? text.replace(/^[a-z]+ /, (word) => word[0].toUpperCase() + word.slice(1)) : text;
   return /[.!?]$/.test(start.trim()) ? start.trim() : `${start.trim()}.`;
 }
 

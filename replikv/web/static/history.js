@@ -98,7 +98,7 @@ export class History {
     parts.all.textContent = `Undo ${companions?.length === 1 ? "both" : `all ${count(this.#plans.all.length)}`} together`;
     parts.others.textContent = othersInWords(companions);
     const names = records.map(({ together }) => together.map((key) => this.#panel.rowOf(key)?.name ?? key));
-    update(parts.records, [records, names], recordList);
+    update(parts.records, [records, names, Boolean(record)], recordList);
     if (focused && focused.closest("[hidden]")) this.toggle.focus();
   }
 
@@ -143,7 +143,7 @@ function refusal(error) {
   return reasons.length ? `Nothing was undone: ${sentence(reasons.join("; "), false)}` : explained(error);
 }
 
-function recordList([records, names]) {
+function recordList([records, names, undoable]) {
   if (!records.length) return note("No changes have been recorded.");
   const undone = new Set(records.map((record) => record.undoes));
   const items = records.map((record, index) => {
@@ -161,5 +161,6 @@ function recordList([records, names]) {
       ),
     );
   });
-  return element("ol", {}, items);
+  const stuck = !undoable && records[0].old?.omitted;
+  return [stuck && note("The last change cannot be undone, because the previous value was not recorded."), element("ol", {}, items)];
 }

@@ -30,6 +30,7 @@ export function begin(internalChanged) {
   byId("search").addEventListener("input", (event) => {
     clearTimeout(typing);
     text = event.target.value;
+    suggestSettings();
     typing = setTimeout(() => collect([], "", PAGE), TYPING_MS);
   });
   byId("internal").addEventListener("change", () => {
@@ -85,11 +86,11 @@ export function suggestSettings() {
       "a",
       { class: "row", href: settings.addressOf(key) },
       element("span", { class: "name" }, visible(key)),
-      element("span", {}, stored ? "Show in Settings" : "Not set. Show in Settings"),
+      element("span", { class: "gone" }, stored ? "set" : "not set"),
     );
   const data = [rows.length, rows.slice(0, SUGGESTED).map((row) => [row.key, row.stored])];
   update(byId("suggested"), data, ([number, first]) =>
-    number > 0 && [element("p", { class: "note" }, counted(number, "matching setting")), ...first.map(link)],
+    number > 0 && [element("p", { class: "note" }, `${counted(number, "matching setting")} in the Settings panel`), ...first.map(link)],
   );
   return rows.length > 0;
 }

@@ -48,8 +48,8 @@ function figures({ at, status, latency }) {
       status.leader ? visible(status.leader) : element("em", {}, "none"),
       `term ${count(status.term)}, for ${duration(status.leader_for_s)}`,
     ),
-    figure("Keys, including internal", count(status.keys), `revision ${count(status.revision)}`),
-    figure("Changes/s", rate === null ? "…" : decimal(rate), "in the cluster", chart(rates, "Changes per second")),
+    figure("Keys", count(status.keys), "including internal"),
+    figure("Changes/s", rate === null ? "…" : decimal(rate), `revision ${count(status.revision)}`, chart(rates, "Changes per second")),
     figure("Put latency", time === null ? "–" : `${decimal(time)} ms`, "on this peer", chart(times, "Put latency over time")),
   );
 }

@@ -71,6 +71,7 @@ function missing(error) {
   document.body.classList.add("away");
   document.title = "(!) replikv";
   byId("live").textContent = `${login ? "signed out" : "reconnecting"}${age}`;
+  if (login) update(byId("user"), null, () => null);
   const link = login && element("a", { href: location.pathname, target: "_blank" }, "Open a new tab");
   update(byId("health"), explained(error), (reason) => element("p", { class: "bad" }, reason, " ", link));
 }

@@ -29,7 +29,13 @@ export function begin(settingsPanel) {
   addEventListener("beforeunload", (event) => edited().length > 0 && event.preventDefault());
   // Keep focused elements and the end of the page from being covered by the bar.
   const bar = byId("save-bar");
-  new ResizeObserver(() => document.documentElement.style.setProperty("--save-bar", `${bar.offsetHeight}px`)).observe(bar);
+  new ResizeObserver(() => {
+    document.documentElement.style.setProperty("--save-bar", `${bar.offsetHeight}px`);
+    const focused = document.activeElement;
+    const { top, bottom } = focused.getBoundingClientRect();
+    const covered = top < innerHeight && bottom > innerHeight - bar.offsetHeight;
+    if (covered && byId("settings").contains(focused)) focused.scrollIntoView({ block: "nearest" });
+  }).observe(bar);
 }
 
 export function render() {

@@ -83,8 +83,8 @@ export async function show(overview, changed) {
   const now = performance.now();
   if (changed((key) => prefixes.some((prefix) => key.startsWith(prefix)))) changedAt = now;
   const due = now - changedAt < FOLLOW_MS || now - loadedAt > IDLE_MS || !fields.size;
+  render();
   if (overview.has_settings ? due : fields.size > 0) await reload();
-  else render();
 }
 
 async function reload() {

@@ -14,8 +14,12 @@ const CHANNELS = {
   lease: "lease expired",
 };
 
-/** Return the text of a JSON string, or any other JSON unchanged. */
-export const unquoted = (json) => (json.startsWith('"') ? JSON.parse(json) : json);
+/** Return the text of a JSON string or of a tagged number, such as a huge integer. Return any other JSON unchanged. */
+export function unquoted(json) {
+  const [, tag, sign, text] = /^\{"\$(int|float)": ?"(-?)(\w+)"\}$/.exec(json) ?? [];
+  if (tag) return sign + (tag === "int" ? BigInt(text) : text);
+  return json.startsWith('"') ? JSON.parse(json) : json;
+}
 
 /** Describe a value in plain words. */
 export function inWords(json) {
@@ -31,7 +35,7 @@ const shortened = (text, length) => (text.length > length ? `${text.slice(0, len
 export function valueNode(json) {
   const text = inWords(json);
   const long = text.length > LINE_MAX || text.includes("\n");
-  return element("bdi", { class: long ? "literal long" : "literal" }, shortened(text, BLOCK_MAX));
+  return element("bdi", long ? { class: "literal long", tabindex: 0 } : { class: "literal" }, shortened(text, BLOCK_MAX));
 }
 
 /** Render the old or new state in a history record. */
