@@ -60,14 +60,20 @@ class LiveSettings:
         until = time.perf_counter() + SLICE_S
         for effective in self._bindings.effective_values():
             for key in effective.binding.paths:
-                is_used = key in self._keyspace or key in effective.refused
-                if key not in rows and (is_used or not effective.binding.fields[key].is_nested):
+                if key not in rows and self._is_listed(effective, key):
                     rows[key] = self._row(effective, key)
                 if time.perf_counter() >= until:
                     await trio.lowlevel.checkpoint()
                     self._bindings.effective_values()  # brings them up to date
                     until = time.perf_counter() + SLICE_S
         return list(rows.values())
+
+    def _is_listed(self, effective: EffectiveValues, key: str) -> bool:
+        """A nested object needs a row of its own only if its key is in use, or to set it to None."""
+        one = effective.binding.fields[key]
+        if not one.is_nested or key in self._keyspace or key in effective.refused:
+            return True
+        return one.initial is not None and describe_field(one)["nullable"]
 
     def _row(self, effective: EffectiveValues, key: str) -> dict[str, Any]:
         binding, is_secret = effective.binding, self._bindings.hides(key)
@@ -85,6 +91,8 @@ class LiveSettings:
             source = "cluster"
         elif not same(value, one.initial) and (one.initial is not None or not same(value, default)):
             source = "derived"
+        elif len(one.path) > 1 and binding.fields[binding.key_of(one.path[:-1])].initial is None:
+            source = "default"
         elif is_in_environment(binding, one):
             source = "environment"
         else:

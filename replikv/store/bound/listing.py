@@ -50,6 +50,8 @@ def _name_of(annotation: Any, depth: int) -> str:
         name = "None" if kind is types.NoneType else "..." if kind is Ellipsis else getattr(kind, "__name__", str(kind))
         if kind is typing.Literal:
             name = " | ".join(repr(displayed(each)) for each in arguments)
+        elif kind is datetime.timedelta:
+            name += " (seconds)"
         elif arguments and depth < 3:
             name += f"[{', '.join(_name_of(each, depth + 1) for each in arguments)}]"
         names.append(getattr(member, "__forward_arg__", name))

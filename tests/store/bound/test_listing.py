@@ -86,7 +86,7 @@ TYPED = [
     (decimal.Decimal, decimal.Decimal(0), "Decimal", "text", "1.10", "1.10"),
     (Path, Path(), "Path", "text", "/srv", "/srv"),
     (datetime.date, datetime.date.min, "date", "text", "2030-01-02", "2030-01-02"),
-    (datetime.timedelta, datetime.timedelta(), "timedelta", "text", "90", 90),
+    (datetime.timedelta, datetime.timedelta(), "timedelta (seconds)", "text", "90", 90),
     (ipaddress.IPv4Network | None, None, "IPv4Network | None", "text", "127.0.0.0/8", "127.0.0.0/8"),
     (frozenset[str], frozenset(), "frozenset[str]", "json", '["b", "a"]', ["a", "b"]),
     (tuple[Mail, ...], (), "tuple[Mail, ...]", "json", '[{"port": 1}]', [{"host": "localhost", "port": 1}]),
@@ -130,6 +130,14 @@ async def test_each_value_has_a_source(cluster, monkeypatch):
         "mail/host": ("mx", "mx", "default", None),
         "mail/port": (1, 25, "cluster", "s/mail"),
     } == await rows(cluster, "value", "default", "source", "source_key")
+
+
+async def test_an_optional_object_can_be_created_and_removed(cluster):
+    """Setting one of its fields creates it, and setting its own key to null removes it."""
+    settings = cluster.bind("s/", pydantic.create_model("Shop", a=(Mail | None, None), b=(Mail | None, Mail()))())
+    assert dict.fromkeys(["a/host", "a/port", "b", "b/host", "b/port"], ("default",)) == await rows(cluster, "source")
+    await Operations(cluster, None).change_settings({"s/a/port": {"text": "1"}, "s/b": {"value": None}})
+    assert (Mail(port=1), None) == (settings.a, settings.b)
 
 
 async def test_rejected_values_and_errors_are_given_per_field(cluster):
