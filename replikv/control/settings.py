@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import difflib
 import json
 import time
@@ -17,13 +16,12 @@ from replikv.machine.json_values import from_json, to_json
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import mod_revision_of
 from replikv.machine.values import decode_value
-from replikv.store.bound.attribution import Attribution, attributed, current_attribution
 from replikv.store.bound.binding import Binding
 from replikv.store.bound.bindings import Bindings
 from replikv.store.bound.conversion import structured
 from replikv.store.bound.effective import EffectiveValues
 from replikv.store.bound.fields import MISSING, library_of
-from replikv.store.bound.history import SECRET, entries_of
+from replikv.store.bound.history import SECRET, entries_of, undo_key
 from replikv.store.bound.listing import describe_field, displayed, is_in_environment
 from replikv.store.bound.objects import same
 from replikv.store.bound.secrets import HIDDEN
@@ -80,14 +78,18 @@ class LiveSettings:
         one, value = binding.fields[key], binding.value_at(binding.paths[key], effective.made.settings)
 
         def shown(value: Any) -> Any:
-            return HIDDEN if is_secret and value is not None else to_json(displayed(value))
+            if is_secret and value is not None:
+                return HIDDEN
+            if isinstance(plain := displayed(value), str) and binding.is_derived(one.path):  # perhaps from a secret
+                return self._bindings.redact(plain)
+            return to_json(plain)
 
         default, rejected = _default_of(binding, key), None
         if key in effective.refused:
             rejected = {"reason": _reason(effective.refused[key], key)}
             if (data := self._keyspace.get_value(key)) is not None:
                 rejected["value"] = shown(decode_value(data))
-        if source_key := _source_key(effective, key):
+        if source_key := None if key in binding.overwritten(effective.made) else _source_key(effective, key):
             source = "cluster"
         elif not same(value, one.initial) and (one.initial is not None or not same(value, default)):
             source = "derived"
@@ -104,7 +106,7 @@ class LiveSettings:
         row |= {"source": source, "source_key": source_key, "stored": key in self._keyspace, "rejected": rejected}
         return row | {
             "revision": sum(self._revisions(key).values()),
-            "last_change": next(iter(self._records(key, 1)), None),
+            "last_change": next(iter(self._records(self._changed_through(key) or key, 1)), None),
         }
 
     def history(self, key: Any) -> dict[str, Any]:
@@ -114,19 +116,25 @@ class LiveSettings:
             raise self._unknown(key)
         records = self._records(key)
         target = _next_to_undo(records)
-        can_undo = is_bound and target is not None and "omitted" not in (target["old"] or ())
+        can_undo = (
+            is_bound
+            and not self._changed_through(key)
+            and target is not None
+            and "omitted" not in (target["old"] or ())
+        )
         return {"records": records, "undo": target["revision"] if target and can_undo else None}
 
     def _records(self, key: str, *limit: int) -> list[dict[str, Any]]:
         records = self._bindings.recorder.records(key, *limit)
         for record in records:
             for name in ("old", "new"):
-                if "value" in (
-                    record[name] or ()
-                ):  # a release in which the field was not a secret may have recorded it
-                    record[name] = SECRET if self._bindings.hides(key) else {"value": to_json(record[name]["value"])}
-                elif record[name] is not None:
-                    record[name] = {"omitted": record[name]["omitted"]}
+                if (state := record[name]) is None:
+                    continue
+                if "value" not in state:
+                    record[name] = {"omitted": state["omitted"]}
+                else:  # a release in which the field was not a secret may have recorded it
+                    record[name] = SECRET if self._bindings.hides(key) else {"value": to_json(state["value"])}
+                record[name] = record[name] | ({"leased": True} if state.get("leased") else {})
         return records
 
     def _binding_of(self, key: object) -> Binding | None:
@@ -184,7 +192,9 @@ class LiveSettings:
             return {"conflicts": conflicts}
         targets, errors = {}, {}
         for key in keys:
-            if (target := _next_to_undo(records := self._records(key))) is None:
+            if parent := self._changed_through(key):
+                errors[key] = f"its latest change was made through {parent}; undo that key instead"
+            elif (target := _next_to_undo(records := self._records(key))) is None:
                 errors[key] = "there is no recorded change to undo"
             elif not self._is_latest(records[0]):
                 errors[key] = "the latest change was not recorded; set the value again"
@@ -197,6 +207,14 @@ class LiveSettings:
         values = {key: from_json(one["old"]["value"]) if one["old"] else MISSING for key, one in targets.items()}
         result = await self._write(values, revisions, {key: one["revision"] for key, one in targets.items()})
         return result | {"undone": list(targets.values())} if "revision" in result else result
+
+    def _changed_through(self, key: str) -> str | None:
+        """Return the parent key that supplies a field's value, if it has changed more recently than the field's key."""
+        effective = next(each for each in self._bindings.effective_values() if key in each.binding.paths)
+        if (source := _source_key(effective, key)) in (None, key):
+            return None
+        own = self._records(key, 1)
+        return source if not own or own[0]["revision"] < self._revisions(key)[source] else None
 
     def _is_latest(self, record: dict[str, Any]) -> bool:
         """Return whether a record accounts for the key's value. If the map is full, a change goes unrecorded."""
@@ -220,9 +238,9 @@ class LiveSettings:
         seen = {key: self._revisions(key) for key in values if key in revisions or key in undoes}
         compares = [Compare.mod_revision(key, "==", at) for each in seen.values() for key, at in each.items()]
         steps: list[Put | Delete] = [Delete(key) if v is MISSING else Put(key, v) for key, v in values.items()]
-        origin = current_attribution.get() or Attribution(None, "cli")
-        with attributed(dataclasses.replace(origin, undoes=undoes)):
-            result = await self._store.txn(compares, steps)
+        # Marking an undo atomically lets every process recognize it, even before its record is written.
+        steps += [Put(undo_key(key), revision) for key, revision in undoes.items()]
+        result = await self._store.txn(compares, steps)
         if not result:
             return {"conflicts": [key for key, before in seen.items() if self._revisions(key) != before] or list(seen)}
         return {"revision": result.revision}
@@ -283,11 +301,14 @@ def _source_key(effective: EffectiveValues, key: str) -> str | None:
 
 
 def _next_to_undo(records: list[dict[str, Any]]) -> dict[str, Any] | None:
-    """Return the newest record that is not an undo and has not been undone."""
+    """Return the newest record that is not an undo and has not been undone.
+
+    A value that had a lease is skipped, because restoring it would make it permanent.
+    """
     undone = set()
     for record in records:
         if record["undoes"] is not None:
             undone.add(record["undoes"])
-        elif record["revision"] not in undone:
+        elif record["revision"] not in undone and "leased" not in (record["old"] or ()):
             return record
     return None

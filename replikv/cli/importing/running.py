@@ -13,6 +13,7 @@ from replikv.errors import ConfigurationError, EncodingError, ValueTooLargeError
 from replikv.machine.commands import ITEM, UPDATE
 from replikv.machine.json_values import from_json, to_json
 from replikv.machine.values import decode_value
+from replikv.store.bound.history import HISTORY_PREFIX
 
 __all__ = ["Difference", "compare", "fit_to_settings", "write"]
 
@@ -36,6 +37,9 @@ def fit_to_settings(peer: ControlClient, items: dict[str, bytes]) -> tuple[dict[
     A key spelled like an environment variable, such as ``app/MAX_RETRIES``, is renamed to the key of the corresponding
     field, ``app/max_retries``. Return the renamed items and the set of keys whose values are secret.
 
+    The history of settings in an export is left out. It is that of another cluster, and an undo must restore the value
+    that this one had.
+
     Raise EncodingError if a settings class rejects a value.
     """
     try:
@@ -47,6 +51,8 @@ def fit_to_settings(peer: ControlClient, items: dict[str, bytes]) -> tuple[dict[
     prefixes = tuple(each["prefix"] for each in bindings)
     fitted: dict[str, bytes] = {}
     for name, value in items.items():
+        if name.startswith(HISTORY_PREFIX):
+            continue
         key = spellings.get(name.lower(), name) if name.startswith(prefixes) and name not in fields else name
         if key in fitted:
             raise EncodingError(f"{key} occurs twice, with different spellings")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import dataclasses
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Final
 
 from replikv.errors import ConfigurationError
@@ -25,8 +25,6 @@ class Attribution:
     author: str | None
     via: str
     comment: str | None = None
-    undoes: Mapping[str, int] | None = None
-    """For an undo, maps each key to the revision of the change that is being reverted."""
 
     def __post_init__(self) -> None:
         if self.via not in CHANNELS:

@@ -6,7 +6,7 @@ import contextlib
 import difflib
 import functools
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from replikv.errors import ConfigurationError, SchemaError
@@ -17,7 +17,7 @@ from replikv.store.bound.conversion import structured, unknown_fields
 from replikv.store.bound.fields import MISSING, Field, InvalidValueError, class_of, fields_of, is_secret, library_of
 from replikv.store.bound.libraries import template_of
 from replikv.store.bound.objects import attributes_of, same, update_in_place
-from replikv.store.bound.secrets import HIDDEN, holds_secret, quotes, texts_of
+from replikv.store.bound.secrets import HIDDEN, holds_secret, quotes, redact, texts_of, without_passwords
 from replikv.store.bound.templates import Version
 
 __all__ = ["Binding", "BoundField", "Values"]
@@ -92,7 +92,7 @@ class Binding:
     def _add_fields(
         self, kind: Any, settings: object, above: tuple[str, ...], within: tuple[Any, ...], *, hidden: bool
     ) -> None:
-        variables = getattr(self.settings, "model_config", {}).get("env_prefix", "")
+        variables = getattr(type(self.settings), "model_config", {}).get("env_prefix", "")
         for name, field in fields_of(kind).items():
             path, value = (*above, name), getattr(settings, name, None)
             key, nested = self.key_of(path), field.nested_class(value)
@@ -159,6 +159,20 @@ class Binding:
         key = keys[0]
         raise SchemaError(f"{', '.join(keys)}: {reason}", key, field, HIDDEN if key in self.secrets else plain.get(key))
 
+    def hides(self, key: str) -> bool:
+        """Return whether a key's value is secret. An unknown key below a secret may be one to another release."""
+        if key in self.fields or not key.startswith(self.prefix):
+            return key in self.secrets
+        return any(key.startswith(f"{secret}/") for secret in self.secrets)
+
+    def overwritten(self, version: Version, above: tuple[str, ...] = ()) -> Iterator[str]:
+        """Yield the keys of the fields that are set, but to which the class assigns a value of its own."""
+        for name in version.inputs.keys() & version.trace.writes.keys() - version.trace.reads:
+            if name in version.values and not same(getattr(version.settings, name, MISSING), version.values[name]):
+                yield self.key_of((*above, name))
+        for name, nested in version.nested.items():
+            yield from self.overwritten(nested, (*above, name))
+
     def is_derived(self, path: tuple[str, ...]) -> bool:
         """Return whether the class computes a field's initial value from other fields."""
         return self._template.is_derived(path)
@@ -207,8 +221,10 @@ class Binding:
         names = {name for one in self.fields.values() for name in (one.path[-1], one.field.argument)}
         with contextlib.suppress(RecursionError):
             texts = {*texts_of(secrets), *(set(texts_of(secrets, keys=True)) - names)}
-            if not any(quotes(reason, text) for text in texts):
-                return reason[:REASON_CHARACTERS_MAX]
+            leaves = [value for key, value in plain.items() if key in self.secrets and not self.fields[key].is_nested]
+            is_quoted = redact(reason, [*self.secrets.values(), *leaves]) != reason
+            if not is_quoted and not any(quotes(reason, text) for text in texts):
+                return without_passwords(reason)[:REASON_CHARACTERS_MAX]
         return f"{self.name} rejected the value; the reason is hidden because it may contain a secret"
 
     # -- the application's object --------------------------------------------------------------------------------------
@@ -270,10 +286,13 @@ class Binding:
         if made is self._shown:
             return
         # Leave the other attributes alone, because the application may have assigned to them.
-        shown, secrets = attributes_of(self._shown.settings), self._current_secrets()
-        names = {name for name, value in attributes_of(made.settings).items() if value is not shown.get(name, MISSING)}
-        old, new = self._shown.inputs, made.inputs
-        names |= {name for name in {*old, *new} if not same(old.get(name, MISSING), new.get(name, MISSING))}
+        shown, wanted, secrets = (
+            attributes_of(self._shown.settings),
+            attributes_of(made.settings),
+            self._current_secrets(),
+        )
+        names = {name for name in {*shown, *wanted} if wanted.get(name, MISSING) is not shown.get(name, MISSING)}
+        names |= {n for n in wanted if not same(self._shown.inputs.get(n, MISSING), made.inputs.get(n, MISSING))}
         update_in_place(self.settings, made.settings, names)
         self._shown = made
         self._former_secrets.extend(a for a, b in zip(secrets, self._current_secrets(), strict=True) if not same(a, b))

@@ -113,6 +113,7 @@ class Bindings:
         self._copies = LastValidCopies(replicator, self._effective_values.values())
         self._thread, self._replicator, self._keyspace = LoopThread(), replicator, None
         self.recorder = recorder = Recorder(replicator, self.hides)
+        self._recorded = 0
         replicator.add_listener(self._follow)
         self._follow()
         bindings, propose, origin = self._all, replicator.propose, current_attribution.get
@@ -151,7 +152,7 @@ class Bindings:
     def hides(self, key: str) -> bool:
         """Return whether a key's value is a secret that must not be displayed."""
         key = setting_of(key) or key.replace(GATEWAY_TEXTS, "", 1).removeprefix(LAST_VALID_PREFIX)
-        return any(key in binding.secrets for binding in self._all)
+        return any(binding.hides(key) for binding in self._all)
 
     def effective_values(self) -> list[EffectiveValues]:
         """Return the values that are in effect for each binding, according to this replica."""
@@ -213,6 +214,8 @@ class Bindings:
             what = "The stored value" if key in keyspace else "The deletion"
             stays = "the last valid value" if effective.used(key) else "this process's initial value"
             yield f"{reason}. {what} is not in effect, and {stays} is kept: put a valid value"
+        for key in effective.binding.overwritten(effective.made):
+            yield f"{key}: {effective.binding.name} computes this field, so the stored value has no effect: delete it"
         for key in effective.binding.paths:
             if (data := effective.used(key)) and (error := effective.binding.unknown_in(key, decode_value(data))):
                 yield f"{error}. It is ignored, and the rest of the value is in effect: put the value without it"

@@ -21,7 +21,7 @@ from typing import Any, Final
 from replikv.store.bound.annotations import alternatives
 from replikv.store.bound.fields import InvalidValueError, class_of, fields_of, hints_of, library_of
 
-__all__ = ["convert", "first_accepted", "interpretations", "structured", "unknown_fields"]
+__all__ = ["convert", "first_accepted", "forbids_extras", "interpretations", "structured", "unknown_fields"]
 
 _TRUTH: Final = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
 
@@ -185,6 +185,11 @@ def unknown_fields(annotation: Any, value: Any, current: object = None) -> list[
     return min((each for each in fits if each is not None), key=len, default=[])
 
 
+def forbids_extras(kind: Any) -> bool:
+    """Return whether a pydantic model rejects unknown fields."""
+    return bool(getattr(kind, "model_config", {}).get("extra") == "forbid")
+
+
 def _unknown_in(member: Any, value: Any, current: object) -> list[tuple[str, ...]] | None:
     """Implement :func:`unknown_fields` for a type that is not a union. Return None if it cannot hold the value."""
     kind, arguments = typing.get_origin(member) or member, typing.get_args(member)
@@ -199,7 +204,7 @@ def _unknown_in(member: Any, value: Any, current: object) -> list[tuple[str, ...
         known = _typed_dict_hints(member)
     elif not library_of(kind):
         return None
-    elif library_of(kind) in ("pydantic", "msgspec") and not library_of(type(current)):
+    elif library_of(kind) in ("pydantic", "msgspec") and not library_of(type(current)) and not forbids_extras(kind):
         return []
     else:
         known = {key: one.annotation for name, one in fields_of(member).items() for key in (name, one.argument)}

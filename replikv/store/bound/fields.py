@@ -70,6 +70,8 @@ class Field(NamedTuple):
     """The library's own description of the field."""
     settable: bool = True
     """False if the field is not a parameter of ``__init__``."""
+    factory: Any = None
+    """The function without arguments that produces the default, if there is one."""
 
     def nested_class(self, value: object) -> Any:
         """Return the class of the nested settings in this field, or None. ``value`` is the field's current value."""
@@ -95,7 +97,7 @@ _PLAIN: Final = (bool, int, float, str, list, tuple, set, dict)
 
 def class_of(settings: object) -> Any:
     """Return an object's class, with its type arguments if it is generic and they are known."""
-    return getattr(settings, "__orig_class__", type(settings))
+    return getattr(settings, "__dict__", {}).get("__orig_class__", type(settings))
 
 
 def library_of(kind: object) -> Literal["pydantic", "msgspec", "attrs", "dataclasses"] | None:
@@ -135,22 +137,25 @@ def _fields(kind: Any) -> Iterator[tuple[str, Field]]:
             origin.model_rebuild(raise_errors=False)
         for name, one in origin.model_fields.items():
             yield name, _pydantic_field(name, one, evaluated(one.annotation, origin))
+        yield from _private_attributes(origin)
         return
     hints = hints_of(kind)
     if library == "msgspec":
         nothing, names = importlib.import_module("msgspec").NODEFAULT, origin.__struct_fields__
         defaults = dict(zip(reversed(names), reversed(origin.__struct_defaults__), strict=False))
         for name, argument in zip(names, origin.__struct_encode_fields__, strict=True):
-            yield name, Field(hints[name], argument, default=_default(defaults.get(name, nothing), nothing))
+            yield name, _with_default(Field(hints[name], argument), defaults.get(name, nothing), nothing)
     elif library == "attrs":
         nothing = importlib.import_module("attr").NOTHING
         for one in origin.__attrs_attrs__:
-            annotation, default = hints.get(one.name, one.type or Any), _default(one.default, nothing)
-            yield one.name, Field(annotation, one.alias, one.repr is not False, default, one, one.init)
+            field = Field(
+                hints.get(one.name, one.type or Any), one.alias, one.repr is not False, MISSING, one, one.init
+            )
+            yield one.name, _with_default(field, one.default, nothing)
     else:
         for one in dataclasses.fields(origin):
-            default = _default(one.default, dataclasses.MISSING, one.default_factory)
-            field = Field(hints[one.name], one.name, one.repr, default, one)
+            field = Field(hints[one.name], one.name, one.repr, MISSING, one)
+            field = _with_default(field, one.default, dataclasses.MISSING, one.default_factory)
             if (info := getattr(origin, "__pydantic_fields__", {}).get(one.name)) is not None:
                 field = _pydantic_field(one.name, info, substituted(info.annotation, type_arguments(kind)[origin]))
             yield one.name, field._replace(shown=one.repr and field.shown, settable=one.init)
@@ -159,16 +164,27 @@ def _fields(kind: Any) -> Iterator[tuple[str, Field]]:
 def _pydantic_field(name: str, info: Any, annotation: Any) -> Field:
     choices = getattr(info.validation_alias, "choices", [info.validation_alias])
     argument = next((choice for choice in choices if isinstance(choice, str)), name)
-    nothing = importlib.import_module("pydantic_core").PydanticUndefined
-    return Field(annotation, argument, info.repr, _default(info.default, nothing, info.default_factory), info)
+    factory = None if getattr(info, "default_factory_takes_validated_data", False) else info.default_factory
+    return _with_default(Field(annotation, argument, info.repr, MISSING, info), info.default, _undefined(), factory)
 
 
-def _default(value: Any, nothing: object, factory: Any = None) -> Any:
+def _private_attributes(kind: Any) -> Iterator[tuple[str, Field]]:
+    for name, one in kind.__private_attributes__.items():
+        yield name, _with_default(Field(Any, name, settable=False), one.default, _undefined(), one.default_factory)
+
+
+def _undefined() -> object:
+    return importlib.import_module("pydantic_core").PydanticUndefined
+
+
+def _with_default(field: Field, value: Any, nothing: object, factory: Any = None) -> Field:
     if type(value).__module__.startswith(("attr.", "msgspec")) and hasattr(value, "factory"):
-        value, factory = nothing, value.factory
+        value, factory = nothing, None if getattr(value, "takes_self", False) else value.factory
     if value is not nothing:
-        return value
-    return factory() if factory in (list, dict, set) else MISSING  # any other factory may have side effects
+        return field._replace(default=value)
+    if factory in (list, dict, set):  # any other factory may have side effects
+        return field._replace(default=factory())
+    return field._replace(factory=factory if callable(factory) else None)
 
 
 def is_secret(annotation: Any, within: tuple[Any, ...] = ()) -> bool:

@@ -12,9 +12,9 @@ from typing import Any, Final, NamedTuple
 from replikv.errors import EncodingError
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.ranges import KeyRange
-from replikv.machine.record import mod_revision_of, value_of
+from replikv.machine.record import is_live, mod_revision_of, value_of
 from replikv.machine.values import decode_value
-from replikv.store.bound.secrets import without_passwords
+from replikv.store.bound.secrets import texts_of, without_passwords
 
 __all__ = [
     "FORMAT",
@@ -29,6 +29,8 @@ __all__ = [
     "record_key",
     "setting_of",
     "state_of",
+    "undo_key",
+    "undone_by",
 ]
 
 HISTORY_PREFIX: Final = "_replikv/history/"
@@ -58,8 +60,8 @@ class Entry(NamedTuple):
     """The key of a record, and its place in the history."""
 
     position: int
-    """The revision that orders the record. An import renumbers revisions, so a record may name a revision that is still
-    to come. Such a record is placed at the revision of the import."""
+    """The revision that orders the record. A record copied from another cluster may name a revision that is still to
+    come, and is placed at the revision at which it was copied."""
     revision: int
     key: str
 
@@ -69,24 +71,41 @@ def record_key(key: str, revision: int) -> str:
     return f"{HISTORY_PREFIX}{key}@{revision:020}"
 
 
+def undo_key(key: str) -> str:
+    """Return the key that an undo writes along with a setting. Its value is the revision of the reverted change."""
+    return f"{HISTORY_PREFIX}{key}@undo"
+
+
+def undone_by(keyspace: Keyspace, key: str, revision: int) -> int | None:
+    """If a setting's change at a revision was an undo, return the revision of the change that it reverted."""
+    for record in keyspace.versions(undo_key(key), RECORDS_MAX):
+        with contextlib.suppress(EncodingError):
+            if mod_revision_of(record) == revision and is_live(record):
+                return value if type(value := decode_value(value_of(record))) is int else None
+    return None
+
+
 def setting_of(key: str) -> str | None:
     """Return the key of the setting that a record is about, or None if this is not the key of a record."""
     return key.removeprefix(HISTORY_PREFIX).rpartition("@")[0] if key.startswith(HISTORY_PREFIX) else None
 
 
-def state_of(data: bytes | None, *, is_secret: bool) -> dict[str, Any] | None:
+def state_of(data: bytes | None, lease: int, *, is_secret: bool) -> dict[str, Any] | None:
     """Return what a record says about a key's encoded value. None means that the key does not exist."""
     if data is None:
         return None
+    return _content(data, is_secret=is_secret) | ({"leased": True} if lease else {})
+
+
+def _content(data: bytes, *, is_secret: bool) -> dict[str, Any]:
     if is_secret:
         return SECRET
     if len(data) > VALUE_BYTES_MAX:
         return {"omitted": "too large"}
-    text = data.decode(errors="replace")  # CBOR contains strings verbatim
-    if without_passwords(text) != text:
-        return SECRET
     with contextlib.suppress(EncodingError):
-        return {"value": decode_value(data)}
+        value = decode_value(data)
+        has_password = b"://" in data and any(without_passwords(text) != text for text in texts_of(value, keys=True))
+        return SECRET if has_password else {"value": value}
     return UNKNOWN
 
 

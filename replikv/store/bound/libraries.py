@@ -14,7 +14,7 @@ from replikv.store.bound.annotations import alternatives
 from replikv.store.bound.conversion import convert, first_accepted
 from replikv.store.bound.fields import MISSING, InvalidValueError, library_of
 from replikv.store.bound.models import Model
-from replikv.store.bound.objects import same
+from replikv.store.bound.objects import attributes_of, same
 from replikv.store.bound.templates import Live, Template, Version
 
 __all__ = ["template_of"]
@@ -53,14 +53,22 @@ class _Dataclass(_Plain):
     def _prepare(self) -> None:
         super()._prepare()
         init = self._class.__init__
-        self._has_own_init = getattr(getattr(init, "__code__", None), "co_filename", "<string>") != "<string>"
+        has_own_init = getattr(getattr(init, "__code__", None), "co_filename", "<string>") != "<string>"
+        # Assignments that the class intercepts are made by ``__init__``, too.
+        intercepts = self._class.__setattr__ is not object.__setattr__ and not self._class.__dataclass_params__.frozen
+        descriptors = [inspect.getattr_static(self._class, name, None) for name in self._fields]
+        self._runs_init = (
+            has_own_init
+            or intercepts
+            or any(inspect.isdatadescriptor(each) and not inspect.ismemberdescriptor(each) for each in descriptors)
+        )
         # The object does not keep the other arguments of ``__init__``, such as InitVars, so their defaults are used.
         self._others = {
             one.name: one.default
             for one in list(inspect.signature(init).parameters.values())[1:]
             if one.name not in self._fields and one.kind not in (one.VAR_KEYWORD, one.VAR_POSITIONAL)
         }
-        if not self._has_own_init:
+        if not has_own_init:
             if not hasattr(self._class, "__post_init__"):
                 self._others = {}
             self._others = {n: self._others[n] for n in self._class.__dataclass_fields__ if n in self._others}
@@ -90,8 +98,9 @@ class _Dataclass(_Plain):
         return False
 
     def _run_hooks(self, settings: Any, inputs: Mapping[str, Any]) -> None:  # noqa: ARG002
-        if self._has_own_init:
-            self._class.__init__(settings, **{name: getattr(settings, name) for name in self._fields}, **self._others)
+        if self._runs_init:
+            values = attributes_of(settings)
+            self._class.__init__(settings, **{name: values[name] for name in self._fields}, **self._others)
         elif hasattr(self._class, "__post_init__"):
             self._class.__post_init__(settings, *self._others.values())
 

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from replikv.store.bound.conversion import convert, first_accepted
-from replikv.store.bound.fields import MISSING, InvalidValueError, library_of
+from replikv.store.bound.fields import MISSING, Field, InvalidValueError, library_of
 from replikv.store.bound.objects import copied, lacks, same
 from replikv.store.bound.templates import Template, Version
 
@@ -50,7 +50,7 @@ class Model(Template):
         schema = self._core.core_schema.definitions_schema(schema, self._definitions)
         return self._core.SchemaValidator(schema, self._config)
 
-    def _adapt(self, original: Any, *, hooks: bool) -> Any:
+    def _adapt(self, original: Any, *, hooks: bool, is_inside: bool = False) -> Any:
         schemas = self._core.core_schema
         schema = {name: part for name, part in original.items() if name != "ref"}
         match schema["type"]:
@@ -66,14 +66,14 @@ class Model(Template):
                 self._config = schema.get("config", {}) | {"loc_by_alias": False, "validate_by_alias": True}
                 self._config |= {"validate_by_name": False, "populate_by_name": False}
                 return schemas.no_info_after_validator_function(
-                    self._collect, self._adapt(schema["schema"], hooks=False)
+                    self._collect, self._adapt(schema["schema"], hooks=False, is_inside=True)
                 )
             case "model-fields" | "dataclass-args":
                 return self._adapt_fields(schema)
-            case "function-after" if not hooks:
+            case "function-after" if not hooks and not is_inside:  # inside, it is a pydantic 1 root validator
                 return self._adapt(schema["schema"], hooks=False)
         self._has_input_validators |= not hooks
-        return schema | {"schema": self._adapt(schema["schema"], hooks=hooks)}
+        return schema | {"schema": self._adapt(schema["schema"], hooks=hooks, is_inside=is_inside)}
 
     def _adapt_fields(self, schema: Any) -> Any:
         schemas = self._core.core_schema
@@ -90,13 +90,36 @@ class Model(Template):
                 self._contextual.add(name)
             if outer.get("default_factory_takes_data"):
                 self._computed.add(name)
-            wrapped = schemas.with_info_wrap_validator_function(partial(self._value, name, list(_checks(inner))), inner)
+            convert_one = partial(self._value, name, list(_checks(inner)))
+            kind = self._fields[name].nested_class(self._values[name])
+            wrapped = schemas.with_info_wrap_validator_function(
+                convert_one, self._trusting(inner, kind) if kind else inner
+            )
             wrapped = (
                 wrapped if outer is inner else {k: v for k, v in outer.items() if k != "ref"} | {"schema": wrapped}
             )
             fields[name] = schemas.model_field(wrapped, validation_alias=self._keys[name])
         adapted = schemas.model_fields_schema(fields, extra_behavior="ignore")
         return schemas.no_info_before_validator_function(lambda data: getattr(data, "kwargs", data) or {}, adapted)
+
+    def _trusting(self, schema: Any, kind: Any) -> Any:
+        """Make a field's schema accept a nested object as it is, because its own template has validated it."""
+        if "ref" not in schema and schema["type"] in ("nullable", "function-before", "function-wrap", "function-after"):
+            return schema | {"schema": self._trusting(schema["schema"], kind)}
+        return self._core.core_schema.no_info_wrap_validator_function(
+            lambda value, validate: value if type(value) is kind else validate(value), schema
+        )
+
+    def _find_derived(self, declared: Mapping[str, Field]) -> None:
+        """Leave the defaults out of the input, so that an input validator does not mistake them for given values."""
+        given = getattr(self._original, "model_fields_set", ())
+        for name, field in self._fields.items():
+            if self._has_input_validators and same(field.default, self._values[name]):
+                if name in given:  # perhaps by that validator
+                    self._try_deriving(name, field.default, field.default)
+                else:
+                    self._derived[name] = field.default
+        super()._find_derived(declared)
 
     def _may_derive(self, name: str) -> bool:
         if name in self._computed:
@@ -138,10 +161,12 @@ class Model(Template):
     def _convert_fields(
         self, values: dict[str, Any], inputs: Mapping[str, Any], changed: Collection[str], frozen: dict[str, Any]
     ) -> dict[str, Any]:
-        given = {name: value for name, value in values.items() if name not in self._derived or name in inputs}
+        given = {n: v for n, v in values.items() if n in inputs or n not in self._derived or not self._may_derive(n)}
         given |= {name: self._as_arguments(name, inputs[name]) for name in inputs.keys() & given}
         self._given, self._inputs, self._frozen = given, inputs, frozen
-        self._kept = {name: values[name] for name in given if name not in changed or name not in inputs}
+        # An input validator may have replaced a stored value in the previous version, so that value cannot be kept.
+        stale = inputs.keys() if self._has_input_validators else inputs.keys() & changed
+        self._kept = {name: values[name] for name in given if name not in stale}
         is_exposed = {*self._contextual, *changed, *(given if self._has_input_validators else ())}
         try:
             self._converter.validate_python(
@@ -205,9 +230,12 @@ class Model(Template):
     # -- hooks ---------------------------------------------------------------------------------------------------------
 
     def _run_hooks(self, settings: Any, inputs: Mapping[str, Any]) -> None:
-        self._target = settings
+        self._target: Any = settings
         values = self._values | {name: inputs[name] for name in inputs.keys() & self._fields}
-        self._hooks.validate_python(self._input(copied(values) if self._has_input_validators else {}))
+        try:
+            self._hooks.validate_python(self._input(copied(values) if self._has_input_validators else {}))
+        finally:
+            self._target = None
 
     def _post_init(self, _: object) -> Any:
         if self._is_model:

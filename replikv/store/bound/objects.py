@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 from replikv.store.bound.caches import UPDATES, cached_names
-from replikv.store.bound.fields import library_of
+from replikv.store.bound.fields import MISSING, library_of
 
 __all__ = ["FIELDS_SET", "attributes_of", "clone", "copied", "lacks", "same", "set_attribute", "update_in_place"]
 
@@ -37,16 +37,18 @@ def attributes_of(settings: Any) -> dict[str, Any]:
 
 
 def set_attribute(settings: object, name: str, value: object) -> None:
-    """Set an attribute directly, bypassing the class's ``__setattr__`` and validators."""
+    """Set an attribute directly, bypassing the class's ``__setattr__`` and validators. MISSING removes it."""
     _setter(settings, getattr(settings, "__dict__", {}), name, value)()
 
 
 def _setter(settings: Any, namespace: dict[str, Any], name: str, value: object) -> Callable[[], object]:
     if (slot := _slots(settings.__class__).get(name)) is not None:
+        if value is MISSING:
+            return partial(slot.__delete__, settings) if name in attributes_of(settings) else int
         return partial(slot.__set__, settings, value)
     if name not in namespace and name.startswith("_") and (private := getattr(settings, _PRIVATE, None)) is not None:
         namespace = private
-    return partial(namespace.__setitem__, name, value)
+    return partial(namespace.pop, name, None) if value is MISSING else partial(namespace.__setitem__, name, value)
 
 
 def clone(settings: T) -> T:
@@ -85,6 +87,8 @@ def same(one: Any, other: Any) -> bool:
             return same(list(one.items()), list(other.items()))
         if type(one) in (list, tuple):
             return len(one) == len(other) and all(map(same, one, other))
+        if type(one) is float:
+            return repr(one) == repr(other)
         if library_of(type(one)):
             left, right = attributes_of(one), attributes_of(other)
             return left.keys() == right.keys() and all(same(left[n], right[n]) for n in left if n != FIELDS_SET)
@@ -115,10 +119,9 @@ def update_in_place(settings: Any, new: Any, names: Collection[str] | None = Non
             steps.append(partial(namespace.pop, name, None))
         else:  # it is set first, because deleting an empty slot fails
             steps += [partial(slot.__set__, settings, None), partial(slot.__delete__, settings)]
+    values = attributes_of(new)
     steps += [
-        _setter(settings, namespace, name, value)
-        for name, value in attributes_of(new).items()
-        if names is None or name in names
+        _setter(settings, namespace, name, values.get(name, MISSING)) for name in (values if names is None else names)
     ]
     replaced = attributes_of(settings)  # holding on to these keeps their finalizers from running between two steps
     # Every step and the loop itself run in C, so the interpreter cannot switch threads partway through.

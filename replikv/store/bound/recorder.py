@@ -28,13 +28,14 @@ from replikv.errors import EncodingError, OutcomeUnknownError, ReplikvError, Una
 from replikv.machine.envelope import CommandKind
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.ranges import KeyRange
-from replikv.machine.record import mod_revision_of, unpack_record
+from replikv.machine.record import is_live, mod_revision_of, unpack_record
 from replikv.machine.txn import Comparison, Delete, Put, RawTxn, Relation, Step, Target, encode_transact
 from replikv.machine.values import encode_value
 from replikv.process.logs import get_logger
 from replikv.store.bound import history
 from replikv.store.bound.attribution import Attribution
 from replikv.store.bound.history import HISTORY_PREFIX, RECORDS_MAX, UNKNOWN, entries_of, read_record, record_key
+from replikv.store.bound.objects import same
 from replikv.store.bound.writes import revision_made_by
 from replikv.store.replicator import Replicator
 
@@ -80,6 +81,8 @@ class Recorder:
         self._revision = 0
         self._fallback_at = math.inf
         self._is_writing = False
+        # Whether the replica has replayed the changes from before the start. None until there is a setting to follow.
+        self._is_caught_up: bool | None = None
         self._wake = trio.Event()
         self._written = trio.Event()
 
@@ -97,6 +100,10 @@ class Recorder:
         since, self._keyspace, self._revision = self._revision, keyspace, keyspace.revision
         if is_reloaded:
             self._seen.clear()
+        if is_new and self._is_caught_up is None:
+            self._is_caught_up = False
+            with contextlib.suppress(ReplikvError):  # the peer is shutting down
+                self._replicator.start_soon(self._catch_up, "history of settings")
         found: dict[int, dict[str, dict[str, Any]]] = {}
         for prefix, keys in groups:
             if is_new or is_reloaded or not keyspace.unchanged_since(prefix, since):
@@ -112,9 +119,16 @@ class Recorder:
         if self._authors:
             self._notice_unsigned(keyspace, max(keyspace.floor, next(iter(self._authors)) if is_reloaded else since))
 
+    async def _catch_up(self) -> None:
+        with contextlib.suppress(ReplikvError):
+            while not self._is_caught_up:
+                with contextlib.suppress(UnavailableError):
+                    await self._replicator.barrier()
+                    self._is_caught_up = True
+
     def _changes_of(self, keyspace: Keyspace, key: str) -> Iterator[tuple[int, dict[str, Any]]]:
         """Yield the revision and the record of each change to a setting since it was last seen."""
-        now = time.time() if key in self._seen else None  # otherwise, the change predates this process
+        now = time.time() if key in self._seen and self._is_caught_up else None  # otherwise, it may be much older
         seen = self._seen[key] = self._seen.get(key) or self._last_recorded(keyspace, key)
         latest = keyspace.get(key)
         if latest is not None and seen.data is not None and mod_revision_of(latest) == seen.revision:
@@ -126,12 +140,14 @@ class Recorder:
             if revision <= seen.revision:
                 seen = self._seen[key] = seen._replace(data=data if seen.state else None)
                 continue
-            old, new = seen.state, history.state_of(data, is_secret=self._is_secret(key))
+            old, new = seen.state, history.state_of(data, lease, is_secret=self._is_secret(key))
             if old is None and version != 1:  # the key existed, but the change that created it is out of reach
                 old = UNKNOWN
-            if data is None or data != seen.data:
-                via = "lease" if data is None and lease else None
-                yield revision, {"time": now, "via": via, "old": old, "new": new}
+            is_unchanged = same(old, new) and (data == seen.data or "value" in (new or ()))
+            is_purged = any(not is_live(each) for each in keyspace.versions(record_key(key, revision), 1))
+            if not is_unchanged and not is_purged:
+                via, undoes = "lease" if data is None and lease else None, history.undone_by(keyspace, key, revision)
+                yield revision, {"time": now, "via": via, "old": old, "new": new, "undoes": undoes}
             seen = self._seen[key] = _Seen(revision, new, data)
 
     @staticmethod
@@ -214,7 +230,6 @@ class Recorder:
         if revision in self._authors:
             origin, at = self._authors[revision]
             record |= {"time": at, "author": origin.author, "via": origin.via, "comment": origin.comment}
-            record["undoes"] = (origin.undoes or {}).get(key)
         return {name: value for name, value in record.items() if value or name in ("old", "new")}
 
     # -- writing -------------------------------------------------------------------------------------------------------

@@ -24,7 +24,7 @@ SHORT_CHARACTERS_MAX: Final = 3
 FRAGMENT_CHARACTERS_MIN: Final = 12
 """The length from which the start or the end of a secret is hidden too. Many error messages abbreviate long values."""
 
-_URL_PASSWORD: Final = re.compile(r"(://[^\s/:@]{0,200}:)[^\s/]{1,1000}@")
+_URL_PASSWORD: Final = re.compile(r"(://[^\s/:]{0,200}:)(?!\d+(?:[/,?]|$))\S{1,1000}@")  # digits alone are a port
 
 
 def without_passwords(text: str) -> str:

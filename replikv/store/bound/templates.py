@@ -23,10 +23,10 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from replikv.errors import ConfigurationError
 from replikv.store.bound.annotations import alternatives
-from replikv.store.bound.conversion import convert, structured, unknown_fields
-from replikv.store.bound.fields import MISSING, InvalidValueError, fields_of, library_of
+from replikv.store.bound.conversion import convert, forbids_extras, structured, unknown_fields
+from replikv.store.bound.fields import MISSING, Field, InvalidValueError, fields_of, library_of
 from replikv.store.bound.objects import FIELDS_SET, attributes_of, clone, copied, lacks, same, set_attribute
-from replikv.store.bound.tracing import Trace, trace
+from replikv.store.bound.tracing import Trace, assigned_by, checked_by, trace
 
 __all__ = ["Live", "Template", "Version"]
 
@@ -64,7 +64,7 @@ class Template:
         self._nested: dict[str, Template] = {}
         for name in self._live:
             self._nested_template(name, None if live is None else live[name])
-        # The attributes that the class fills in if they are left at their default, mapped to that default.
+        # The attributes that the class fills in, mapped to the value that they have until then, or to MISSING.
         self._derived: dict[str, Any] = {}
         # The attributes that the hooks convert in place, mapped to the result of converting them a second time.
         self._reconverted: dict[str, Any] = {}
@@ -115,11 +115,7 @@ class Template:
             settings, accessed = self._complete(values, inputs)
             self._restore_unaffected(Version(settings, inputs, values, nested, accessed), previous, touched)
         self._restore_reconverted(settings, inputs)
-        for name in changed & inputs.keys() if len(changed) == 1 else ():
-            if name not in accessed.reads and not same(getattr(settings, name), values[name]):
-                raise InvalidValueError(f"{self._class.__name__} computes this field, so it cannot be set", name)
-        if hasattr(settings, FIELDS_SET):
-            set_attribute(settings, FIELDS_SET, getattr(self._original, FIELDS_SET) | (inputs.keys() & self._fields))
+        self._mark_as_set(settings, inputs)
         return Version(settings, inputs, values, nested, accessed)
 
     def _values_for(
@@ -139,33 +135,57 @@ class Template:
         return self._validate(values, given, changed, previous), nested
 
     def _field(self, name: str, value: Any, nested: dict[str, Version], previous: Version | None) -> Any:
-        field = self._fields[name]
-        parsed = structured(value)
-        if not isinstance(parsed, dict) or (template := self._nested_template(name, None)) is None:
-            return self._convert(name, self._as_arguments(name, copied(value)))
+        field, parsed, current = self._fields[name], structured(value), self._values[name]
+        if not isinstance(parsed, dict):
+            return self._convert(name, copied(value))
         is_union = sum(bool(library_of(each)) for each in alternatives(field.annotation)) > 1
-        current = self._values[name]
+        if (template := self._nested_template(name, None)) is None:
+            if previous is not None and not is_union and (version := self._amend(name, parsed, previous)) is not None:
+                nested[name] = version
+                return version.settings
+            return self._convert(name, self._as_arguments(name, copied(value)))
         if is_union and unknown_fields(Any, parsed, current) and not unknown_fields(field.annotation, parsed, current):
             return self._convert(name, copied(parsed))  # the fields belong to another member of the union
-        names: dict[Any, str] = {one.argument: other for other, one in template._fields.items()} | {
-            n: n for n in template._fields
-        }
         try:
             before = previous.nested.get(name, template.first) if previous else template.first
-            nested[name] = template.make({names.get(key, ""): item for key, item in parsed.items()}, before)
+            nested[name] = template.make(template._by_name(parsed), before)
         except InvalidValueError:
             if not is_union:
                 raise
             return self._convert(name, copied(parsed))
         return nested[name].settings
 
+    def _amend(self, name: str, data: dict[Any, Any], previous: Version) -> Version | None:
+        """Change a nested object that did not exist at ``bind``. Return None if it has to be built from scratch."""
+        settings, before = previous.values[name], structured(previous.inputs.get(name))
+        if not library_of(type(settings)) or not isinstance(before, dict) or not before.keys() <= data.keys():
+            return None
+        try:
+            template = self._template_of(settings, self._fields[name].nested_class(settings), None)
+        except (InvalidValueError, ConfigurationError):
+            return None
+        changes = template._by_name(
+            {key: item for key, item in data.items() if not same(item, before.get(key, MISSING))}
+        )
+        if template._reconverted or not template._derived.keys().isdisjoint(template._by_name(before)):
+            return None  # the object does not show what it was built from
+        return (
+            None if any(isinstance(item, dict) for item in changes.values()) else template.make(changes, template.first)
+        )
+
+    def _by_name(self, data: Mapping[Any, Any]) -> dict[str, Any]:
+        """Replace the aliases in a dict with field names, and drop the entries that match no field."""
+        names = {field.argument: name for name, field in self._fields.items()} | {name: name for name in self._fields}
+        return {names[key]: item for key, item in data.items() if key in names}
+
     def _as_arguments(self, name: str, value: Any) -> Any:
         """If the value is a dict for a nested object, replace its field names with those that the class expects."""
         parsed = structured(value)
         if not isinstance(parsed, dict) or (kind := self._fields[name].nested_class(self._values[name])) is None:
             return value
-        fields = fields_of(kind)
-        return {fields[key].argument if key in fields else key: item for key, item in parsed.items()}
+        arguments = {key: one.argument for other, one in fields_of(kind).items() for key in (one.argument, other)}
+        kept = [key for key in parsed if key in arguments or not forbids_extras(kind)]
+        return {arguments.get(key, key): parsed[key] for key in kept}
 
     def _nested_template(self, name: str, live: Live) -> Template | None:
         value = self._values[name]
@@ -180,9 +200,16 @@ class Template:
             set_attribute(settings, name, value)
         return settings
 
+    def _mark_as_set(self, settings: Any, inputs: Mapping[str, Any]) -> None:
+        """Tell a pydantic model which of its fields were given, as opposed to defaulted or derived."""
+        if hasattr(self._class, FIELDS_SET):
+            given = getattr(self._original, FIELDS_SET).difference(self._derived)
+            set_attribute(settings, FIELDS_SET, given | (inputs.keys() & self._fields))
+
     def _complete(self, values: Mapping[str, Any], inputs: Mapping[str, Any]) -> tuple[Any, Trace]:
         """Return an object with these values on which the hooks have run, and what they accessed."""
         settings = self._assemble(values)
+        self._mark_as_set(settings, inputs)
         accessed = trace(lambda stand_in: self._run_hooks(stand_in, inputs), copied(settings))
         for name, value in attributes_of(settings).items():
             if name in accessed.reads:
@@ -225,7 +252,7 @@ class Template:
         """Return whether the class computes the value at an attribute path from other fields."""
         if len(path) > 1:
             return path[0] in self._nested and self._nested[path[0]].is_derived(path[1:])
-        return path[0] in self._derived
+        return path[0] in self._derived or path[0] in self.first.trace.writes
 
     def _rebuild(self) -> Version:
         values, _ = self._values_for({}, (), None)
@@ -238,12 +265,7 @@ class Template:
 
     def _probe(self, kind: Any) -> Version:
         """Rebuild the original object, and find out from the differences how to keep each attribute correct."""
-        accessed = trace(lambda stand_in: self._run_hooks(stand_in, {}), copied(self._original))
-        for name, field in fields_of(kind, settable_only=False).items():
-            is_candidate = name in accessed.reads or name in accessed.writes or self._may_derive(name)
-            has_default = field.default is not MISSING or self._may_derive(name)
-            if is_candidate and has_default and not same(field.default, getattr(self._original, name, MISSING)):
-                self._try_deriving(name, field.default)
+        self._find_derived(fields_of(kind, settable_only=False))
         again = self._rebuild()
         differences = self._differences(again.settings, self._original)
         unstable = self._differences(again.settings, self._rebuild().settings) if differences else []
@@ -264,12 +286,33 @@ class Template:
             )
         return again._replace(settings=self._original)
 
-    def _try_deriving(self, name: str, default: Any) -> None:
-        """Treat an attribute as derived if the class arrives at its value when it starts from the default."""
-        self._derived[name] = default
+    def _find_derived(self, declared: Mapping[str, Field]) -> None:
+        """Find the attributes that the class fills in, so that it can do so again from their earlier state."""
+        accessed = trace(lambda stand_in: self._run_hooks(stand_in, {}), copied(self._original))
+        assigned = accessed.writes.keys() | (accessed.reads & assigned_by(self._class))
+        for name, value in attributes_of(self._original).items():
+            field = declared.get(name)
+            start = MISSING if field is None else field.default
+            is_mutable = type(value) in (list, dict, set) or library_of(type(value))
+            # Hooks may have side effects, so they are tried on other values only where that is plausible.
+            is_plausible = name in assigned or (name in accessed.reads and (is_mutable or start is None))
+            if name.startswith("__") or not (is_plausible or self._may_derive(name)):
+                continue
+            if field and field.factory and is_mutable:
+                with contextlib.suppress(Exception):  # the hooks may have modified what the factory produced
+                    start = field.factory()
+            if (start is not MISSING or field is None or self._may_derive(name)) and not same(start, value):
+                self._try_deriving(name, start, value)
+
+    def _try_deriving(self, name: str, start: Any, original: Any) -> None:
+        """Treat an attribute as derived if the class arrives at its original value from ``start``."""
+        self._derived[name] = start
         with contextlib.suppress(InvalidValueError):
-            value, original = getattr(self._rebuild().settings, name), getattr(self._original, name, MISSING)
-            if same(value, original) or self._is_lookalike(value, original):
+            value = attributes_of(self._rebuild().settings).get(name, MISSING)
+            cannot_be_given = name not in self._fields and type(value) is type(original) and lacks(value, "__eq__")
+            if same(value, original) or cannot_be_given or self._is_lookalike(value, original):
+                if name in self._nested and library_of(type(start)):
+                    self._nested[name] = self._template_of(start, self._fields[name].nested_class(start), {})
                 return
         del self._derived[name]
 
@@ -282,8 +325,8 @@ class Template:
         return bool(plain) and all(same(item, getattr(original, name, MISSING)) for name, item in plain.items())
 
     def _reject_checks_in_init(self, init: Any) -> None:
-        """Raise ConfigurationError if a handwritten ``__init__``, which cannot be run again, uses a live field."""
-        if used := self._live.intersection(getattr(getattr(init, "__code__", None), "co_names", ())):
+        """Reject a handwritten ``__init__`` that checks a live field or derives something from it."""
+        if used := self._live & checked_by(init):
             raise self._refusal(
                 f"its __init__ uses {min(used)}, and cannot be run again when that changes; move that code to a"
                 " validator or a post-init method"

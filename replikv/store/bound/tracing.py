@@ -1,19 +1,21 @@
-"""Finds out which attributes a class's hooks read and write, by running them on a stand-in for the object.
+"""Finds out which attributes a class's hooks read and write, mainly by running them on a stand-in for the object.
 
 The *hooks* are the code that a class runs on a finished object, such as ``__post_init__`` and model validators.
 """
 
 from __future__ import annotations
 
+import dis
 import inspect
+import itertools
+import sys
 import types
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from replikv.store.bound.fields import MISSING
 from replikv.store.bound.objects import FIELDS_SET, attributes_of
 
-__all__ = ["Trace", "trace"]
+__all__ = ["Trace", "assigned_by", "checked_by", "trace"]
 
 
 class Trace(NamedTuple):
@@ -27,32 +29,81 @@ class Trace(NamedTuple):
 def trace(hooks: Callable[[Any], object], settings: object) -> Trace:
     """Run the hooks on a stand-in for a disposable object. If they fail, assume that they accessed everything."""
     everything = frozenset(attributes_of(settings))
+    assigned: dict[str, Any] = {}  # the stand-in's ``__dict__``, which also receives ``object.__setattr__``
     written: dict[str, Any] = {}
-    reads: list[tuple[frozenset[str], dict[str, Any]]] = []  # each with the assignments that preceded it
+    reads: set[str] = set()
+    writes: dict[str, frozenset[str]] = {}
+
+    def note_writes() -> None:
+        if assigned:
+            writes.update(dict.fromkeys(assigned, frozenset(reads)))
+            written.update(assigned)
+            assigned.clear()
 
     def read(stand_in: object, name: str) -> Any:
+        note_writes()
         if name in written:
             return written[name]
         if name in ("__dict__", "__repr__", "__reduce_ex__", "model_fields_set", FIELDS_SET):
-            reads.append((everything, written.copy()))
+            reads.update(everything)
         elif name in everything:
-            reads.append((frozenset([name]), written.copy()))
+            reads.add(name)
         else:
             attribute = inspect.getattr_static(type(settings), name, None)
             if isinstance(attribute, types.FunctionType | property):
                 return attribute.__get__(stand_in, type(settings))
             if hasattr(type(attribute), "__get__") and not name.startswith("__"):  # a cached property, perhaps
-                reads.append((everything, written.copy()))
+                reads.update(everything)
         return getattr(settings, name)
 
-    stand_in = type("StandIn", (), {"__getattribute__": read, "__repr__": lambda self: read(self, "__repr__")()})()
-    stand_in.__dict__ = written  # which also receives the assignments made with ``object.__setattr__``
+    def write(stand_in: object, name: str, value: object) -> None:
+        if isinstance(attribute := getattr(type(settings), name, None), property):
+            attribute.__set__(stand_in, value)
+        else:
+            assigned[name] = value
+
+    methods = {"__getattribute__": read, "__setattr__": write, "__repr__": lambda self: read(self, "__repr__")()}
+    stand_in = type("StandIn", (), methods)()
+    object.__setattr__(stand_in, "__dict__", assigned)
+    references = sys.getrefcount(stand_in)
     try:
         hooks(stand_in)
     except (Exception, SystemExit):
         return Trace(everything, dict.fromkeys(everything, everything))
-    writes = {
-        name: frozenset().union(*(names for names, before in reads if before.get(name, MISSING) is not value))
-        for name, value in written.items()
-    }
-    return Trace(frozenset().union(*(names for names, _ in reads)), writes)
+    note_writes()
+    is_retained = sys.getrefcount(stand_in) > references  # as in ``Client(self)``, which may read anything later
+    return Trace(everything if is_retained else frozenset(reads), writes)
+
+
+def assigned_by(kind: type) -> set[str]:
+    """Return the attributes that a class's own methods may assign, including in branches that a trace did not take."""
+    methods = [
+        each for base in kind.__mro__ if not base.__module__.startswith("pydantic") for each in vars(base).values()
+    ]
+    found = set()
+    for code in (each.__code__ for each in methods if isinstance(each, types.FunctionType)):
+        if code.co_filename != "<string>" and not code.co_filename.startswith("<attrs"):  # generated methods
+            found |= {name for name, is_stored in _attributes_of_self(code) if is_stored}
+            found |= {each for each in code.co_consts if isinstance(each, str)}  # for ``object.__setattr__``
+    return found
+
+
+def checked_by(init: object) -> set[str]:
+    """Return the attributes that a method uses, provided that it also assigns an attribute or raises an exception."""
+    if not isinstance(init, types.FunctionType):
+        return set()
+    code = init.__code__
+    used = list(_attributes_of_self(code))
+    raises = any(step.opname == "RAISE_VARARGS" for step in dis.get_instructions(code))
+    has_effect = raises or "__setattr__" in code.co_names or any(is_stored for _, is_stored in used)
+    return {name for name, _ in used if has_effect}
+
+
+def _attributes_of_self(code: types.CodeType) -> Iterator[tuple[str, bool]]:
+    """Yield each attribute that a method accesses on ``self``, and whether the access is an assignment."""
+    for load, step in itertools.pairwise(dis.get_instructions(code)):
+        variable = load.argval[-1] if isinstance(load.argval, tuple) and load.argval else load.argval
+        if step.opname.endswith("_ATTR") and load.opname != "LOAD_CONST" and (variable,) == code.co_varnames[:1]:
+            yield step.argval, step.opname == "STORE_ATTR"
+        elif step.opname == "STORE_ATTR":  # as in ``self.timeout *= 2``
+            yield step.argval, True

@@ -14,6 +14,7 @@ from typing_extensions import TypeAliasType, TypedDict
 
 from replikv import Cluster, SchemaError
 from replikv.control.operations import Operations
+from replikv.store.bound.secrets import without_passwords
 
 T = TypeVar("T")
 Hidden = TypeAliasType("Hidden", Secret[T], type_params=(T,))
@@ -114,6 +115,40 @@ async def test_secrets_are_neither_listed_nor_recorded(autojump_clock):
         await cluster.store.put("s/extras", "hunter4")
         assert "revision" in await peer.undo_settings(["s/extras"])
         assert Shop().extras == settings.extras
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("postgres://shop:hunter/2@db/shop", "postgres://shop:**********@db/shop"),
+        ("smtp://shop@example.com:hunter2@mx:587", "smtp://shop@example.com:**********@mx:587"),
+        ("http://alerts:9093/ops@example.com", "http://alerts:9093/ops@example.com"),
+    ],
+)
+def test_only_the_password_of_a_url_is_hidden(text, expected):
+    """A port is not a password."""
+    assert expected == without_passwords(text)
+
+
+async def test_a_secret_stays_hidden_in_what_is_derived_from_it(autojump_clock):
+    """That is another field, or an error that quotes part of it. So does a key that only another release knows."""
+
+    class Deriving(BaseModel):
+        token: SecretStr = SecretStr("1:hunter2hunter2")
+        dsn: str = ""
+        login: Login | None = None
+
+        def model_post_init(self, context):
+            int(self.token.get_secret_value().partition(":")[0])
+            self.dsn = f"password={self.token.get_secret_value()}"
+
+    async with Cluster("a") as cluster:
+        await cluster.store.put("s/login/passphrase", "hunter3")
+        cluster.bind("s/", Deriving())
+        with pytest.raises(SchemaError) as caught:
+            await cluster.store.put("s/token", "hunter4hunter4:1")
+        peer = Operations(cluster, None)
+        assert "hunter" not in json.dumps([str(caught.value), await peer.settings(), await peer.search()])
 
 
 async def test_a_field_that_has_become_secret_hides_its_old_records(autojump_clock, tmp_path):

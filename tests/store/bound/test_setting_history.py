@@ -2,6 +2,7 @@
 
 import dataclasses
 import itertools
+import json
 import os
 import random
 import time
@@ -36,7 +37,7 @@ def value_of(state):
 
 def stored(cluster, key="s/low"):
     """The records that are in the map, oldest first."""
-    return list(cluster.store.scoped(f"{HISTORY_PREFIX}{key}@").values())
+    return list(cluster.store.scoped(f"{HISTORY_PREFIX}{key}@0").values())
 
 
 def steps(records, *names):
@@ -122,13 +123,15 @@ async def test_the_records_match_any_sequence_of_changes(autojump_clock, tmp_pat
 
 
 async def test_deleted_records_do_not_come_back(autojump_clock):
-    """Not even from a process that was still waiting to see them written."""
+    """Not even from a process that was still waiting to see them written, or from one that starts later."""
     async with running() as peers:
         for cluster in peers.all:
             cluster.bind("s/", Shop())
         await peers["a"].store.put("s/low", 1)
         await trio.sleep(0.5)
         await peers["a"].store.delete_prefix(HISTORY_PREFIX)
+        await trio.sleep(10)
+        (await peers.join("d")).bind("s/", Shop())
         await trio.sleep(10)
         assert [] == stored(peers["a"])
 
@@ -190,6 +193,18 @@ async def test_changes_made_while_nothing_was_bound_are_recorded_at_the_next_sta
         assert [("unknown", 2, None)] == await run(lambda store: store.barrier(), is_bound=True)
     await run(lambda store: store.delete("s/low"), is_bound=False)
     assert [("unknown", 2, None), (2, None, None)] == await run(lambda store: store.barrier(), is_bound=True)
+
+
+async def test_a_change_that_is_replayed_at_startup_has_no_time(autojump_clock, tmp_path):
+    """The time at which the process caught up would be wrong."""
+    async with running(disks=tmp_path) as peers:
+        await peers.shutdown("c")
+        await peers["a"].store.put("s/low", 1)
+        (await peers.restart("c")).bind("s/", Shop())
+        await trio.sleep(10)
+        await peers["a"].store.put("s/low", 2)
+        await trio.sleep(10)
+        assert [False, True] == ["time" in each for each in stored(peers["a"])]
 
 
 @pytest.mark.parametrize("seed", range(examples(2)))
@@ -260,6 +275,53 @@ async def test_undo_walks_back_through_the_history(cluster):
     assert 8 == len(stored(cluster))
 
 
+async def test_rewriting_a_value_adds_no_record_after_a_restart(autojump_clock, tmp_path):
+    """Such a record would be the target of every later undo."""
+    async with running("a", disks=tmp_path) as peers:
+        peers["a"].bind("s/", Shop())
+        for number in [1] + [2] * (RECORDS_MAX + 2):
+            await peers["a"].store.put("s/low", number)
+        await peers.shutdown("a")
+        (await peers.restart("a")).bind("s/", Shop())
+        await trio.sleep(10)
+        assert [(None, 1), (1, 2)] == steps(stored(peers["a"]))
+
+
+async def test_an_undo_does_not_restore_a_temporary_value(cluster, autojump_clock):
+    """It goes back to the value before that."""
+    await cluster.store.put("s/low", 10)
+    await cluster.store.put("s/low", 90, ttl_s=1)
+    await trio.sleep(5)
+    await Operations(cluster, None).undo_settings(["s/low"])
+    assert 10 == cluster.store["s/low"]
+
+
+async def test_an_undo_is_not_undone_before_its_record_is_written(autojump_clock):
+    """Another peer recognizes it as soon as it has been applied."""
+    async with running() as peers, trio.open_nursery() as nursery:
+        for cluster in peers.all:
+            cluster.bind("s/", Shop())
+        for number in (1, 2, 3):
+            await peers["a"].store.put("s/low", number)
+        async with peers["b"].store.watch(key="s/low", since=peers["a"].store.revision) as changes:
+            nursery.start_soon(Operations(peers["a"], None).undo_settings, ["s/low"])
+            await anext(changes)
+            assert [3, 2] == [value_of(each["new"]) for each in stored(peers["b"])][:-3:-1]
+            history = await Operations(peers["b"], None).setting_history("s/low")
+        assert history["records"][2]["revision"] == history["undo"]
+
+
+async def test_a_change_through_a_parent_key_is_attributed_to_it(cluster):
+    """Undoing the field's own, older change instead would be a surprise."""
+    cluster.bind("n/", dataclasses.make_dataclass("Site", [("shop", Shop)])(Shop()))
+    await cluster.store.put("n/shop/low", 1)
+    await cluster.store.delete("n/shop/low")
+    await cluster.store.put("n/shop", {"low": 2})
+    peer = Operations(cluster, None)
+    assert ["n/shop"] == [row["last_change"]["key"] for row in await peer.settings() if row["key"] == "n/shop/low"]
+    assert "through n/shop;" in (await peer.undo_settings(["n/shop/low"]))["errors"]["n/shop/low"]
+
+
 async def test_an_undo_is_validated(cluster):
     """Fields that were changed together may have to be undone together."""
     peer = Operations(cluster, None)
@@ -318,8 +380,8 @@ GOLDEN = {
 }
 
 
-async def test_imported_records_come_before_new_ones(autojump_clock):
-    """An import renumbers revisions. Records of format 1 stay readable, and damaged ones do no harm."""
+async def test_copied_records_come_before_new_ones(autojump_clock):
+    """Their revisions are those of another cluster. Records of format 1 stay readable, and damaged ones do no harm."""
     async with Cluster("a") as cluster:
         await cluster.store.update(GOLDEN)
         settings, peer = cluster.bind("s/", Shop()), Operations(cluster, None)
@@ -329,6 +391,19 @@ async def test_imported_records_come_before_new_ones(autojump_clock):
         for expected in (15, 5, 0):
             await peer.undo_settings(["s/low"])
             assert expected == settings.low
+
+
+def test_an_import_is_undone_to_the_clusters_own_value(tmp_path):
+    """The history in the export is left out."""
+    lines = [{"format": "replikv-export", "format-version": 1}, *({"key": k, "value": v} for k, v in GOLDEN.items())]
+    (tmp_path / "export").write_text("".join(f"{json.dumps(line)}\n" for line in lines))
+    with blocking.Cluster("a", data_dir=tmp_path / "a") as cluster:
+        settings = cluster.bind("s/", Shop())
+        cluster.store["s/low"] = 70
+        for words in (["import", str(tmp_path / "export")], ["settings", "undo", "low"]):
+            assert 0 == main([*words, "--data-dir", str(tmp_path / "a")])
+        assert [(None, 70), (70, 15), (15, 70)] == steps(stored(cluster))
+        assert 70 == settings.low
 
 
 def test_a_backup_contains_the_history(tmp_path):

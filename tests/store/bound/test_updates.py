@@ -8,6 +8,7 @@ import random
 import threading
 import time
 import uuid
+import warnings
 from pathlib import Path
 from typing import Annotated, Generic, TypedDict, TypeVar
 
@@ -148,16 +149,84 @@ class Validated:
         return self
 
 
+class ByRootValidator(Base):
+    url: str = ""
+
+    with warnings.catch_warnings(action="ignore"):  # pydantic 1 validators are deprecated
+
+        @pydantic.root_validator(skip_on_failure=True)
+        def assemble(cls, values):  # noqa: N805
+            return values | {"url": values["host"], "port": 0 if values["debug"] else values["port"]}
+
+
+class ByInputDefault(BaseModel):
+    host: str = "a"
+    port: int = 80
+    debug: bool = False
+
+    @model_validator(mode="before")
+    @classmethod
+    def assemble(cls, data):
+        return {"port": 443 if "host" in data else 80} | data
+
+
+class Database(BaseModel):
+    name: str | None = None
+
+
+class Conditional(Base):
+    workers: int = 4
+    apps: list[str] = Field(default_factory=lambda: ["core"])
+    database: Database = Field(default_factory=Database)
+    _url: str | None = None
+    _hosts: set = pydantic.PrivateAttr(default_factory=set)
+
+    @model_validator(mode="after")
+    def assemble(self):
+        if self.debug and "port" not in self.model_fields_set:
+            self.workers = 1
+            self.apps.append("toolbar")
+        self.database.name = self.database.name or self.host
+        self._url = self._url or self.host
+        self._hosts.add(self.host)
+        return self
+
+
+@dataclasses.dataclass
+class WithSetter:
+    host: str = "a"
+    port: int = 1
+    debug: bool = False
+
+    def __post_init__(self):
+        self.url = "/api"
+        if self.debug:
+            self.tracer = self.port
+
+    url = property(fset=lambda self, path: setattr(self, "_url", self.host + path))
+
+
+@dataclasses.dataclass
+class Intercepting:
+    host: str = "a"
+    port: int = 1
+    debug: bool = False
+
+    def __setattr__(self, name, value):
+        super().__setattr__(name, value.upper() if name == "host" else value)
+
+
 def state(settings):
     if isinstance(settings, BaseModel):
-        return vars(settings), settings.__pydantic_private__
+        return settings.model_dump(), settings.__pydantic_private__
     return getattr(settings, "__dict__", settings)
 
 
 CLASSES = [Frozen, Converting, OwnInit, Defaults, Struct, ByFieldValidator, ByInputValidator, ByWrapValidator, ByDump]
+CLASSES += [Validated, ByRootValidator, ByInputDefault, Conditional, WithSetter, Intercepting]
 
 
-@pytest.mark.parametrize("kind", [*CLASSES, Validated])
+@pytest.mark.parametrize("kind", CLASSES)
 @pytest.mark.parametrize("given", [{}, {"host": "given", "debug": True}], ids=["defaults", "arguments"])
 async def test_a_bound_object_equals_one_built_from_the_same_values(cluster, kind, given):
     """It does so after any sequence of writes and deletions, and in a process that binds later."""
@@ -186,11 +255,13 @@ async def test_a_given_value_is_not_replaced_by_a_derived_one(cluster):
     assert ("given", "b:2") == (given.url, derived.url)
 
 
-async def test_a_field_that_the_class_overwrites_cannot_be_set(cluster):
-    """The write would have no effect."""
-    cluster.bind("s/", Validated())
-    with pytest.raises(SchemaError, match="s/url: Validated computes this field"):
-        await cluster.store.put("s/url", "other")
+async def test_a_stored_value_that_the_class_overwrites_is_reported(cluster):
+    """It takes effect once the class leaves it alone."""
+    settings = cluster.bind("s/", Frozen(debug=True))
+    await cluster.store.put("s/level", "error")
+    assert ["s/level: Frozen computes this field"] == [problem.partition(",")[0] for problem in cluster.doctor()]
+    await cluster.store.put("s/debug", False)
+    assert ("error", []) == (settings.level, cluster.doctor())
 
 
 async def test_a_derived_object_follows_its_field_and_no_other(cluster):
@@ -220,6 +291,62 @@ async def test_a_derived_object_follows_its_field_and_no_other(cluster):
     assert ["new x"] * 2 == [each.format(logging.makeLogRecord({"msg": "x"})) for each in handlers]
     await cluster.store.put("s/other", 1)
     assert handlers == [each.handler for each in bound]
+
+
+async def test_an_object_that_keeps_the_settings_sees_every_change(cluster):
+    """It may read any field at any time."""
+
+    @dataclasses.dataclass
+    class Shop:
+        retries: int = 1
+        timeout: int = 1
+
+        def __post_init__(self):
+            self.client = functools.partial(getattr, self, "timeout") if self.retries else None
+
+    settings = cluster.bind("s/", Shop())
+    await cluster.store.put("s/retries", 2)
+    await cluster.store.put("s/timeout", 9)
+    assert 9 == settings.client()
+
+
+async def test_a_nested_model_is_validated_once(cluster):
+    """Its parent does not validate it again."""
+
+    class Timeouts(BaseModel):
+        read: int = 1
+        scale = model_validator(mode="after")(lambda self: setattr(self, "read", 1000 * self.read) or self)
+
+    settings = cluster.bind("s/", pydantic.create_model("Shop", timeouts=(Timeouts, Timeouts()))())
+    await cluster.store.put("s/timeouts/read", 2)
+    assert 2000 == settings.timeouts.read
+
+
+async def test_an_object_that_is_none_at_first_is_updated_field_by_field(cluster, tmp_path):
+    """Once it exists, neither its factories nor the validators of its other fields run again."""
+
+    class Sale(BaseModel, extra="forbid"):
+        banner: FilePath
+        percent: int = 0
+        id: uuid.UUID = Field(default_factory=uuid.uuid4)
+
+    (banner := tmp_path / "banner").touch()
+    await cluster.store.put("s/sale", {"banner": str(banner), "removed": 1})
+    settings = cluster.bind("s/", pydantic.create_model("Shop", sale=(Sale | None, None))())
+    before = settings.sale
+    banner.unlink()
+    await cluster.store.put("s/sale/percent", 5)
+    assert vars(before) | {"percent": 5} == vars(settings.sale)
+
+
+def test_a_hook_that_only_reads_a_field_never_sees_its_default():
+    """It might create a directory for it."""
+    seen = set()
+    shop = dataclasses.make_dataclass(
+        "Shop", [("directory", str, "default")], namespace={"__post_init__": lambda self: seen.add(self.directory)}
+    )
+    Cluster("a").bind("s/", shop("given"))
+    assert {"given"} == seen
 
 
 async def test_factories_do_not_run_again(cluster):
@@ -335,6 +462,17 @@ def test_bind_rejects_what_it_cannot_keep_correct(settings, reason):
     """The error says why."""
     with pytest.raises(ConfigurationError, match=f"^{type(settings).__name__} cannot be bound, because .*{reason}"):
         Cluster("a").bind("s/", settings)
+
+
+def test_an_init_that_only_logs_a_field_is_accepted():
+    """``debug`` is also the name of the logger's method."""
+
+    class Shop(Base):
+        def __init__(self):
+            super().__init__()
+            logging.getLogger("shop").debug("using %s", self.host)
+
+    assert not Cluster("a").bind("s/", Shop()).debug
 
 
 async def test_an_init_var_that_evidently_has_its_default_is_accepted(cluster):
