@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from replikv.store.bound.conversion import convert, first_accepted
 from replikv.store.bound.fields import MISSING, Field, InvalidValueError, library_of
-from replikv.store.bound.objects import copied, lacks, same
+from replikv.store.bound.objects import copied, lacks, same, update_in_place
 from replikv.store.bound.templates import Template, Version
 
 __all__ = ["Model"]
@@ -41,6 +41,7 @@ class Model(Template):
         self._has_input_validators = False
         # For the value at ``bind`` of a contextual field: whether each of its validators accepts its own result.
         self._repeatable: dict[tuple[str, int], bool] = {}
+        self._uses_copy: bool | None = None
         self._definitions: list[Any] = []
         self._config: Any = {}
         schema = self._class.__pydantic_core_schema__
@@ -112,6 +113,7 @@ class Model(Template):
 
     def _find_derived(self, declared: Mapping[str, Field]) -> None:
         """Leave the defaults out of the input, so that an input validator does not mistake them for given values."""
+        self._complete(self._values, {})  # settles ``_uses_copy``
         given = getattr(self._original, "model_fields_set", ())
         for name, field in self._fields.items():
             if self._has_input_validators and same(field.default, self._values[name]):
@@ -233,9 +235,15 @@ class Model(Template):
         self._target: Any = settings
         values = self._values | {name: inputs[name] for name in inputs.keys() & self._fields}
         try:
-            self._hooks.validate_python(self._input(copied(values) if self._has_input_validators else {}))
+            result = self._hooks.validate_python(self._input(copied(values) if self._has_input_validators else {}))
         finally:
             self._target = None
+        if result is not settings and type(result) is self._class:
+            # A validator returned a copy. ``__init__`` ignores that, and every other way of building a model uses it.
+            if self._uses_copy is None:
+                self._uses_copy = same(result, self._original)
+            if self._uses_copy:
+                update_in_place(settings, result)
 
     def _post_init(self, _: object) -> Any:
         if self._is_model:

@@ -265,7 +265,7 @@ class Template:
 
     def _probe(self, kind: Any) -> Version:
         """Rebuild the original object, and find out from the differences how to keep each attribute correct."""
-        self._find_derived(fields_of(kind, settable_only=False))
+        self._find_derived(declared := fields_of(kind, settable_only=False))
         again = self._rebuild()
         differences = self._differences(again.settings, self._original)
         unstable = self._differences(again.settings, self._rebuild().settings) if differences else []
@@ -274,6 +274,8 @@ class Template:
             if name not in unstable:
                 if (sources is None or name in sources) and hasattr(self._original, name):
                     self._reconverted[name] = value
+            elif isinstance(value, datetime.date | float) and (name not in declared or name.startswith("_")):
+                continue  # the time of validation, or one computed from it, which is meant to be renewed
             elif isinstance(value, _SCALARS) and not self._live.isdisjoint(self._live if sources is None else sources):
                 raise self._refusal(
                     f"it gives {name} a different value each time it is validated, so bind cannot tell whether {name}"

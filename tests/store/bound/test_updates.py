@@ -322,6 +322,30 @@ async def test_a_nested_model_is_validated_once(cluster):
     assert 2000 == settings.timeouts.read
 
 
+async def test_a_validator_may_return_a_copy_or_note_the_time(cluster):
+    """The copy is what a nested model is built from."""
+
+    class Window(BaseModel):
+        high: int = 5
+        double: int = 0
+
+        @model_validator(mode="after")
+        def complete(self):
+            return self.model_copy(update={"double": 2 * self.high})
+
+    @dataclasses.dataclass
+    class Timed:
+        high: int = 5
+
+        def __post_init__(self):
+            self.deadline = self.high + time.perf_counter()
+
+    nested = cluster.bind("n/", pydantic.create_model("Shop", window=(Window, ...))(window={}))
+    timed = cluster.bind("t/", Timed())
+    await cluster.store.update({"n/window/high": 9, "t/high": 5000})
+    assert (18, True) == (nested.window.double, timed.deadline > time.perf_counter() + 4000)
+
+
 async def test_an_object_that_is_none_at_first_is_updated_field_by_field(cluster, tmp_path):
     """Once it exists, neither its factories nor the validators of its other fields run again."""
 
