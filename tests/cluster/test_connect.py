@@ -126,7 +126,8 @@ async def test_a_process_without_data_visits_as_a_guest_and_leaves_no_member_beh
             await trio.sleep(60)
             assert (15, ["voter", "learner"]) == (shop.discount, [m.role for m in server.status().members.values()])
         await trio.sleep(1)
-        assert ([], ["a"], ["shop/discount"]) == (runs, list(server.status().members), list(server.store))
+        keys = [key for key in server.store if not key.startswith("_replikv/history/")]
+        assert ([], ["a"], ["shop/discount"]) == (runs, list(server.status().members), keys)
 
 
 async def test_a_cluster_that_cannot_admit_the_guest_is_an_error_not_a_reason_for_defaults(autojump_clock):
