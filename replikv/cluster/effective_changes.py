@@ -16,6 +16,7 @@ from typing import Any, Final
 import trio
 
 from replikv.errors import CompactedError
+from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.store.bound.binding import Binding
 from replikv.store.change import Change
 from replikv.store.store import Store
@@ -25,8 +26,6 @@ __all__ = ["EffectiveChanges", "Target"]
 
 QUEUED_MAX: Final = 1024
 """How many changes may wait for a callback before the subscription is paused."""
-
-INTERNAL: Final = "_replikv/"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -70,7 +69,7 @@ class Target:
         """Return whether the changes of a key are passed on as they are."""
         return (
             self._covers(key)
-            and (INTERNAL in self.key or INTERNAL not in key)
+            and (RESERVED_PREFIX in self.key or RESERVED_PREFIX not in key)
             and not any(key.startswith(binding.prefix) for binding in self.bindings)
         )
 

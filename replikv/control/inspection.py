@@ -14,17 +14,16 @@ import trio
 from replikv.control.job_state import CANDIDATES
 from replikv.machine.json_values import to_json
 from replikv.machine.record import Record, unpack_record
+from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.machine.values import decode_value
 from replikv.store.arguments import check_count, check_text
 from replikv.store.inspection import records
 from replikv.store.leadership import PREFIX as LEADING
 from replikv.store.store import Store
 
-__all__ = ["INTERNAL_PREFIX", "describe_record", "holders", "search"]
+__all__ = ["describe_record", "holders", "search"]
 
 T = TypeVar("T")
-
-INTERNAL_PREFIX: Final = "_replikv/"
 
 INLINE_VALUE_BYTES: Final = 1_000
 """The size of the largest encoded value that is included in a listing."""
@@ -71,7 +70,7 @@ async def search(store: Store, text: str, start: str, limit: int, *, internal: b
             await trio.lowlevel.checkpoint()
             if time.perf_counter() >= until:
                 return {"found": found, "next": key}
-        if wanted in key.lower() and (internal or not key.startswith(INTERNAL_PREFIX)):
+        if wanted in key.lower() and (internal or not key.startswith(RESERVED_PREFIX)):
             found.append(describe_record(key, record))
     return {"found": found, "next": None}
 

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import trio
 
-from replikv.control.inspection import INTERNAL_PREFIX, describe_record, holders, search
+from replikv.control.inspection import describe_record, holders, search
 from replikv.control.job_status import collect_job_findings
 from replikv.control.jobs import describe_job, describe_jobs, steer_job
 from replikv.control.served import ServedCluster
@@ -34,6 +34,7 @@ from replikv.errors import (
     UnavailableError,
 )
 from replikv.machine.json_values import from_json, to_json
+from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.process.threads import run_in_thread
 from replikv.storage.filesystem import TEMPORARY_SUFFIX
 from replikv.store.bound.secrets import HIDDEN
@@ -171,7 +172,7 @@ class Operations:
 
     async def changes(self, limit: int = 50, internal: bool = True) -> Sequence[dict[str, Any]]:
         """Return the most recent changes that this peer retains, newest first, optionally without replikv's own."""
-        found = newest_changes(self._cluster.store, limit, "" if internal else INTERNAL_PREFIX)
+        found = newest_changes(self._cluster.store, limit, "" if internal else RESERVED_PREFIX)
         return [self._masked(describe_record(key, record)) for key, record in found]
 
     async def history(self, key: str, limit: int = 50) -> Sequence[dict[str, Any]]:

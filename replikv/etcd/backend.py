@@ -38,12 +38,13 @@ from replikv.etcd.grpc import (
     server_streaming,
     unary,
 )
-from replikv.etcd.keys import RESERVED_PREFIX, KeyRange, encode_key, encode_lease, hidden_prefixes
+from replikv.etcd.keys import KeyRange, encode_key, encode_lease, hidden_prefixes
 from replikv.etcd.messages import Message
 from replikv.etcd.rpc import KeyValue, MemberListRequest, ResponseHeader, StatusRequest
 from replikv.etcd.time_slices import TimeSlice
 from replikv.etcd.users import Users
 from replikv.etcd.values import ValueCodec
+from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.store.bound.attribution import AUTHOR_CHARACTERS_MAX, Attribution, attributed
 
 __all__ = ["COMPACTED", "FIRST_REVISION_KEY", "FUTURE_REVISION", "NO_LEADER", "NO_LEASE", "Backend", "etcd_id"]

@@ -32,8 +32,8 @@ from replikv.etcd.time_slices import TimeSlice
 from replikv.etcd.urls import publish_url
 from replikv.etcd.users import Users, parse_users
 from replikv.etcd.watches import WatchService
+from replikv.machine.reserved_keys import HISTORY_PREFIX
 from replikv.process.logs import get_logger
-from replikv.store.bound.history import HISTORY_PREFIX
 
 __all__ = ["EtcdGateway", "services_of"]
 

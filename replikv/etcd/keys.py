@@ -20,11 +20,10 @@ import dataclasses
 from typing import Final
 
 from replikv.etcd.grpc import GrpcError, Status
-from replikv.store.bound.history import HISTORY_PREFIX
+from replikv.machine.reserved_keys import HISTORY_PREFIX, RESERVED_PREFIX
 
 __all__ = [
     "GATEWAYS_PREFIX",
-    "RESERVED_PREFIX",
     "KeyRange",
     "decode_key",
     "decode_keys",
@@ -33,9 +32,6 @@ __all__ = [
     "encode_lease",
     "hidden_prefixes",
 ]
-
-RESERVED_PREFIX: Final = "_replikv/"
-"""The prefix of replikv's internal keys, such as those used by ``cluster.leading``. These are hidden from clients."""
 
 GATEWAYS_PREFIX: Final = RESERVED_PREFIX + "gateways/"
 """The prefix of the keys that store gateway URLs for compatibility with members that run an earlier release.

@@ -25,7 +25,7 @@ import trio
 
 from replikv import CompactedError, Compare, Delete, Entry, Put, Store
 from replikv.etcd.grpc import GrpcError, Status
-from replikv.etcd.keys import RESERVED_PREFIX
+from replikv.machine.reserved_keys import RESERVED_PREFIX
 
 __all__ = ["ValueCodec", "to_json"]
 

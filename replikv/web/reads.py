@@ -12,8 +12,8 @@ from typing import Any, Final
 from starlette.responses import Response
 
 from replikv.control.client import NoPeerError
-from replikv.control.inspection import INTERNAL_PREFIX
 from replikv.errors import ConfigurationError, ReplikvError, UnavailableError
+from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.web.access import Visitor
 from replikv.web.encoding import encode_record, encode_setting, json_response, with_preview
 from replikv.web.peers import Client, Target, connect
@@ -163,4 +163,4 @@ def _call_hiding(peer: Client, name: str, internal: bool, **arguments: object) -
 
 
 def _previews(found: list[dict[str, Any]], internal: bool) -> list[dict[str, Any]]:
-    return [with_preview(each) for each in found if internal or not each["key"].startswith(INTERNAL_PREFIX)]
+    return [with_preview(each) for each in found if internal or not each["key"].startswith(RESERVED_PREFIX)]

@@ -10,21 +10,11 @@ import time
 
 import pytest
 
-from replikv import Settings
-from replikv.blocking import Cluster
 from replikv.blocking.recipes import Schedule
 from replikv.cli import main
 from replikv.control.job_state import JobHistory, JobKeys, JobState, PastRun
 
 NEW_YEAR = 1_704_067_200.0  # 2024-01-01 00:00:00 UTC
-
-
-@pytest.fixture
-def cluster(tmp_path, monkeypatch):
-    monkeypatch.setenv("REPLIKV_DATA_DIR", str(tmp_path / "a"))
-    with Cluster("a", data_dir=tmp_path / "a", settings=Settings(election_timeout_s=100)) as cluster:
-        cluster.wait_leader()
-        yield cluster
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ import pytest
 from pydantic import BaseModel, Field, SecretStr, model_validator
 from terminals import on_terminal
 
-from replikv import MemoryNetwork, MemoryTransport, Settings
+from replikv import MemoryNetwork, MemoryTransport
 from replikv.blocking import Cluster
 from replikv.cli import main
 from replikv.cli.client.command import Exit
@@ -53,14 +53,6 @@ class Shop(BaseModel):
 class Cache:
     host: str = "cache"
     policy: Literal["lru", "fifo"] = "lru"
-
-
-@pytest.fixture
-def cluster(tmp_path, monkeypatch):
-    monkeypatch.setenv("REPLIKV_DATA_DIR", str(tmp_path / "a"))
-    with Cluster("a", data_dir=tmp_path / "a", settings=Settings(election_timeout_s=100)) as cluster:
-        cluster.wait_leader()
-        yield cluster
 
 
 @pytest.fixture

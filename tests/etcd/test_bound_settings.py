@@ -11,7 +11,7 @@ from replikv import Cluster, ConfigurationError
 from replikv.control.client import ControlClient, socket_of
 from replikv.etcd import EtcdGateway, rpc
 from replikv.etcd.grpc import GrpcError
-from replikv.store.bound.history import HISTORY_PREFIX
+from replikv.machine.reserved_keys import HISTORY_PREFIX
 
 
 @dataclasses.dataclass

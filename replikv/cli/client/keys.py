@@ -10,7 +10,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 import click
 
@@ -20,11 +20,9 @@ from replikv.cli.client.values import read_value
 from replikv.cli.comments import attach_comment
 from replikv.control.client import ControlClient
 from replikv.errors import SchemaError
+from replikv.machine.reserved_keys import HISTORY_PREFIX, RESERVED_PREFIX
 
 __all__ = ["delete", "get", "ls", "put", "watch"]
-
-_HISTORY_PREFIX: Final = "_replikv/history/"
-"""The prefix of the history of settings, whose records would outnumber the application's own keys in a listing."""
 
 _prefix = click.option("--prefix", is_flag=True, help="Select all keys that start with KEY.")
 _revision = click.option("--revision", type=int, metavar="N", help="Read the map as it was at this revision.")
@@ -64,14 +62,17 @@ def get(peer: ControlClient, key: str, prefix: bool, revision: int | None, local
 
 
 def _is_hidden(key: str, prefix: str) -> bool:
-    """Return whether to leave a key out. The history of settings is shown only for a prefix within ``_replikv/``."""
-    return key.startswith(_HISTORY_PREFIX) and not prefix.startswith("_replikv/")
+    """Return whether to leave a key out. The history of settings would outnumber the application's own keys.
+
+    It is shown only for a prefix within ``_replikv/``.
+    """
+    return key.startswith(HISTORY_PREFIX) and not prefix.startswith(RESERVED_PREFIX)
 
 
 def _entries(peer: ControlClient, prefix: str, limit: int | None = None, **options: Any) -> Iterator[dict[str, Any]]:
     """Return the entries under a prefix, without the hidden ones."""
     # The peer would count hidden keys towards the limit, so apply it here if the prefix covers any.
-    own_limit = limit if limit and limit > 0 and _HISTORY_PREFIX.startswith(prefix) else None
+    own_limit = limit if limit and limit > 0 and HISTORY_PREFIX.startswith(prefix) else None
     pages = peer.items("list", prefix=prefix, limit=None if own_limit else limit, **options)
     entries = (entry for page in pages for entry in page if not _is_hidden(entry["key"], prefix))
     return itertools.islice(entries, own_limit and min(own_limit, sys.maxsize))

@@ -12,8 +12,8 @@ from replikv.control.protocol import LINE_BYTES_MAX
 from replikv.errors import ConfigurationError, EncodingError, ValueTooLargeError
 from replikv.machine.commands import ITEM, UPDATE
 from replikv.machine.json_values import from_json, to_json
+from replikv.machine.reserved_keys import HISTORY_PREFIX
 from replikv.machine.values import decode_value
-from replikv.store.bound.history import HISTORY_PREFIX
 
 __all__ = ["Difference", "compare", "fit_to_settings", "write"]
 

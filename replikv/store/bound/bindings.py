@@ -17,6 +17,7 @@ from typing import Final
 from replikv.errors import ClusterClosedError, ConfigurationError, SchemaError
 from replikv.machine.commands import Operation
 from replikv.machine.keyspace import Keyspace
+from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.machine.values import decode_value
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import LoopThread
@@ -35,11 +36,7 @@ __all__ = ["Bindings"]
 UNKNOWN_MAX: Final = 10
 """The maximum number of unknown keys to report per prefix. A key is unknown if it does not match any field."""
 
-RESERVED: Final = "_replikv/"
-"""The substring that identifies replikv's internal keys. Such keys can appear under a bound prefix, because an etcd
-gateway stores them under its own prefix."""
-
-GATEWAY_TEXTS: Final = RESERVED + "json/"
+GATEWAY_TEXTS: Final = RESERVED_PREFIX + "json/"
 """The prefix under which the etcd gateway may store a second copy of a key's value (see ``etcd/values.py``)."""
 
 _DELETING_RANGES: Final = frozenset(map(int, (Operation.DELETE_PREFIX, Operation.TRANSACT, Operation.REVOKE)))
@@ -225,7 +222,7 @@ class Bindings:
     def _unknown(self, key: str) -> str | None:
         """Return an error message if the key is under a bound prefix but matches no live field, or None."""
         bindings = [binding for binding in self._all if key.startswith(binding.prefix)]
-        if not bindings or RESERVED in key or any(key in binding.paths for binding in bindings):
+        if not bindings or RESERVED_PREFIX in key or any(key in binding.paths for binding in bindings):
             return None
         binding = max(bindings, key=lambda each: len(each.prefix))
         if binding.spellings.get(key.lower(), key) in binding.fields.keys() - binding.paths.keys():

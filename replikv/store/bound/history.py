@@ -13,12 +13,12 @@ from replikv.errors import EncodingError
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import is_live, mod_revision_of, value_of
+from replikv.machine.reserved_keys import HISTORY_PREFIX
 from replikv.machine.values import decode_value
 from replikv.store.bound.secrets import texts_of, without_passwords
 
 __all__ = [
     "FORMAT",
-    "HISTORY_PREFIX",
     "RECORDS_MAX",
     "SECRET",
     "UNKNOWN",
@@ -32,8 +32,6 @@ __all__ = [
     "undo_key",
     "undone_by",
 ]
-
-HISTORY_PREFIX: Final = "_replikv/history/"
 
 FORMAT: Final = 1
 

@@ -29,12 +29,13 @@ from replikv.machine.envelope import CommandKind
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import is_live, mod_revision_of, unpack_record
+from replikv.machine.reserved_keys import HISTORY_PREFIX
 from replikv.machine.txn import Comparison, Delete, Put, RawTxn, Relation, Step, Target, encode_transact
 from replikv.machine.values import encode_value
 from replikv.process.logs import get_logger
 from replikv.store.bound import history
 from replikv.store.bound.attribution import Attribution
-from replikv.store.bound.history import HISTORY_PREFIX, RECORDS_MAX, UNKNOWN, entries_of, read_record, record_key
+from replikv.store.bound.history import RECORDS_MAX, UNKNOWN, entries_of, read_record, record_key
 from replikv.store.bound.objects import same
 from replikv.store.bound.writes import revision_made_by
 from replikv.store.replicator import Replicator

@@ -16,7 +16,7 @@ from replikv.blocking.recipes import Schedule
 from replikv.cli import main
 from replikv.control.client import ControlClient, socket_of
 from replikv.etcd.values import JSON_TEXT_PREFIX
-from replikv.store.bound.history import HISTORY_PREFIX
+from replikv.machine.reserved_keys import HISTORY_PREFIX
 
 
 class Mail(BaseModel):

@@ -16,8 +16,9 @@ from replikv import ABSENT, Cluster, DeleteRange, Put, ReplikvError, Settings, b
 from replikv.cli import main
 from replikv.control.client import ControlClient, socket_of
 from replikv.control.operations import Operations
+from replikv.machine.reserved_keys import HISTORY_PREFIX
 from replikv.store.bound.attribution import Attribution, attributed
-from replikv.store.bound.history import HISTORY_PREFIX, RECORDS_MAX, VALUE_BYTES_MAX
+from replikv.store.bound.history import RECORDS_MAX, VALUE_BYTES_MAX
 
 
 @dataclasses.dataclass
