@@ -61,11 +61,12 @@ class Bindings:
         self._thread: LoopThread | None = None
         self._copies: LastValidCopies
         self.recorder: Recorder
-        # The number of bindings that the recorder has seen.
-        self._recorded = 0
-        # The keyspace and revision from which the effective values were read.
+        # The keyspace, revision and number of bindings at the last look for changes.
         self._keyspace: Keyspace | None = None
         self._revision = 0
+        self._count = 0
+        # The bindings whose keys have changed since their effective values were read.
+        self._stale: dict[Binding, None] = {}
 
     def __iter__(self) -> Iterator[Binding]:
         return iter(list(self._all))
@@ -110,7 +111,6 @@ class Bindings:
         self._copies = LastValidCopies(replicator, self._effective_values.values())
         self._thread, self._replicator, self._keyspace = LoopThread(), replicator, None
         self.recorder = recorder = Recorder(replicator, self.hides)
-        self._recorded = 0
         replicator.add_listener(self._follow)
         self._follow()
         bindings, propose, origin = self._all, replicator.propose, current_attribution.get
@@ -172,33 +172,41 @@ class Bindings:
         return [problem for problems in list(self._problems.values()) for problem in problems]
 
     def _follow(self) -> None:
-        """Update the objects, and notice the changes that need a record."""
-        if self._all or self.recorder.has_authors:
-            if self._owner is None:
-                self._read()
-            bindings = list(self._all)
-            self.recorder.observe(((one.range, one.paths) for one in bindings), is_new=len(bindings) > self._recorded)
-            self._recorded = len(bindings)
+        """React to newly applied commands. A Cluster that does not update the objects reads them only on demand."""
+        if self._owner is None:
+            self._read()
+        else:
+            self._notice_changes()
+
+    def _notice_changes(self) -> None:
+        """Find the bindings whose keys have changed, and pass them on to the recorder."""
+        if self._replicator is None or not (self._all or self.recorder.has_authors):
+            return
+        keyspace, bindings = self._replicator.replica.keyspace, list(self._all)
+        is_reloaded, since = keyspace is not self._keyspace, self._revision
+        everything = is_reloaded or len(bindings) != self._count
+        self._keyspace, self._revision, self._count = keyspace, keyspace.revision, len(bindings)
+        changed = [each for each in bindings if everything or not keyspace.unchanged_since(each.range, since)]
+        self._stale |= dict.fromkeys(changed)
+        self.recorder.observe([key for each in changed for key in each.paths], since, is_reloaded=is_reloaded)
 
     def _read(self) -> None:
         """Reload each binding whose keys have changed."""
-        if not self._all or self._replicator is None:
+        self._notice_changes()
+        if not self._stale or (keyspace := self._keyspace) is None:
             return
-        keyspace, bindings = self._replicator.replica.keyspace, list(self._all)
-        everything = keyspace is not self._keyspace or len(bindings) != len(self._effective_values)
-        since, self._keyspace, self._revision = self._revision, keyspace, keyspace.revision
-        for binding in bindings:
-            if everything or not keyspace.unchanged_since(binding.range, since):
-                if binding not in self._effective_values:
-                    self._effective_values[binding] = EffectiveValues(binding)
-                effective = self._effective_values[binding]
-                if self._owner is not None and binding in self._owner._effective_values:
-                    effective.resume_from(self._owner._effective_values[binding])
-                effective.read(keyspace)
-                if self._owner is None:
-                    binding.show(effective.made)
-                    self._report(binding, list(self._problems_of(effective, keyspace)))
-                    self._copies.update()
+        stale, self._stale = self._stale, {}
+        for binding in stale:
+            if binding not in self._effective_values:
+                self._effective_values[binding] = EffectiveValues(binding)
+            effective = self._effective_values[binding]
+            if self._owner is not None and binding in self._owner._effective_values:
+                effective.resume_from(self._owner._effective_values[binding])
+            effective.read(keyspace)
+            if self._owner is None:
+                binding.show(effective.made)
+                self._report(binding, list(self._problems_of(effective, keyspace)))
+                self._copies.update()
 
     def _report(self, binding: Binding, problems: list[str]) -> None:
         for problem in problems:

@@ -18,7 +18,7 @@ import random
 import socket
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple
 
@@ -78,8 +78,6 @@ class Recorder:
         self._pending: dict[str, dict[int, dict[str, Any]]] = {}
         # Maps the revision of each recent write from this process to its origin and time.
         self._authors: dict[int, tuple[Attribution, float]] = {}
-        self._keyspace: Keyspace | None = None
-        self._revision = 0
         self._fallback_at = math.inf
         self._is_writing = False
         # Whether the replica has replayed the changes from before the start. None until there is a setting to follow.
@@ -94,23 +92,22 @@ class Recorder:
 
     # -- noticing changes ----------------------------------------------------------------------------------------------
 
-    def observe(self, groups: Iterable[tuple[KeyRange, Iterable[str]]], *, is_new: bool = False) -> None:
-        """Look for changes to the settings, given as groups of keys. ``is_new`` says that a group was added."""
+    def observe(self, keys: Collection[str], since: int, *, is_reloaded: bool) -> None:
+        """Examine the changes after a revision. ``keys`` are the settings that may have changed.
+
+        ``is_reloaded`` says that the replica has a different keyspace than at the previous call.
+        """
         keyspace = self._replicator.replica.keyspace
-        is_reloaded = keyspace is not self._keyspace
-        since, self._keyspace, self._revision = self._revision, keyspace, keyspace.revision
         if is_reloaded:
             self._seen.clear()
-        if is_new and self._is_caught_up is None:
+        if keys and self._is_caught_up is None:
             self._is_caught_up = False
             with contextlib.suppress(ReplikvError):  # the peer is shutting down
                 self._replicator.start_soon(self._catch_up, "history of settings")
         found: dict[int, dict[str, dict[str, Any]]] = {}
-        for prefix, keys in groups:
-            if is_new or is_reloaded or not keyspace.unchanged_since(prefix, since):
-                for key in keys:
-                    for revision, record in self._changes_of(keyspace, key):
-                        found.setdefault(revision, {})[key] = record
+        for key in keys:
+            for revision, record in self._changes_of(keyspace, key):
+                found.setdefault(revision, {})[key] = record
         for revision, records in sorted(found.items()):
             for key, record in records.items():
                 record["together"] = [other for other in list(records)[: TOGETHER_MAX + 1] if other != key]
@@ -251,7 +248,7 @@ class Recorder:
                         continue
                     if self._pending and trio.current_time() >= self._fallback_at:
                         # Catch up first, since most changes have a record already. Newer changes get their own grace.
-                        limit = self._revision
+                        limit = self._replicator.replica.keyspace.revision
                         await self._replicator.barrier()
                         while await self._write_batch(own_only=False, limit=limit):
                             pass
