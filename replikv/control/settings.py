@@ -21,7 +21,7 @@ from replikv.store.bound.bindings import Bindings
 from replikv.store.bound.conversion import structured
 from replikv.store.bound.effective import EffectiveValues
 from replikv.store.bound.fields import MISSING, library_of
-from replikv.store.bound.history import SECRET, entries_of, undo_key
+from replikv.store.bound.history import RECORDS_MAX, SECRET, entries_of, undo_key
 from replikv.store.bound.listing import describe_field, displayed, is_in_environment
 from replikv.store.bound.objects import same
 from replikv.store.bound.secrets import HIDDEN
@@ -89,7 +89,8 @@ class LiveSettings:
             rejected = {"reason": _reason(effective.refused[key], key)}
             if (data := self._keyspace.get_value(key)) is not None:
                 rejected["value"] = shown(decode_value(data))
-        if source_key := None if key in binding.overwritten(effective.made) else _source_key(effective, key):
+        supplier = _source_key(effective, key)
+        if source_key := None if key in binding.overwritten(effective.made) else supplier:
             source = "cluster"
         elif not same(value, one.initial) and (one.initial is not None or not same(value, default)):
             source = "derived"
@@ -106,26 +107,20 @@ class LiveSettings:
         row |= {"source": source, "source_key": source_key, "stored": key in self._keyspace, "rejected": rejected}
         return row | {
             "revision": sum(self._revisions(key).values()),
-            "last_change": next(iter(self._records(self._changed_through(key) or key, 1)), None),
+            "last_change": next(iter(self._records(self._changed_through(key, supplier) or key, 1)), None),
         }
 
     def history(self, key: Any) -> dict[str, Any]:
         """Return a setting's records, and say which of them an undo would revert."""
-        is_bound = self._binding_of(key) is not None
+        is_bound = any(isinstance(key, str) and key in binding.paths for binding in self._bindings)
         if not is_bound and not (isinstance(key, str) and entries_of(self._keyspace, key)):
             raise self._unknown(key)
         records = self._records(key)
-        target = _next_to_undo(records)
-        can_undo = (
-            is_bound
-            and not self._changed_through(key)
-            and target is not None
-            and "omitted" not in (target["old"] or ())
-        )
-        return {"records": records, "undo": target["revision"] if target and can_undo else None}
+        target = self._undo_target(key, records) if is_bound else None
+        return {"records": records, "undo": target["revision"] if isinstance(target, dict) else None}
 
-    def _records(self, key: str, *limit: int) -> list[dict[str, Any]]:
-        records = self._bindings.recorder.records(key, *limit)
+    def _records(self, key: str, limit: int = RECORDS_MAX) -> list[dict[str, Any]]:
+        records = self._bindings.recorder.records(key, limit)
         for record in records:
             for name in ("old", "new"):
                 if (state := record[name]) is None:
@@ -137,8 +132,12 @@ class LiveSettings:
                 record[name] = record[name] | ({"leased": True} if state.get("leased") else {})
         return records
 
-    def _binding_of(self, key: object) -> Binding | None:
-        return next((each for each in self._bindings if isinstance(key, str) and key in each.paths), None)
+    def _binding_of(self, key: object) -> Binding:
+        """Return the first binding in which a key is live, or raise ConfigurationError."""
+        for binding in self._bindings:
+            if isinstance(key, str) and key in binding.paths:
+                return binding
+        raise self._unknown(key)
 
     def _unknown(self, key: object) -> ConfigurationError:
         keys = [other for binding in self._bindings for other in binding.paths]
@@ -148,8 +147,7 @@ class LiveSettings:
 
     def _revisions(self, key: str) -> dict[str, int]:
         """Return the revisions of the keys that can supply a field's value: its own, and those of its parents."""
-        if (binding := self._binding_of(key)) is None:
-            raise self._unknown(key)
+        binding = self._binding_of(key)
         path = binding.paths[key]
         keys = [binding.key_of(path[:length]) for length in range(1, len(path) + 1)]
         return {each: 0 if (record := self._keyspace.get(each)) is None else mod_revision_of(record) for each in keys}
@@ -165,8 +163,7 @@ class LiveSettings:
         return await self._write(values, revisions, {})
 
     def _value_for(self, key: str, change: Any) -> Any:
-        if (binding := self._binding_of(key)) is None:
-            raise self._unknown(key)
+        binding = self._binding_of(key)
         match change:
             case {"reset": True}:
                 return MISSING
@@ -185,21 +182,14 @@ class LiveSettings:
         if not isinstance(keys, list) or not keys:
             raise ConfigurationError("keys must be a list with at least one key")
         for key in keys:
-            if self._binding_of(key) is None:
-                raise self._unknown(key)
+            self._binding_of(key)  # raises for an unknown key
         await self._store.barrier()
         if conflicts := self._conflicts(keys, revisions):
             return {"conflicts": conflicts}
         targets, errors = {}, {}
         for key in keys:
-            if parent := self._changed_through(key):
-                errors[key] = f"its latest change was made through {parent}; undo that key instead"
-            elif (target := _next_to_undo(records := self._records(key))) is None:
-                errors[key] = "there is no recorded change to undo"
-            elif not self._is_latest(records[0]):
-                errors[key] = "the latest change was not recorded; set the value again"
-            elif "omitted" in (old := target["old"] or {}):
-                errors[key] = _NOT_RECORDED.get(old["omitted"], "the previous value is not known; set the value again")
+            if isinstance(target := self._undo_target(key, self._records(key)), str):
+                errors[key] = target
             else:
                 targets[key] = target
         if errors:
@@ -208,10 +198,22 @@ class LiveSettings:
         result = await self._write(values, revisions, {key: one["revision"] for key, one in targets.items()})
         return result | {"undone": list(targets.values())} if "revision" in result else result
 
-    def _changed_through(self, key: str) -> str | None:
-        """Return the parent key that supplies a field's value, if it has changed more recently than the field's key."""
+    def _undo_target(self, key: str, records: list[dict[str, Any]]) -> dict[str, Any] | str:
+        """Return the record that an undo of a setting would revert, or the reason why it would be refused."""
         effective = next(each for each in self._bindings.effective_values() if key in each.binding.paths)
-        if (source := _source_key(effective, key)) in (None, key):
+        if parent := self._changed_through(key, _source_key(effective, key)):
+            return f"its latest change was made through {parent}; undo that key instead"
+        if (target := _next_to_undo(records)) is None:
+            return "there is no recorded change to undo"
+        if not self._is_latest(records[0]):
+            return "the latest change was not recorded; set the value again"
+        if "omitted" in (old := target["old"] or {}):
+            return _NOT_RECORDED.get(old["omitted"], "the previous value is not known; set the value again")
+        return target
+
+    def _changed_through(self, key: str, source: str | None) -> str | None:
+        """Return ``source``, which supplies a field's value, if it is a parent key that has changed more recently."""
+        if source is None or source == key:
             return None
         own = self._records(key, 1)
         return source if not own or own[0]["revision"] < self._revisions(key)[source] else None

@@ -255,6 +255,7 @@ async def test_a_full_map_does_not_fail_the_write(autojump_clock, caplog):
             await cluster.store.put("s/low", number)
         await trio.sleep(10)
         assert "not recorded" in (await Operations(cluster, None).undo_settings(["s/low"]))["errors"]["s/low"]
+        assert (await Operations(cluster, None).setting_history("s/low"))["undo"] is None
         assert (2, 1) == (settings.low, caplog.text.count("history not recorded"))
 
 
