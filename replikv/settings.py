@@ -11,6 +11,7 @@ import itertools
 import math
 
 from replikv.errors import ConfigurationError
+from replikv.lazy_dataclass import dataclass
 
 __all__ = ["Settings"]
 
@@ -22,7 +23,7 @@ ZONE_BYTES_MAX = 128
 """
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
     """The settings for one peer. The defaults suit 3 to 5 voters in one data centre.
 

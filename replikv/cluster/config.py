@@ -7,6 +7,7 @@ import os
 from collections.abc import Mapping, Sequence
 
 from replikv.errors import ConfigurationError
+from replikv.lazy_dataclass import dataclass
 from replikv.machine.base import StateMachine
 from replikv.peer.membership.messages import NODE_ID_BYTES_MAX
 from replikv.settings import Settings
@@ -16,7 +17,7 @@ from replikv.transport.base import Transport
 __all__ = ["ClusterConfig", "check_address", "check_node_id"]
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterConfig:
     """The arguments of :class:`~replikv.Cluster`, which documents them.
 

@@ -16,6 +16,7 @@ from typing import Any, Final
 import trio
 
 from replikv.errors import CompactedError
+from replikv.lazy_dataclass import dataclass
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.store.bound.binding import Binding
 from replikv.store.change import Change
@@ -28,7 +29,7 @@ QUEUED_MAX: Final = 1024
 """How many changes may wait for a callback before the subscription is paused."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class _Field:
     key: str
     binding: Binding

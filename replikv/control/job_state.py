@@ -18,6 +18,7 @@ from typing import Any, Final, Literal, NamedTuple, Self, TypeAlias, TypeVar
 
 import trio
 
+from replikv.lazy_dataclass import dataclass
 from replikv.store import leadership
 
 __all__ = [
@@ -74,7 +75,7 @@ class JobKeys:
         return key.removeprefix(CANDIDATES).partition("/")[0].replace("%25", "%")
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class JobState:
     """A job's schedule and the record of its last run."""
 
@@ -159,7 +160,7 @@ class PastRun(NamedTuple):
 _RUN_TYPES: Final = [str, float, float, str, str, float, str, int]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class JobHistory:
     """A job's most recent runs, and totals for all of its runs. The totals never decrease."""
 

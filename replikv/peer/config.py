@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
 
+from replikv.lazy_dataclass import dataclass
 from replikv.peer.membership.readiness import HostPeer
 from replikv.settings import Settings
 from replikv.storage.locations import BackupLocation
@@ -13,7 +13,7 @@ from replikv.storage.locations import BackupLocation
 __all__ = ["Joining", "PeerConfig"]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Joining:
     """How a new peer joins a running cluster. A peer with a stored identity has already joined."""
 
@@ -26,7 +26,7 @@ class Joining:
     """Whether the peer stays a learner permanently."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class PeerConfig:
     """Everything about a peer that stays the same from its start to its shutdown."""
 

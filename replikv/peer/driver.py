@@ -12,7 +12,6 @@ on three peers takes about seven such iterations, each of which would otherwise 
 
 from __future__ import annotations
 
-import dataclasses
 import math
 import random
 from collections import deque
@@ -20,6 +19,7 @@ from collections.abc import Callable, Collection, Sequence
 
 import trio
 
+from replikv.lazy_dataclass import dataclass
 from replikv.machine.replica import Replica
 from replikv.peer.applier import Applier
 from replikv.peer.bootstrap.disk_rollback import RollbackCheck
@@ -75,7 +75,7 @@ TRIMMED_PER_TICK = 500
 """How many compacted history records are freed per tick, which takes about 1 ms. Each command also frees a few."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DriverFactories:
     """The components of a driver that test tools replace. Each factory takes the same arguments as its default."""
 
@@ -87,7 +87,7 @@ class DriverFactories:
     observer: Callable[[Driver, Storage], Observer] | None = None
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DriverHooks:
     """The callbacks from a driver to its runtime. They run within an iteration, so they must not block."""
 

@@ -13,10 +13,10 @@ acknowledgement of its own entries) are held back too, so that nothing counts un
 
 from __future__ import annotations
 
-import dataclasses
 from random import Random
 
 from replikv.errors import ConfigurationError, InternalError
+from replikv.lazy_dataclass import dataclass
 from replikv.raft import elections, failover, leader, reads, reconfiguration, replication, transfer
 from replikv.raft.entries import NO_NODE, EntryKind, HardState, SnapshotMetadata
 from replikv.raft.errors import ProposalDroppedError
@@ -57,7 +57,7 @@ A read that goes from the requester to an old leader and then to the new leader 
 """
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
     """The configuration of a Raft core. Times are in ticks and sizes in bytes; None means unlimited."""
 

@@ -36,6 +36,7 @@ from itertools import combinations
 from typing import Final
 
 from replikv.errors import InternalError
+from replikv.lazy_dataclass import dataclass
 from replikv.raft.core import Raft
 from replikv.raft.entries import NO_NODE, Entry, EntryKind
 from replikv.raft.membership import Membership, MembershipChange
@@ -53,7 +54,7 @@ _DURABLE: Final = (AppendEntriesResponse, RequestVote, RequestVoteResponse)
 """The message types that depend on the sender's durable state."""
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class _Observation:
     """The most recently observed state of a core. It is discarded when the core restarts."""
 

@@ -14,11 +14,12 @@ from collections.abc import Mapping
 from typing import Any
 
 from replikv.errors import InternalError
+from replikv.lazy_dataclass import dataclass
 
 __all__ = ["ChangeKind", "MemberChange", "MemberRecord", "Membership", "MembershipChange", "Transition"]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class MemberRecord:
     """The replicated metadata for one member."""
 
@@ -32,7 +33,7 @@ class MemberRecord:
     """Additional self-reported metadata, such as the member's zone and software version."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Membership:
     """An immutable cluster configuration. Every change produces a new instance.
 
@@ -138,7 +139,7 @@ class Transition(enum.StrEnum):
     """A joint configuration that stays in effect until an empty change is applied."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class MemberChange:
     """A change to one member. Fields that are None leave the member's record unchanged."""
 
@@ -159,7 +160,7 @@ class MemberChange:
         return record
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class MembershipChange:
     """The payload of a MEMBERSHIP entry. An empty change exits the joint configuration."""
 

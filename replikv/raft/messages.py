@@ -7,8 +7,7 @@ RequestVoteResponse depend on durable state, so the core queues them separately 
 
 from __future__ import annotations
 
-import dataclasses
-
+from replikv.lazy_dataclass import dataclass
 from replikv.raft.entries import Entry, SnapshotMetadata
 
 __all__ = [
@@ -27,7 +26,7 @@ __all__ = [
 ]
 
 
-@dataclasses.dataclass(slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class Message:
     """The base class for all messages. ``sender`` and ``to`` are node ids."""
 
@@ -36,7 +35,7 @@ class Message:
     term: int = 0
 
 
-@dataclasses.dataclass(slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class AppendEntries(Message):
     """Entries that follow (previous_index, previous_term), and the leader's commit index (paper 5.3)."""
 
@@ -46,7 +45,7 @@ class AppendEntries(Message):
     commit: int = 0
 
 
-@dataclasses.dataclass(slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class AppendEntriesResponse(Message):
     """Confirmation that the log matches up to ``index``, or a rejection.
 
@@ -61,7 +60,7 @@ class AppendEntriesResponse(Message):
     hint_term: int = 0
 
 
-@dataclasses.dataclass(slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class RequestVote(Message):
     """A candidate's request for a vote, or for a pre-vote if ``pre_vote`` is set (paper 5.2, thesis 9.6)."""
 
@@ -74,7 +73,7 @@ class RequestVote(Message):
     commit_term: int = 0
 
 
-@dataclasses.dataclass(slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class RequestVoteResponse(Message):
     """The response to a vote request. A granted pre-vote echoes the request's term; all others carry the voter's term.
 
@@ -88,7 +87,7 @@ class RequestVoteResponse(Message):
     commit_term: int = 0
 
 
-@dataclasses.dataclass(slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class Heartbeat(Message):
     """A heartbeat. Unlike AppendEntries, it has no entries or log position, so it cannot conflict with the log.
 
@@ -100,33 +99,33 @@ class Heartbeat(Message):
     read_position: int = 0
 
 
-@dataclasses.dataclass(slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class HeartbeatResponse(Message):
     """Confirmation that the sender still follows the leader. It confirms all queued reads up to ``read_position``."""
 
     read_position: int = 0
 
 
-@dataclasses.dataclass(slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class InstallSnapshot(Message):
     """A snapshot for a follower that needs compacted entries. The snapshot data is sent separately (paper 7)."""
 
     snapshot: SnapshotMetadata
 
 
-@dataclasses.dataclass(slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class TimeoutNow(Message):
     """The leader's instruction to campaign immediately, sent during a leadership transfer (thesis 3.10)."""
 
 
-@dataclasses.dataclass(slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class TransferLeadership(Message):
     """A request to transfer leadership to ``transferee`` (thesis 3.10). Followers forward it to the leader."""
 
     transferee: str
 
 
-@dataclasses.dataclass(slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class ReadIndex(Message):
     """A follower's request for a linearizable read index (thesis 6.4). ``sender`` is preserved when it is forwarded.
 
@@ -141,7 +140,7 @@ class ReadIndex(Message):
     """
 
 
-@dataclasses.dataclass(slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class ReadIndexResponse(Message):
     """The response to a ReadIndex. The read ``context`` is linearizable once the receiver has applied ``index``."""
 

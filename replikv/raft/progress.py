@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import collections
-import dataclasses
 import enum
 
 from replikv.errors import InternalError
+from replikv.lazy_dataclass import dataclass
 from replikv.raft.membership import Membership
 from replikv.raft.quorum import VoteResult, joint_committed_index, joint_vote_result
 
@@ -68,7 +68,7 @@ class Inflights:
         self.bytes = 0
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class Progress:
     """The leader's view of one member's log."""
 

@@ -7,10 +7,10 @@ sequence of ``Write`` objects.
 
 from __future__ import annotations
 
-import dataclasses
 from typing import Protocol
 
 from replikv.errors import InternalError
+from replikv.lazy_dataclass import dataclass
 from replikv.raft.entries import Entry, HardState, SnapshotMetadata
 from replikv.raft.membership import Membership
 from replikv.raft.messages import Message
@@ -26,7 +26,7 @@ class UnavailableIndexError(Exception):
     """The requested index is past the last index in storage. Only the core and its storage see this exception."""
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class Write:
     """Data that must be persisted together, and the messages that are waiting for it.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any, Literal, TypeAlias
 
+from replikv.lazy_dataclass import dataclass
 from replikv.store.entry import Entry
 
 __all__ = ["Change", "Kind"]
@@ -13,7 +14,7 @@ Kind: TypeAlias = Literal["put", "delete", "expire", "progress"]
 """The kind of a :class:`Change`."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True, init=False)
+@dataclass(frozen=True, slots=True, init=False)
 class Change:
     """A committed change to one key, or a progress notification from a watch with ``progress=True``.
 

@@ -21,7 +21,6 @@ process was paused. Where that is not enough, use the token: see :attr:`Claim.fe
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from typing import Any, TypeAlias
 
@@ -36,6 +35,7 @@ from replikv.errors import (
     ReplikvError,
     UnavailableError,
 )
+from replikv.lazy_dataclass import dataclass
 from replikv.store.arguments import check_text
 from replikv.store.change import Change, Kind
 from replikv.store.entry import Entry
@@ -53,7 +53,7 @@ It receives the contenders that are ahead in the queue, in order. The wait ends 
 """
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Claim:
     """A place in the queue for a lock or similar resource, consisting of a key, a lease and a fencing token."""
 

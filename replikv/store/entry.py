@@ -6,6 +6,7 @@ import dataclasses
 import enum
 from typing import Any, Final, Literal, TypeAlias
 
+from replikv.lazy_dataclass import dataclass
 from replikv.machine.record import Record, unpack_record
 from replikv.machine.values import decode_value
 
@@ -30,7 +31,7 @@ Absent: TypeAlias = Literal[_Absent.ABSENT]
 """The type of :data:`ABSENT`."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True, init=False)
+@dataclass(frozen=True, slots=True, init=False)
 class Entry:
     """A key with its value, revisions, version and lease, which have the same meaning as in etcd.
 

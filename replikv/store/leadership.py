@@ -10,13 +10,13 @@ leader that loses its key raises LeaseExpiredError.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import inspect
 from collections.abc import AsyncGenerator, Callable, Iterator
 from functools import partial
 from typing import Any, Final, Generic, Self, TypeVar
 
 from replikv.errors import ConfigurationError, LeaseExpiredError, OutcomeUnknownError, UnavailableError
+from replikv.lazy_dataclass import dataclass
 from replikv.process.logs import get_logger
 from replikv.store.contenders import Contenders
 from replikv.store.leases import Lease
@@ -31,7 +31,7 @@ PREFIX: Final = "_replikv/leading/"
 """Each key consists of PREFIX, the name (with % and / percent-encoded), a slash, and the lease ID as 16 hex digits."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Leadership:
     """A named leadership held by this process, as yielded by :meth:`Cluster.leading`."""
 

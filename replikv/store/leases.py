@@ -9,7 +9,6 @@ than the other. Wall-clock time is never used.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import enum
 import math
 from collections.abc import Awaitable, Callable, Iterator
@@ -24,6 +23,7 @@ from replikv.errors import (
     ReplikvError,
     UnavailableError,
 )
+from replikv.lazy_dataclass import dataclass
 from replikv.machine.keyvalue import no_lease
 from replikv.process.forked import forked_error
 from replikv.process.forks import ProcessLocal, register_at_fork
@@ -74,7 +74,7 @@ class HeldLease(Protocol):
         ...
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class LeaseStatus:
     """The state of a lease, as reported by the leader."""
 

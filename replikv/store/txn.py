@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
 from collections.abc import Iterable
 from typing import Any, Final, Literal, TypeAlias
 
 from replikv.errors import ConfigurationError, DuplicateKeyError, EncodingError, LeaseExpiredError, ValueTooLargeError
+from replikv.lazy_dataclass import dataclass
 from replikv.machine import txn as machine_txn
 from replikv.machine.commands import encode_key
 from replikv.machine.keyspace import Keyspace
@@ -49,7 +49,7 @@ _RELATIONS: Final[dict[str, Relation]] = {
 # -- comparisons -------------------------------------------------------------------------------------------------------
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Compare:
     """A comparison on one key or, if the key is None, on every key in a range.
 
@@ -164,7 +164,7 @@ class Compare:
 # -- operations --------------------------------------------------------------------------------------------------------
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Put:
     """An operation that sets a key. Its result is the write's revision. ``lease`` works as in ``store.put``."""
 
@@ -173,14 +173,14 @@ class Put:
     lease: HeldLease | int | Keep | None = None
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Delete:
     """An operation that deletes a key. Its result is whether the key existed."""
 
     key: str
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class DeleteRange:
     """An operation that deletes the keys in a range (all keys by default). Its result is the number deleted."""
 
@@ -189,14 +189,14 @@ class DeleteRange:
     stop: str | None = None
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Get:
     """An operation that reads a key. Its result is an Entry, or None if the key does not exist."""
 
     key: str
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class GetRange:
     """An operation that reads up to ``limit`` keys of a range. Its result is a list of Entry objects in key order."""
 
@@ -206,7 +206,7 @@ class GetRange:
     limit: int | None = None
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Txn:
     """A nested transaction. Its result is a TxnResult."""
 
@@ -219,7 +219,7 @@ Operation: TypeAlias = Put | Delete | DeleteRange | Get | GetRange | Txn
 """Any operation that a transaction can contain."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class TxnResult:
     """The result of a transaction. It is truthy if all the comparisons held."""
 

@@ -14,6 +14,7 @@ from typing import Protocol
 
 import trio
 
+from replikv.lazy_dataclass import dataclass
 from replikv.settings import Settings
 
 __all__ = ["PROTOCOL_MAX", "PROTOCOL_MIN", "Channel", "Hello", "Receiver", "Transport"]
@@ -23,7 +24,7 @@ PROTOCOL_MAX = 1
 """The range of peer protocol versions that this release supports. Two peers use the highest version they share."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Hello:
     """The identity that each side sends at the start of a connection."""
 

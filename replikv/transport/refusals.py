@@ -6,9 +6,10 @@ protocol (``docs/format.md``). Build refusals from the constants here, and never
 
 from __future__ import annotations
 
-import dataclasses
 import enum
 from typing import Final
+
+from replikv.lazy_dataclass import dataclass
 
 __all__ = [
     "AUTHENTICATES_BY",
@@ -84,7 +85,7 @@ _PHRASES: Final = {
 }
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Rejection:
     """The reason for a refused connection, together with its classified cause."""
 

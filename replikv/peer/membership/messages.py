@@ -13,6 +13,7 @@ import json
 from collections.abc import Mapping
 from typing import Any, Final, TypeAlias, TypeVar
 
+from replikv.lazy_dataclass import dataclass
 from replikv.peer.network.protocol import MalformedFrameError
 from replikv.raft.membership import ChangeKind, MemberChange
 
@@ -49,7 +50,7 @@ ANSWER: Final = 66
 """The first byte of the frame, distinct from every :class:`FrameKind`. These are wire values and must never change."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ChangeRequest:
     """A request for the leader to change the membership."""
 
@@ -60,7 +61,7 @@ class ChangeRequest:
     """Whether this is a retry of an unanswered request. A retry succeeds even if the change has already been made."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class JoinRequest:
     """A request to add a joining peer as a learner, or to confirm that the peer is already a member.
 
@@ -75,7 +76,7 @@ class JoinRequest:
     attributes: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class CompareRequest:
     """A request for a member to confirm that it belongs to the given cluster."""
 
@@ -99,7 +100,7 @@ class Denial(enum.StrEnum):
     """The joining peer does not support all the commands that the cluster uses."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Accepted:
     """A successful response. The requested configuration is fully in effect as of log index ``index``."""
 
@@ -107,7 +108,7 @@ class Accepted:
     cluster_id: str
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Denied:
     """A rejection, with a human-readable reason."""
 

@@ -33,9 +33,9 @@ import dataclasses
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass
 from typing import Final
 
+from replikv.lazy_dataclass import dataclass
 from replikv.peer.membership.admission import EPHEMERAL, SILENT, ZONE, Admission, is_durable
 from replikv.process.logs import get_logger
 from replikv.raft.errors import ProposalDroppedError

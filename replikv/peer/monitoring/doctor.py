@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Final
 
+from replikv.lazy_dataclass import dataclass
 from replikv.raft.reads import CLOCK_DRIFT_MAX
 from replikv.raft.roles import Role
 from replikv.transport.refusals import Cause, Rejection

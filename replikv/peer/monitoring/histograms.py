@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import dataclasses
 from bisect import bisect_left
 from typing import Final
+
+from replikv.lazy_dataclass import dataclass
 
 __all__ = ["Distribution", "Histogram"]
 
@@ -12,7 +13,7 @@ BOUNDS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0
 """The bucket bounds, ranging from an fsync on a fast disk to a typical ``request_timeout_s``."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Histogram:
     """The number of measured values in each bucket."""
 

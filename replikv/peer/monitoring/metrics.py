@@ -5,10 +5,10 @@ Each component keeps its own counters, and updates them once per batch or fsync 
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Mapping
 from types import MappingProxyType
 
+from replikv.lazy_dataclass import dataclass
 from replikv.peer.driver import Driver
 from replikv.peer.monitoring.histograms import Histogram
 from replikv.peer.monitoring.unavailability import unreachable_voters
@@ -18,7 +18,7 @@ from replikv.storage.base import Storage
 __all__ = ["Histogram", "Metrics", "metrics_of"]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Metrics:
     """A peer's metrics. Counters and histograms accumulate from startup, while sizes and indexes are current values."""
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Mapping
 from types import MappingProxyType
 
+from replikv.lazy_dataclass import dataclass
 from replikv.peer.driver import Driver
 from replikv.peer.membership.admission import ZONE
 from replikv.peer.monitoring.unavailability import unreachable_voters
@@ -15,7 +15,7 @@ from replikv.storage.base import Identity
 __all__ = ["Member", "Progress", "Status", "status_of"]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Member:
     """One member of the cluster."""
 
@@ -28,7 +28,7 @@ class Member:
     """False if this peer expects to hear from the member but does not. Followers only track this for voters."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Progress:
     """The leader's view of one follower's replication progress."""
 
@@ -40,7 +40,7 @@ class Progress:
     """Whether the leader has received a message from the follower within the last election timeout."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Status:
     """A point-in-time view of a peer and its cluster."""
 

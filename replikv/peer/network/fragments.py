@@ -10,6 +10,7 @@ import dataclasses
 from collections.abc import Callable
 from typing import Final
 
+from replikv.lazy_dataclass import dataclass
 from replikv.peer.network.protocol import FRAGMENT_HEADER_BYTES, Fragment, MalformedFrameError, encode_fragment
 from replikv.peer.network.sizes import SMALLEST_FRAME_BYTES, SizeLimits
 from replikv.settings import Settings
@@ -50,7 +51,7 @@ class FragmentSender:
         )
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class _PartialMessage:
     """A message whose fragments have not all arrived yet."""
 

@@ -7,7 +7,6 @@ that may have been lost to be retried like a proposal, and replicas need not rem
 
 from __future__ import annotations
 
-import dataclasses
 import random
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
@@ -15,6 +14,7 @@ from typing import Final
 import trio
 
 from replikv.errors import OutcomeUnknownError, UnavailableError
+from replikv.lazy_dataclass import dataclass
 from replikv.machine.envelope import HEADER, CommandKind, Envelope, ResultStatus
 from replikv.process.results import Raised, Returned, resume
 
@@ -27,7 +27,7 @@ NONCE_BIT: Final = 1 << 62
 """A bit set in every seal's nonce. Session sequence numbers never grow this large, so the two cannot collide."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Outcome:
     """The outcome of a command. An instance is truthy if the command was applied."""
 

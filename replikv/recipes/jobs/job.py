@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager
 from typing import Final, Literal, TypeAlias
 
 from replikv.control.job_state import JobKeys, JobState
+from replikv.lazy_dataclass import dataclass
 from replikv.recipes.jobs.origins import Origin
 from replikv.recipes.jobs.triggers import Cron, Every
 from replikv.recipes.runs import Run
@@ -44,7 +45,7 @@ REPEATS_MAX: Final = 20
 """How often an aborted run is repeated in total. A rolling deploy may abort a long run in one process after another."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Job:
     """A job as the application declared it. See :meth:`Schedule.every` for the options."""
 

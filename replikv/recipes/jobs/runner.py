@@ -14,6 +14,7 @@ import trio
 from replikv import Cluster, ClusterClosedError, Compare, Put, ReplikvError
 from replikv.control import job_state
 from replikv.control.job_state import JobState
+from replikv.lazy_dataclass import dataclass
 from replikv.process.logs import get_logger
 from replikv.recipes.jobs import records
 from replikv.recipes.jobs.attempts import Attempt, Awaiter
@@ -42,7 +43,7 @@ Step: TypeAlias = Callable[[Callable[[], None]], Awaitable[None]]
 """A job's next action. It calls its argument once it has claimed a run, because the rest may take any time."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Process:
     """What the jobs of one Schedule share while the cluster is running."""
 

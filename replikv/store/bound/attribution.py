@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
-import dataclasses
 from collections.abc import Iterator
 from typing import Final
 
 from replikv.errors import ConfigurationError
+from replikv.lazy_dataclass import dataclass
 
 __all__ = ["Attribution", "attributed", "current_attribution"]
 
@@ -18,7 +18,7 @@ COMMENT_CHARACTERS_MAX: Final = 500
 CHANNELS: Final = ("cli", "dashboard", "gateway", "process")
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Attribution:
     """The origin of a write. The constructor raises ConfigurationError if a part is invalid or too long."""
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterable, Set
 from typing import Final
 
 from replikv.errors import ConfigurationError
+from replikv.lazy_dataclass import dataclass
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import Record, is_live, lease_of
 from replikv.store.arguments import check_text
@@ -17,7 +17,7 @@ __all__ = ["Selection", "check_kinds", "kind_of", "select"]
 _KINDS: Final = frozenset({"put", "delete", "expire"})
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Selection:
     """The keys and the kinds of change that a watch selects. Keys are full keys, including the scope."""
 

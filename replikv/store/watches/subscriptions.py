@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import inspect
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
@@ -12,6 +11,7 @@ from typing import Any, Final
 import trio
 
 from replikv.errors import ClusterClosedError, CompactedError, FutureRevisionError, LaggedError
+from replikv.lazy_dataclass import dataclass
 from replikv.process.exception_groups import is_cancellation
 from replikv.process.forks import ProcessLocal
 from replikv.process.logs import describe, get_logger
@@ -25,7 +25,7 @@ BATCH_MAX: Final = 128
 """The maximum number of changes passed to a :class:`Relay` at a time. Decoding them takes about a millisecond."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Relay:
     """A callback that runs in another thread or event loop.
 

@@ -13,7 +13,6 @@ change to each key.
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 import itertools
 from collections import OrderedDict, deque
@@ -23,6 +22,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from replikv.errors import ClusterClosedError, CompactedError, InternalError, LaggedError
+from replikv.lazy_dataclass import dataclass
 from replikv.machine import keyspace as mvcc
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import Record, is_live, mod_revision_of
@@ -47,7 +47,7 @@ This applies only while the hub's ``spare_steps`` is positive.
 """
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class WatchOptions:
     """The options of a watch."""
 
