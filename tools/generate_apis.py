@@ -39,10 +39,13 @@ WARNING: Final = """\
 MODULES: Final = {
     "store": ["Store", "TypedStore", "Lease", "Claim", "Contenders"],
     "cluster": ["Cluster", "Leadership"],
-    "recipes": [
-        *("Lock", "Semaphore", "ReadWriteLock", "Barrier", "Counter", "Election", "Elected", "Leaders"),
-        *("Queue", "Delivery", "ServiceRegistry", "Registration", "EndpointWatch", "Balancer", "Schedule"),
-    ],
+    "recipes.locks": ["Lock", "Semaphore", "ReadWriteLock"],
+    "recipes.barrier": ["Barrier"],
+    "recipes.counter": ["Counter"],
+    "recipes.election": ["Election", "Elected", "Leaders"],
+    "recipes.queue": ["Queue", "Delivery"],
+    "recipes.registry": ["ServiceRegistry", "Registration", "EndpointWatch", "Balancer"],
+    "recipes.schedule": ["Schedule"],
     "etcd": ["EtcdGateway"],
 }
 """Maps each generated module to the classes it contains."""
@@ -55,7 +58,13 @@ PLAIN_RECIPES: Final = {"DeadItem", "Endpoint", "Leader", "NoEndpointError", "Pa
 DOCSTRINGS: Final = {
     "store": "The replicated map",
     "cluster": "The cluster",
-    "recipes": "The recipes",
+    "recipes.locks": "Locks and semaphores",
+    "recipes.barrier": "Barriers",
+    "recipes.counter": "Counters",
+    "recipes.election": "Elections",
+    "recipes.queue": "Queues",
+    "recipes.registry": "The service registry",
+    "recipes.schedule": "Scheduled jobs",
     "etcd": "The etcd gateway",
 }
 
@@ -189,14 +198,6 @@ class Writer:
     def write(self) -> str:
         """Return the module's source code."""
         classes = "\n\n".join(self.write_class(name) for name in MODULES[self.module])
-        names = {*MODULES[self.module]}
-        if self.module == "recipes":
-            if unknown := sorted(set(recipes.__all__) - MODULE_OF.keys() - PLAIN_RECIPES):
-                raise LookupError(
-                    f"tools/generate_apis.py does not know the recipes {', '.join(unknown)}: add a class that uses the"
-                    " cluster to MODULES, and to CONSTRUCTED if applications create it; add plain data to PLAIN_RECIPES"
-                )
-            names |= {self.use("replikv.recipes", name) for name in recipes.__all__ if name not in MODULE_OF}
         if self.variables:
             self.imports.setdefault("typing", set()).update(
                 "TypeVarTuple" if name == "Ts" else "TypeVar" for name in self.variables
@@ -214,7 +215,7 @@ class Writer:
             "import replikv" if "replikv." in classes else "",
             "from replikv import etcd" if " etcd." in classes or "(etcd." in classes or "[etcd." in classes else "",
             "from replikv import recipes" if re.search(r"\brecipes\.", classes) else "",
-            exports(names),
+            exports(MODULES[self.module]),
             *(VARIABLES[name] for name in sorted(self.variables)),
             classes,
         ]
@@ -320,7 +321,7 @@ class Writer:
             "HeldWrapper"
             if self.api.is_blocking and name in HELD
             else "RecipeWrapper"
-            if self.module == "recipes"
+            if self.module.startswith("recipes.")
             else "Wrapper"
         )
         base = self.use(f"{package}.base", kind)
@@ -568,6 +569,35 @@ The peer runs in a background thread, so it keeps working while the application 
 '''
 
 
+def write_recipes_package(api: Api) -> str:
+    """Return the source code of ``recipes/__init__.py``, which imports each recipe on first use."""
+    if unknown := sorted(set(recipes.__all__) - MODULE_OF.keys() - PLAIN_RECIPES):
+        raise LookupError(
+            f"tools/generate_apis.py does not know the recipes {', '.join(unknown)}: add a class that uses the"
+            " cluster to MODULES, and to CONSTRUCTED if applications create it; add plain data to PLAIN_RECIPES"
+        )
+    imports: dict[str, list[str]] = {}
+    for name in recipes.__all__:
+        module = f"replikv.{api.name}.{MODULE_OF[name]}" if name in MODULE_OF else "replikv.recipes"
+        imports.setdefault(module, []).append(name)
+    imports = dict(sorted(imports.items()))
+    lines = [f"    from {module} import {', '.join(names)}" for module, names in imports.items()]
+    return f'''{WARNING}
+"""The recipes, for programs that use {api.runs_on}."""
+
+import typing
+
+from replikv.lazy_exports import lazy_exports as _lazy_exports
+
+if typing.TYPE_CHECKING:
+{chr(10).join(lines)}
+else:
+    __getattr__, __dir__ = _lazy_exports(globals(), {imports})
+
+{exports(recipes.__all__)}
+'''
+
+
 def is_defined(source: type, member: str) -> bool:
     """Return whether the class defines a member, as opposed to inheriting it from ``object``."""
     return inspect.getattr_static(source, member) is not getattr(object, member, None)
@@ -619,9 +649,10 @@ def modules() -> Iterator[tuple[Path, str]]:
     """Yield the path and unformatted source code of each generated module."""
     for api in APIS:
         yield PACKAGE / api.name / "__init__.py", write_package(api)
+        yield PACKAGE / api.name / "recipes" / "__init__.py", write_recipes_package(api)
         translator = Translator(api.wording)
         for module in MODULES:
-            yield PACKAGE / api.name / f"{module}.py", Writer(api, module, translator).write()
+            yield PACKAGE / api.name / f"{module.replace('.', '/')}.py", Writer(api, module, translator).write()
         translator.check_all_used()
 
 

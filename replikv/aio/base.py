@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Generic, Never, ParamSpec, Self, TypeVar,
 import trio
 
 import replikv
-from replikv import recipes
 from replikv.aio.calls import AsyncioBlock, Caller, Cancellation
 from replikv.bridge.blocks import run_as
 from replikv.bridge.changes import Inbox, next_item
@@ -218,7 +217,7 @@ class LeaseBase(Wrapper[replikv.Lease]):
             timer.cancel()
 
 
-class QueueBase(RecipeWrapper[recipes.Queue]):
+class QueueBase(RecipeWrapper["recipes.Queue"]):
     """The base class of ``Queue``, which adds iteration over the queue's items."""
 
     __slots__ = ()

@@ -11,7 +11,6 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, cast, overload
 
 import replikv
-from replikv import recipes
 from replikv.blocking.calls import Caller, ThreadBlock
 from replikv.bridge.blocks import run_as
 from replikv.bridge.changes import Inbox, next_item
@@ -232,7 +231,7 @@ class IteratorWrapper(Wrapper[WrappedT]):
         return cast("T", self._caller.next(self._timeout_s, self._inbox, next_item, function))
 
 
-class QueueBase(RecipeWrapper[recipes.Queue]):
+class QueueBase(RecipeWrapper["recipes.Queue"]):
     """The base class of ``Queue``, which adds iteration over the queue's items."""
 
     __slots__ = ()

@@ -7,7 +7,7 @@ import inspect
 import traceback
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import trio
 
@@ -17,11 +17,13 @@ from replikv.cluster.listeners import Listeners
 from replikv.errors import ClusterClosedError, ConfigurationError
 from replikv.process.exception_groups import is_cancellation
 from replikv.process.logs import get_logger
-from replikv.store.bound.binding import Binding
 from replikv.store.bound.bindings import Bindings
 from replikv.store.change import Change
 from replikv.store.store import Store
 from replikv.store.watches.subscriptions import log_exit
+
+if TYPE_CHECKING:
+    from replikv.store.bound.binding import Binding
 
 __all__ = ["CallbackFunction", "Callbacks", "Invoker", "invoke_in_task"]
 

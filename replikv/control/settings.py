@@ -7,7 +7,7 @@ import difflib
 import json
 import time
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
@@ -16,7 +16,6 @@ from replikv.machine.json_values import from_json, to_json
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import mod_revision_of
 from replikv.machine.values import decode_value
-from replikv.store.bound.binding import Binding
 from replikv.store.bound.bindings import Bindings
 from replikv.store.bound.conversion import structured
 from replikv.store.bound.effective import EffectiveValues
@@ -27,6 +26,9 @@ from replikv.store.bound.objects import same
 from replikv.store.bound.secrets import HIDDEN
 from replikv.store.store import Store
 from replikv.store.txn import Compare, Delete, Put
+
+if TYPE_CHECKING:
+    from replikv.store.bound.binding import Binding
 
 __all__ = ["LiveSettings"]
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import reprlib
-from typing import Final
+from collections.abc import Callable
+from typing import Any, Final, TypeAlias
 
 from replikv.errors import (
     ConfigurationError,
@@ -16,7 +17,7 @@ from replikv.errors import (
 from replikv.machine.envelope import ResultStatus
 from replikv.machine.ranges import KeyRange
 
-__all__ = ["RAISE", "check_count", "check_key", "check_text", "range_of", "refusal", "short_repr"]
+__all__ = ["RAISE", "Upgrade", "check_count", "check_key", "check_text", "range_of", "refusal", "short_repr"]
 
 RAISE: Final = object()
 """The sentinel default for ``pop``, meaning that a missing key raises KeyError."""
@@ -79,3 +80,7 @@ def refusal(result: bytes) -> ReplikvError:
     Whether a command is rejected depends on the state it is applied to, so this cannot be checked before proposing it.
     """
     return _ERRORS.get(result[0], EncodingError)(result[1:].decode(errors="replace"))
+
+
+Upgrade: TypeAlias = Callable[[dict[str, Any]], dict[str, Any]]
+"""A function that converts the fields of one schema version to those of the next, as plain data."""

@@ -30,7 +30,7 @@ from replikv.machine.leases import ID_MAX, NUMBERS, TTL_MS_MAX
 from replikv.machine.record import mod_revision_of, value_of
 from replikv.machine.txn import TransactResult, decode_transact_result, encode_transact
 from replikv.machine.values import decode_value, encode_value
-from replikv.store.arguments import RAISE, check_count, check_key, check_text, refusal, short_repr
+from replikv.store.arguments import RAISE, Upgrade, check_count, check_key, check_text, refusal, short_repr
 from replikv.store.change import Change, Kind
 from replikv.store.entry import ABSENT, Absent
 from replikv.store.equality import equals_itself, same_values
@@ -39,7 +39,6 @@ from replikv.store.reads import LocalReads
 from replikv.store.replicator import Propose, Replicator
 from replikv.store.transact import Transaction, run_transaction
 from replikv.store.txn import Compare, Delete, Lowering, Operation, Put, Txn, TxnResult, convert_result, nothing_to_keep
-from replikv.store.typed.schema import Schema, Upgrade
 from replikv.store.typed.typed import TypedStore
 from replikv.store.watches.hub import WatchHub
 from replikv.store.watches.selection import select
@@ -139,6 +138,8 @@ class Store(LocalReads):
         Raises:
             ConfigurationError: Instances of the class cannot be stored. The message explains why.
         """
+        from replikv.store.typed.schema import Schema  # noqa: PLC0415  # only needed by typed stores
+
         schema = Schema(record_class, version, upgrade or {}, ignore_unknown, self._value_bytes_max)
         return TypedStore(self.scoped(prefix), schema)
 

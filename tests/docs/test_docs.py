@@ -191,7 +191,7 @@ def test_a_part_says_when_to_use_it_and_when_not(part: str) -> None:
 def test_every_recipe_has_its_section() -> None:
     """This covers each class that takes a name, or the services of a store."""
     text = "".join((ROOT / "docs" / page).read_text("utf-8") for page in ("locks.md", "queues.md"))
-    kinds = [kind for name, kind in vars(recipes).items() if name in recipes.__all__ and kind is not recipes.Run]
+    kinds = [getattr(recipes, name) for name in recipes.__all__ if name != "Run"]
     named = [kind.__name__ for kind in kinds if "name" in inspect.signature(kind.__init__).parameters]
     assert len(named) == 7
     assert {*named, "ServiceRegistry"} <= set(re.findall(r"^## (\w+)$", text, re.MULTILINE))

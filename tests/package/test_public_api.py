@@ -47,8 +47,8 @@ def test_the_recipes_export_exactly_their_public_names() -> None:
     """The same holds for the recipes."""
     present = {
         name
-        for name, value in vars(recipes).items()
-        if not name.startswith("_") and not isinstance(value, types.ModuleType)
+        for name in dir(recipes)
+        if not name.startswith("_") and not isinstance(getattr(recipes, name), types.ModuleType)
     }
     assert sorted(present) == recipes.__all__
 
@@ -164,6 +164,8 @@ def test_recipes_import_only_public_names(module: str) -> None:
     own -= {
         "replikv.lazy_dataclass",
         "replikv.lazy_dataclass.dataclass",
+        "replikv.lazy_exports",
+        "replikv.lazy_exports.lazy_exports",
         "replikv.process.logs",
         "replikv.process.logs.get_logger",
         "replikv.process.expiring",

@@ -9,9 +9,7 @@ import typing
 from collections.abc import Mapping
 from typing import Any
 
-from replikv.store.typed.schema import resolved
-
-__all__ = ["alternatives", "evaluated", "is_unresolved", "notes_of", "substituted", "type_arguments"]
+__all__ = ["alternatives", "evaluated", "is_unresolved", "notes_of", "resolved", "substituted", "type_arguments"]
 
 
 def evaluated(annotation: Any, owner: Any) -> Any:
@@ -89,3 +87,20 @@ def notes_of(annotation: Any) -> list[object]:
     """Return the ``Annotated`` metadata of a type, which may be optional."""
     members = [notes for kind, notes in _members(annotation) if kind is not types.NoneType]
     return members[0] if len(members) == 1 else _unwrapped(annotation)[1]
+
+
+def resolved(annotation: Any) -> tuple[Any, list[object]]:
+    """Strip Annotated, Final, NewType and ``type`` aliases, and return the bare type and the Annotated metadata."""
+    notes: list[object] = []
+    while True:
+        if typing.get_origin(annotation) is typing.Annotated:
+            notes += annotation.__metadata__
+            annotation = annotation.__origin__
+        elif typing.get_origin(annotation) is typing.Final:
+            (annotation,) = typing.get_args(annotation)
+        elif hasattr(annotation, "__supertype__"):
+            annotation = annotation.__supertype__
+        elif type(annotation).__name__ == "TypeAliasType":
+            annotation = annotation.__value__
+        else:
+            return annotation, notes

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from replikv.errors import SchemaError
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import unpack_record
 from replikv.machine.values import decode_value
-from replikv.store.bound.binding import Binding, Values
+
+if TYPE_CHECKING:
+    from replikv.store.bound.binding import Binding, Values
 
 __all__ = ["LAST_VALID_PREFIX", "EffectiveValues"]
 

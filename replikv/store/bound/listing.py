@@ -10,13 +10,15 @@ import re
 import types
 import typing
 from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from replikv.store.bound.annotations import alternatives, is_unresolved, notes_of
-from replikv.store.bound.binding import Binding, BoundField
 from replikv.store.bound.fields import MISSING, fields_of, library_of
 from replikv.store.bound.objects import lacks
 from replikv.store.bound.secrets import HIDDEN, without_passwords
+
+if TYPE_CHECKING:
+    from replikv.store.bound.binding import Binding, BoundField
 
 __all__ = ["describe_field", "displayed", "is_in_environment"]
 

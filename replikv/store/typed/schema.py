@@ -16,10 +16,12 @@ import sys
 import types
 import typing
 import uuid
-from collections.abc import Callable, Mapping
-from typing import Any, Final, Generic, TypeAlias, TypeVar
+from collections.abc import Mapping
+from typing import Any, Final, Generic, TypeVar
 
 from replikv.errors import ConfigurationError, SchemaError, ValueTooLargeError
+from replikv.store.arguments import Upgrade
+from replikv.store.bound.annotations import resolved
 from replikv.store.typed.models import ModelCodec, model_codec_of
 from replikv.store.typed.shapes import (
     AnyShape,
@@ -42,12 +44,9 @@ from replikv.store.typed.shapes import (
     describe,
 )
 
-__all__ = ["VERSION_ENTRY", "Schema", "Upgrade", "resolved"]
+__all__ = ["VERSION_ENTRY", "Schema"]
 
 T = TypeVar("T")
-
-Upgrade: TypeAlias = Callable[[dict[str, Any]], dict[str, Any]]
-"""A function that converts the fields of one schema version to those of the next, as plain data."""
 
 VERSION_ENTRY: Final = "schema-version"
 
@@ -260,23 +259,6 @@ class _Shapes:
                 field_shape = self.shape_of(annotation, f"{name}.{field}")
                 shape.fields[field] = FieldShape(field, argument, field_shape, required)
         return shape
-
-
-def resolved(annotation: Any) -> tuple[Any, list[object]]:
-    """Strip Annotated, Final, NewType and ``type`` aliases, and return the bare type and the Annotated metadata."""
-    notes: list[object] = []
-    while True:
-        if typing.get_origin(annotation) is typing.Annotated:
-            notes += annotation.__metadata__
-            annotation = annotation.__origin__
-        elif typing.get_origin(annotation) is typing.Final:
-            (annotation,) = typing.get_args(annotation)
-        elif hasattr(annotation, "__supertype__"):
-            annotation = annotation.__supertype__
-        elif type(annotation).__name__ == "TypeAliasType":
-            annotation = annotation.__value__
-        else:
-            return annotation, notes
 
 
 def _fields_of(record_class: type) -> dict[str, tuple[str, Any, bool]]:

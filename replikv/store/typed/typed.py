@@ -15,12 +15,12 @@ from replikv.store.entry import ABSENT, Absent, Entry
 from replikv.store.equality import same_values
 from replikv.store.leases import HeldLease, Keep
 from replikv.store.reads import LocalReads
-from replikv.store.typed.schema import Schema
 from replikv.store.watches.subscriptions import Relay, Subscription
 from replikv.store.watches.watch import Watch
 
 if TYPE_CHECKING:
     from replikv.store.store import Store
+    from replikv.store.typed.schema import Schema
 
 __all__ = ["TypedChange", "TypedEntry", "TypedStore", "TypedWatch"]
 
