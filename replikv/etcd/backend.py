@@ -39,15 +39,26 @@ from replikv.etcd.grpc import (
     unary,
 )
 from replikv.etcd.keys import KeyRange, encode_key, encode_lease, hidden_prefixes
+from replikv.etcd.lease_keys import KeySet
 from replikv.etcd.messages import Message
+from replikv.etcd.permissions import Permissions
 from replikv.etcd.rpc import KeyValue, MemberListRequest, ResponseHeader, StatusRequest
 from replikv.etcd.time_slices import TimeSlice
-from replikv.etcd.users import Users
+from replikv.etcd.users import User, Users
 from replikv.etcd.values import ValueCodec
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.store.bound.attribution import AUTHOR_CHARACTERS_MAX, Attribution, attributed
 
-__all__ = ["COMPACTED", "FIRST_REVISION_KEY", "FUTURE_REVISION", "NO_LEADER", "NO_LEASE", "Backend", "etcd_id"]
+__all__ = [
+    "COMPACTED",
+    "FIRST_REVISION_KEY",
+    "FUTURE_REVISION",
+    "NO_LEADER",
+    "NO_LEASE",
+    "Backend",
+    "etcd_id",
+    "is_map_full",
+]
 
 TERM_MAX_AGE_S: Final = 0.1
 """How long the Raft term for response headers is cached.
@@ -89,8 +100,6 @@ _ERRORS: Final[tuple[tuple[type[ReplikvError], Status, str], ...]] = (
     (FutureRevisionError, Status.OUT_OF_RANGE, FUTURE_REVISION),
     (DuplicateKeyError, Status.INVALID_ARGUMENT, "etcdserver: duplicate key given in txn request"),
     (CompactedError, Status.OUT_OF_RANGE, COMPACTED),
-    (RangeTooLargeError, Status.INVALID_ARGUMENT, "etcdserver: request is too large"),
-    (QuotaExceededError, Status.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded"),
     (ValueTooLargeError, Status.INVALID_ARGUMENT, "etcdserver: request is too large"),
     (UnavailableError, Status.UNAVAILABLE, "etcdserver: request timed out"),
     (OutcomeUnknownError, Status.UNAVAILABLE, "etcdserver: request timed out"),
@@ -133,6 +142,8 @@ class Backend:
         self.store = cluster.store.scoped(prefix)
         self.prefix = prefix
         self._hidden = hidden_prefixes(prefix)
+        self._visible = KeySet(prefix, self.visible_ranges(KeyRange("", None, is_single=False)))
+        self.permissions = Permissions(cluster, prefix, users)
         self.read_only = read_only
         self.values = ValueCodec(self.store, json)
         self.time_slice = TimeSlice(self.count_work)
@@ -173,7 +184,7 @@ class Backend:
             lease=encode_lease(entry.lease),
         )
 
-    async def slices(self, entries: Iterable[T]) -> AsyncGenerator[list[T]]:
+    async def slices(self, entries: Iterable[T], size: int = SLICE_KEYS) -> AsyncGenerator[list[T]]:
         """Yield the entries in batches. Only one batch is read at a time across all clients.
 
         Other tasks get to run between batches.
@@ -182,8 +193,8 @@ class Backend:
         is_complete = False
         while not is_complete:
             async with self.time_slice:
-                part = list(itertools.islice(left, SLICE_KEYS))
-            is_complete = len(part) < SLICE_KEYS
+                part = list(itertools.islice(left, size))
+            is_complete = len(part) < size
             # No other task runs until the caller has handled the batch, so its work falls within the same time slice.
             yield part
 
@@ -224,6 +235,17 @@ class Backend:
                 Status.PERMISSION_DENIED, f"replikv: keys under {RESERVED_PREFIX} are reserved for internal use"
             )
 
+    def check_lease(self, lease: int) -> None:
+        """Raise GrpcError if clients are not allowed to revoke this lease, renew it, or attach keys to it."""
+        if lease and self.hides_lease(lease):
+            raise GrpcError(
+                Status.PERMISSION_DENIED, "replikv: the lease holds keys that are hidden from this gateway's clients"
+            )
+
+    def hides_lease(self, lease: int) -> bool:
+        """Return whether a lease holds a key that is hidden or outside the gateway's prefix, on this replica."""
+        return not self._visible.covers(self.peer.replica.keyspace, lease)
+
     def hides(self, key: str) -> bool:
         """Return whether this key is hidden from clients, which can neither read nor modify it."""
         return key.startswith(self._hidden)
@@ -247,6 +269,19 @@ class Backend:
 
         async def handle(message: Request, context: Context) -> Response | EncodedChunks:
             return await self._call(context, handler, message)
+
+        return unary(request, response, handle)
+
+    def unary_for_user(
+        self,
+        request: type[Request],
+        response: type[Response],
+        handler: Callable[[Request, User], Awaitable[Response | EncodedChunks]],
+    ) -> Method:
+        """Like :meth:`unary`, for a handler that also checks the calling user's access to what it finds."""
+
+        async def handle(message: Request, context: Context) -> Response | EncodedChunks:
+            return await self._call(context, handler, message, self.users.identify(context))
 
         return unary(request, response, handle)
 
@@ -323,7 +358,7 @@ class Backend:
             if requires_leader(context) and not self._has_leader():
                 raise GrpcError(Status.UNAVAILABLE, NO_LEADER)
             if self.users.enabled and not isinstance(request, AsyncIterator):
-                author = (await self.users.check(context, request, self.store)).name
+                author = await self.permissions.check(context, request)
             if not self.store.revision:
                 await self._ensure_first_revision(request)
             with attributed(_attribution(author)):
@@ -358,11 +393,24 @@ def requires_leader(context: Context) -> bool:
     return context.metadata.get("hasleader") == "true"
 
 
+def is_map_full(error: ReplikvError) -> bool:
+    """Return whether a write was rejected for exceeding ``keys_max`` or ``state_bytes_max``.
+
+    All limits share one result status, so only the message tells them apart. The message is part of the replicated
+    result, which peers compare with each other, so it never changes.
+    """
+    return isinstance(error, QuotaExceededError) and str(error).startswith("the map ")
+
+
 def translate(error: ReplikvError) -> Exception:
     """Return the equivalent etcd error, or the original error if there is no equivalent."""
     for kind, status, text in _ERRORS:
         if isinstance(error, kind):
             return GrpcError(status, text)
-    if isinstance(error, EncodingError | ConfigurationError):
+    if is_map_full(error):
+        return GrpcError(Status.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
+    if isinstance(error, EncodingError | ConfigurationError | RangeTooLargeError):
         return GrpcError(Status.INVALID_ARGUMENT, f"replikv: {error}")
+    if isinstance(error, QuotaExceededError):
+        return GrpcError(Status.RESOURCE_EXHAUSTED, f"replikv: {error}")
     return error

@@ -174,7 +174,7 @@ class MaintenanceService:
         return HashResponse(header=found.header, hash=found.hash)
 
     async def _hash_kv(self, request: HashKVRequest) -> HashKVResponse:
-        """Return a checksum of the keys and values at a revision. A mismatch between peers indicates corruption."""
+        """Return a checksum of the visible entries at a revision. A mismatch between peers indicates corruption."""
         backend = self._backend
         revision = request.revision or self._store.revision
         backend.check_retained(revision)
@@ -183,5 +183,6 @@ class MaintenanceService:
         )
         async for part in backend.slices(self._store.entries(revision=revision)):
             for entry in part:
-                response.hash = zlib.crc32(backend.key_value(entry).SerializeToString(), response.hash)
+                if not backend.hides(entry.key):
+                    response.hash = zlib.crc32(backend.key_value(entry).SerializeToString(), response.hash)
         return response

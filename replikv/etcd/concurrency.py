@@ -102,6 +102,7 @@ class ElectionService:
 
     async def _proclaim(self, request: ProclaimRequest) -> ProclaimResponse:
         leader, key = self._key_of(request)
+        self._backend.check_lease(leader.lease)
         puts = self._backend.values.puts(Put(key, request.value, decode_lease(leader.lease) or None))
         if not await self._store.txn([_is_leader(leader, key)], puts):
             raise GrpcError(Status.UNKNOWN, "election: not leader")
@@ -164,6 +165,7 @@ class _WaitQueue:
     async def join(self, lease: int, value: bytes | None = None) -> Entry:
         """Add a key with this lease to the queue and wait until it is first. If the wait is abandoned, delete it."""
         self._backend.check_writable(self.prefix)
+        self._backend.check_lease(lease)
         if not lease:
             lease = await self._store.grant_lease(ORPHAN_TTL_S)
         key = f"{self.prefix}{lease:x}"

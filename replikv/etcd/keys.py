@@ -31,6 +31,7 @@ __all__ = [
     "encode_key",
     "encode_lease",
     "hidden_prefixes",
+    "prefix_range",
 ]
 
 GATEWAYS_PREFIX: Final = RESERVED_PREFIX + "gateways/"
@@ -132,6 +133,11 @@ def decode_keys(key: bytes, range_end: bytes) -> KeyRange:
     if not range_end:
         return KeyRange(start, start + "\0", is_single=True)  # no str sorts between these two
     return KeyRange(start, None if range_end == b"\0" else max(start, decode_key(range_end)), is_single=False)
+
+
+def prefix_range(prefix: bytes) -> KeyRange:
+    """Return the range of the keys that start with a non-empty prefix of valid UTF-8, which has no 0xFF byte."""
+    return decode_keys(prefix, prefix[:-1] + bytes([prefix[-1] + 1]))
 
 
 def decode_lease(lease: int) -> int:

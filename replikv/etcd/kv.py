@@ -10,7 +10,7 @@ from replikv import Put, QuotaExceededError
 from replikv.etcd.backend import COMPACTED, FIRST_REVISION_KEY, FUTURE_REVISION, Backend
 from replikv.etcd.grpc import EncodedChunks, GrpcError, Method, Status
 from replikv.etcd.keys import decode_key, decode_keys, decode_lease, encode_key
-from replikv.etcd.ranges import count_entries, encode_records, is_key_ordered, pick_entries, read_entries, read_records
+from replikv.etcd.ranges import count_entries, encode_range, is_key_ordered, read_records
 from replikv.etcd.rpc import (
     CompactionRequest,
     CompactionResponse,
@@ -62,20 +62,10 @@ class KVService:
             return self._get(keys.start, keys_only=request.keys_only)
         # There must be no checkpoint between building the header and starting the scan. Both then see the same
         # revision, so a watch that starts from the header's revision misses nothing.
-        response = RangeResponse(header=self._backend.header(), count=count_entries(self._backend, keys, request))
-        if request.count_only:
-            return response
-        backend, keys_only = self._backend, request.keys_only
-        if is_key_ordered(request):
-            response.more = 0 < request.limit < response.count
-            records = read_records(backend, keys, request)
-            parts = [encode_records(backend, part, keys_only=keys_only) async for part in backend.slices(records)]
-        else:
-            found = [entry async for part in backend.slices(read_entries(backend, keys, request)) for entry in part]
-            found, response.more = pick_entries(backend, request, found, response.count)
-            kvs = (backend.key_value(entry, keys_only=keys_only) for entry in found)
-            parts = [RangeResponse(kvs=part).SerializeToString() async for part in backend.slices(kvs)]
-        return [response.SerializeToString(), *parts]
+        backend = self._backend
+        header, count = RangeResponse(header=backend.header()), count_entries(backend, keys, request)
+        parts = await encode_range(backend, request, count, read_records(backend, keys, request))
+        return [header.SerializeToString(), *parts]
 
     def _get(self, key: str, *, keys_only: bool) -> RangeResponse:
         """Build the response for the current value of a single key, which requires no scan."""
@@ -88,6 +78,7 @@ class KVService:
     async def _put(self, request: PutRequest) -> PutResponse:
         key = decode_key(request.key)
         self._backend.check_writable(key)
+        self._backend.check_lease(request.lease)
         if not (request.prev_kv or request.ignore_value or request.ignore_lease or FIRST_REVISION_KEY in self._store):
             put, *text = self._backend.values.puts(Put(key, request.value, decode_lease(request.lease) or None))
             if not text:

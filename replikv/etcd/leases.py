@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import AsyncIterator, Mapping
 from typing import Final
 
 from replikv import LeaseExistsError, LeaseExpiredError
 from replikv.etcd.backend import NO_LEASE, Backend
-from replikv.etcd.grpc import Context, GrpcError, Method, Send, Status
-from replikv.etcd.keys import GATEWAYS_PREFIX, decode_lease, encode_key, encode_lease
+from replikv.etcd.grpc import Context, EncodedChunks, GrpcError, Method, Send, Status
+from replikv.etcd.keys import decode_lease, encode_key, encode_lease
 from replikv.etcd.rpc import (
     LeaseGrantRequest,
     LeaseGrantResponse,
@@ -22,6 +23,7 @@ from replikv.etcd.rpc import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
+from replikv.etcd.users import User
 from replikv.machine import commands
 from replikv.peer.cluster_settings import NEEDS_COMMANDS
 
@@ -36,6 +38,9 @@ TTL_MIN_S: Final = 2
 TTL_MAX_S: Final = 4_294_967
 """The longest TTL that the map supports, which is 49 days. etcd allows 9,000,000,000 s."""
 
+LEASES_PER_SLICE: Final = 32
+"""The number of leases whose keys are checked before other tasks get to run."""
+
 
 class LeaseService:
     """The ``etcdserverpb.Lease`` service."""
@@ -46,15 +51,15 @@ class LeaseService:
 
     def methods(self) -> Mapping[str, Method]:
         """Return the service's methods by name."""
-        unary = self._backend.unary
+        unary, for_user = self._backend.unary, self._backend.unary_for_user
         return {
             "LeaseGrant": unary(LeaseGrantRequest, LeaseGrantResponse, self._grant),
             "LeaseRevoke": unary(LeaseRevokeRequest, LeaseRevokeResponse, self._revoke),
             "LeaseKeepAlive": self._backend.bidirectional(
                 LeaseKeepAliveRequest, LeaseKeepAliveResponse, self._keep_alive
             ),
-            "LeaseTimeToLive": unary(LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, self._time_to_live),
-            "LeaseLeases": unary(LeaseLeasesRequest, LeaseLeasesResponse, self._leases),
+            "LeaseTimeToLive": for_user(LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, self._time_to_live),
+            "LeaseLeases": for_user(LeaseLeasesRequest, LeaseLeasesResponse, self._leases),
         }
 
     async def _grant(self, request: LeaseGrantRequest) -> LeaseGrantResponse:
@@ -90,12 +95,8 @@ class LeaseService:
         self._backend.check_writes()
         if not request.id:
             raise GrpcError(Status.NOT_FOUND, NO_LEASE)
-        lease = await self._backend.cluster.store.time_to_live(decode_lease(request.id))
-        prefix = self._backend.prefix
-        if not all(key.startswith(prefix) and not self._backend.hides(key.removeprefix(prefix)) for key in lease.keys):
-            raise GrpcError(
-                Status.PERMISSION_DENIED, "replikv: the lease holds keys that are hidden from this gateway's clients"
-            )
+        await self._store.barrier()
+        self._backend.check_lease(request.id)
         if not await self._store.revoke_lease(decode_lease(request.id)):
             raise GrpcError(Status.NOT_FOUND, NO_LEASE)
         return LeaseRevokeResponse(header=self._backend.header())
@@ -105,34 +106,48 @@ class LeaseService:
     ) -> None:
         # Accept expired tokens. etcd 3.4 does not check the token here, so Patroni 3.0 does not reauthenticate for this
         # call and would demote itself if the call failed.
-        self._backend.users.identify(context, may_be_expired=True).check_writer()
+        user = self._backend.users.identify(context, may_be_expired=True)
+        user.check_writer()
         self._backend.check_writes()
         async for request in requests:
+            await self._backend.permissions.check_leases_writable(user, {request.id})
+            self._backend.check_lease(request.id)
             try:
                 ttl_s = await self._store.keep_alive(decode_lease(request.id)) if request.id else 0
             except LeaseExpiredError:
                 ttl_s = 0
             await send(LeaseKeepAliveResponse(header=self._backend.header(), id=request.id, ttl=int(ttl_s)))
 
-    async def _time_to_live(self, request: LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse:
-        if request.id:
-            try:
-                lease = await self._store.time_to_live(decode_lease(request.id))
-            except LeaseExpiredError:
-                pass
-            else:
-                keys = [encode_key(key) for key in lease.keys if not self._backend.hides(key)] if request.keys else []
-                return LeaseTimeToLiveResponse(
-                    header=self._backend.header(),
-                    id=request.id,
-                    ttl=int(lease.remaining_s),
-                    granted_ttl=int(lease.ttl_s),
-                    keys=keys,
-                )
-        return LeaseTimeToLiveResponse(header=self._backend.header(), id=request.id, ttl=-1)
+    async def _time_to_live(self, request: LeaseTimeToLiveRequest, user: User) -> EncodedChunks:
+        backend, lease = self._backend, decode_lease(request.id)
+        _, ttl_ms, left_ms = await self._store._replicator.query_lease(lease, renew=False) if lease else (0, 0, 0)
+        names: list[str] = []
+        if ttl_ms and request.keys:
+            await self._store.barrier()
+            backend.permissions.check_lease(user.reads, request.id)
+            names = backend.peer.replica.keyspace.attachments.keys(lease)
+        response = LeaseTimeToLiveResponse(
+            header=backend.header(), id=request.id, ttl=left_ms // 1000 if ttl_ms else -1, granted_ttl=ttl_ms // 1000
+        )
+        chunks = [response.SerializeToString()]
+        async for part in backend.slices(names):
+            keys = (name.removeprefix(backend.prefix) for name in part if name.startswith(backend.prefix))
+            visible = [encode_key(key) for key in keys if not backend.hides(key)]
+            chunks.append(LeaseTimeToLiveResponse(keys=visible).SerializeToString())
+        return chunks
 
-    async def _leases(self, _: LeaseLeasesRequest) -> LeaseLeasesResponse:
+    async def _leases(self, _: LeaseLeasesRequest, user: User) -> EncodedChunks:
+        """List the leases. As in etcd, a single lease whose keys the user cannot read fails the whole request.
+
+        Leases with hidden keys belong to the application, so they are neither listed nor held against the user.
+        """
+        backend = self._backend
         await self._store.barrier()
-        of_gateways = {entry.lease for entry in self._store.entries(GATEWAYS_PREFIX)}
-        leases = [LeaseStatus(id=encode_lease(lease)) for lease in self._store.leases() if lease not in of_gateways]
-        return LeaseLeasesResponse(header=self._backend.header(), leases=leases)
+        chunks = [LeaseLeasesResponse(header=backend.header()).SerializeToString()]
+        async with contextlib.aclosing(backend.slices(self._store.leases(), LEASES_PER_SLICE)) as parts:
+            async for part in parts:
+                leases = [lease for lease in map(encode_lease, part) if not backend.hides_lease(lease)]
+                for lease in leases:
+                    backend.permissions.check_lease(user.reads, lease)
+                chunks.append(LeaseLeasesResponse(leases=[LeaseStatus(id=one) for one in leases]).SerializeToString())
+        return chunks

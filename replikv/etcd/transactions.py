@@ -4,36 +4,44 @@ Most parts of a transaction have a direct equivalent. The rest are evaluated on 
 Python code stored as something other than text, and puts that keep the key's current value. The result of that
 evaluation is valid only while the keys are unchanged, so extra comparisons called *guards* check this when the
 transaction is applied. If a guard fails, the transaction is translated again.
+
+Range operations and ``prev_kv`` are not replicated. They are read from this replica afterwards (see ``txn_reads.py``).
 """
 
 from __future__ import annotations
 
-import itertools
+import contextlib
 import operator
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final, Literal, TypeAlias
+
+import trio
 
 from replikv import (
     KEEP,
+    CompactedError,
     Compare,
     Delete,
     DeleteRange,
     Entry,
     FutureRevisionError,
-    Get,
-    GetRange,
     LeaseExpiredError,
     Operation,
     Put,
+    QuotaExceededError,
+    ReplikvError,
     Txn,
     TxnResult,
 )
 from replikv.etcd import rpc
-from replikv.etcd.backend import FIRST_REVISION_KEY, Backend
+from replikv.etcd.backend import FIRST_REVISION_KEY, Backend, is_map_full
 from replikv.etcd.grpc import GrpcError, Status
 from replikv.etcd.keys import KeyRange, decode_key, decode_keys, decode_lease, encode_lease
-from replikv.etcd.ranges import count_entries, pick_entries, read_entries
+from replikv.etcd.ranges import encode_range, entries_of, is_key_ordered, read_records
 from replikv.etcd.sizes import check_size
+from replikv.etcd.txn_reads import TxnView
+from replikv.machine.keyspace import Keyspace
+from replikv.machine.record import RECORD_HEADER, Record
 
 __all__ = ["run_transaction"]
 
@@ -47,9 +55,15 @@ BYTES_END: Final = b"\xff" * 16
 """The equivalent of ``TEXT_END`` for bytes."""
 
 LOCAL_KEYS_MAX: Final = 1024
-"""The maximum number of keys in a range that a transaction reads from the local replica.
+"""The maximum number of keys in a range that a comparison reads from the local replica.
 
 The read blocks the event loop until it is complete.
+"""
+
+READ_BYTES_MAX: Final = 64 * 1024 * 1024
+"""The maximum total size of the records that the range operations of one transaction read.
+
+Without a limit, a small request could ask for thousands of copies of the whole map.
 """
 
 _OPERATORS: Final[dict[int, Operator]] = {
@@ -69,68 +83,120 @@ _NEVER: Final = [Compare.version("", "<", 0)]
 
 Operator: TypeAlias = Literal["==", "!=", "<", ">"]
 
-Respond: TypeAlias = Callable[[Iterator[Any], int], rpc.ResponseOp]
-"""A callback that builds the response to one etcd operation.
+Respond: TypeAlias = Callable[[Iterator[Any], TxnView, rpc.ResponseOp], Awaitable[None]]
+"""A callback that fills in the response to one etcd operation.
 
-It takes the results of the map operations that implement the etcd operation, and the transaction's revision.
+It takes the results of the map operations that implement the etcd operation, and the map as that operation saw it.
 """
+
+
+class _ReadLimitError(ReplikvError):
+    """A transaction's range operations read more than ``READ_BYTES_MAX``."""
 
 
 async def run_transaction(backend: Backend, request: rpc.TxnRequest) -> rpc.TxnResponse:
     """Run an etcd transaction. Raise GrpcError if it is invalid. Errors from ``store.txn`` propagate."""
     check_size(request)
-    is_fresh = False
+    is_fresh = compares_values_locally = False
     while True:
-        lowering = _Lowering(backend)
-        try:
-            txn, respond = lowering.transaction(request)
-        except FutureRevisionError:
-            if is_fresh:
-                raise
-            await backend.store.barrier()
-            is_fresh = True
-            continue
-        try:
-            if not lowering.guards:
-                result = await backend.store.txn(txn.compares, txn.then, txn.otherwise)
-            else:
-                guarded = await backend.store.txn(lowering.guards, [txn])
-                if not guarded:
-                    continue  # retry, now that this replica has applied the conflicting changes
-                result = guarded.results[0]
-        except LeaseExpiredError:
-            if any(key not in backend.store for key in lowering.required_keys):
-                raise _key_not_found() from None
-            raise
-        response = respond(result)
-        response.header.CopyFrom(backend.header(result.revision))
-        return response
+        with contextlib.closing(_Lowering(backend, compares_values_locally=compares_values_locally)) as lowering:
+            try:
+                if (response := await lowering.run(request)) is not None:
+                    return response
+            except FutureRevisionError:
+                if is_fresh:
+                    raise
+                await backend.store.barrier()
+                is_fresh = True
+            except QuotaExceededError as exc:
+                if is_map_full(exc) or not lowering.has_value_compares:
+                    raise
+                compares_values_locally = True  # the values may exceed what a replicated command can read
 
 
 class _Lowering:
-    """Translates one etcd transaction into a map transaction."""
+    """One attempt to run an etcd transaction as a map transaction. Close it to release the history that it pins."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: Backend, *, compares_values_locally: bool) -> None:
+        self.has_value_compares = False
+        """Whether the map transaction compares values."""
         self._backend = backend
         self._store = backend.store
-        self.guards: list[Compare] = []
-        self.required_keys: list[str] = []
+        self._compares_values_locally = compares_values_locally
+        self._guards: list[Compare] = []
+        self._required_keys: list[str] = []
         """Keys that must already exist, because the transaction puts them with ``ignore_value`` or ``ignore_lease``."""
+        self._bytes_read = 0
+        self._keyspace = backend.peer.replica.keyspace
+        self._pins = [self._keyspace.pin()]
+        """Keeps every revision that the transaction reads in memory, even if it is compacted in the meantime."""
 
-    def transaction(self, request: rpc.TxnRequest) -> tuple[Txn, Callable[[TxnResult], rpc.TxnResponse]]:
+    def close(self) -> None:
+        """Release the pinned revisions."""
+        for pin in self._pins:
+            pin.release()
+
+    async def run(self, request: rpc.TxnRequest) -> rpc.TxnResponse | None:
+        """Return the response, or None if the attempt changed nothing and must be repeated."""
+        txn, respond = self._transaction(request)
+        try:
+            if not self._guards:
+                result = await self._store.txn(txn.compares, txn.then, txn.otherwise)
+            elif guarded := await self._store.txn(self._guards, [txn]):
+                result = guarded.results[0]
+            else:
+                return None  # this replica has applied the conflicting changes, so the next attempt sees them
+        except LeaseExpiredError:
+            if any(key not in self._store for key in self._required_keys):
+                raise _key_not_found() from None
+            raise
+        has_written = _has_written(result)
+        before = result.revision - has_written
+        response = rpc.TxnResponse(header=self._backend.header(result.revision))
+        # Clients take etcd's errors to mean that nothing was written, so these errors must say otherwise.
+        outcome = f"was applied at revision {result.revision}" if has_written else "changed nothing"
+        try:
+            await respond(
+                result, TxnView(self._keyspace_at(before, result.revision), self._backend.prefix, before), response
+            )
+        except CompactedError:
+            if not has_written:
+                return None
+            raise GrpcError(
+                Status.UNKNOWN,
+                f"replikv: the transaction {outcome}, but that revision was compacted before this member could read it;"
+                " read the keys again",
+            ) from None
+        except _ReadLimitError:
+            raise GrpcError(
+                Status.RESOURCE_EXHAUSTED,
+                f"replikv: the transaction {outcome}, but its ranges read more than {READ_BYTES_MAX >> 20} MiB; read"
+                f" them outside the transaction, at revision {result.revision}",
+            ) from None
+        return response
+
+    def _keyspace_at(self, first: int, last: int) -> Keyspace:
+        """Return the keyspace that has reached ``last``, with its history pinned from ``first`` on if it has any."""
+        if self._keyspace.revision >= last:
+            return self._keyspace
+        keyspace = self._backend.peer.replica.keyspace  # the replica caught up by installing a snapshot
+        self._pins.append(keyspace.pin(max(first, keyspace.floor)))
+        return keyspace
+
+    def _transaction(
+        self, request: rpc.TxnRequest
+    ) -> tuple[Txn, Callable[[TxnResult, TxnView, rpc.TxnResponse], Awaitable[None]]]:
         """Return the map transaction, and a function that converts its result to the etcd response."""
         compares = [compare for one in request.compare for compare in self._compare(one)]
         then = [self._operation(one) for one in request.success]
         otherwise = [self._operation(one) for one in request.failure]
 
-        def respond(result: TxnResult) -> rpc.TxnResponse:
+        async def respond(result: TxnResult, view: TxnView, response: Any) -> None:
+            response.header.SetInParent()
+            response.succeeded = result.succeeded
             results = iter(result.results)
-            done = then if result.succeeded else otherwise
-            return rpc.TxnResponse(
-                header=rpc.ResponseHeader(),
-                succeeded=result.succeeded,
-                responses=[one(results, result.revision) for _, one in done],
-            )
+            for _, one in then if result.succeeded else otherwise:
+                await one(results, view, response.responses.add())
 
         return Txn(compares, _steps(then), _steps(otherwise)), respond
 
@@ -168,19 +234,21 @@ class _Lowering:
 
     def _compare_value(self, key: str, operator: Operator, operand: bytes) -> list[Compare]:
         if key not in self._store:
-            self.guards.append(Compare.version(key, "==", 0))
+            self._guards.append(Compare.version(key, "==", 0))
             return _NEVER  # as in etcd, even != is false for a missing key
         entry = self._store.entry(key)
-        if not self._backend.values.is_json(key):
+        if not (self._compares_values_locally or self._backend.values.is_json(key)):
             # When both operands are str or both are bytes, the map compares them the same way etcd does. The extra
-            # comparison in ``guards`` checks that the value still has the same type when the transaction is applied.
+            # comparison in ``_guards`` checks that the value still has the same type when the transaction is applied.
             if type(entry.value) is str and entry.value < TEXT_END and (text := _text(operand)) is not None:
-                self.guards.append(Compare.value(key, "<", TEXT_END))
+                self._guards.append(Compare.value(key, "<", TEXT_END))
+                self.has_value_compares = True
                 return [Compare.value(key, operator, text)]
             if type(entry.value) is bytes and entry.value < BYTES_END:
-                self.guards.append(Compare.value(key, "<", BYTES_END))
+                self._guards.append(Compare.value(key, "<", BYTES_END))
+                self.has_value_compares = True
                 return [Compare.value(key, operator, operand)]
-        self.guards.append(Compare.mod_revision(key, "==", entry.mod_revision))
+        self._guards.append(Compare.mod_revision(key, "==", entry.mod_revision))
         return [] if _HOLDS[operator](self._backend.values.read(entry), operand) else _NEVER
 
     def _compare_locally(
@@ -189,25 +257,27 @@ class _Lowering:
         """Evaluate a comparison against the local replica. It is true only if it holds for every key in the range."""
         revision = self._store.revision
         parts = self._backend.visible_ranges(keys)
-        entries = self._read(keys, rpc.RangeRequest())
+        entries = self._read(keys)
         for entry in entries:
             if not holds(entry):
-                self.guards.append(Compare.mod_revision(entry.key, "==", entry.mod_revision))
+                self._guards.append(Compare.mod_revision(entry.key, "==", entry.mod_revision))
                 return _NEVER
         if not entries:
-            self.guards += [Compare.version(None, "==", 0, start=part.start, stop=part.stop) for part in parts]
+            self._guards += [Compare.version(None, "==", 0, start=part.start, stop=part.stop) for part in parts]
             return [] if holds_without_keys else _NEVER
-        self.guards.append(Compare.mod_revision(entries[0].key, "==", entries[0].mod_revision))
-        self.guards += [
+        self._guards.append(Compare.mod_revision(entries[0].key, "==", entries[0].mod_revision))
+        self._guards += [
             Compare.mod_revision(None, "<", revision + 1, start=part.start, stop=part.stop) for part in parts
         ]
         return []
 
-    def _read(self, keys: KeyRange, request: rpc.RangeRequest) -> list[Entry]:
-        entries = list(itertools.islice(read_entries(self._backend, keys, request), LOCAL_KEYS_MAX + 1))
+    def _read(self, keys: KeyRange) -> list[Entry]:
+        records = read_records(self._backend, keys, rpc.RangeRequest(limit=LOCAL_KEYS_MAX + 1))
+        entries = list(entries_of(self._backend, records))
         if len(entries) > LOCAL_KEYS_MAX:
             raise GrpcError(
-                Status.INVALID_ARGUMENT, f"replikv: a transaction can read at most {LOCAL_KEYS_MAX} keys from a range"
+                Status.INVALID_ARGUMENT,
+                f"replikv: a comparison can cover at most {LOCAL_KEYS_MAX} keys; compare a smaller range",
             )
         return entries
 
@@ -222,86 +292,97 @@ class _Lowering:
         if operation.HasField("request_delete_range"):
             return self._delete_range(operation.request_delete_range)
         if operation.HasField("request_txn"):
-            txn, respond = self.transaction(operation.request_txn)
-            return [txn], lambda results, _: rpc.ResponseOp(response_txn=respond(next(results)))
+            txn, respond = self._transaction(operation.request_txn)
+            return [txn], lambda results, view, response: respond(next(results), view, response.response_txn)
         raise _key_not_found()  # etcd returns this error for an empty operation
 
     def _range(self, request: rpc.RangeRequest) -> tuple[Sequence[Operation], Respond]:
         keys = decode_keys(request.key, request.range_end)
-        past: list[Entry] = []
-        count = 0
-        steps: list[Operation] = []
-        if request.revision > 0:  # past revisions are immutable, so they can be read locally
-            past = self._read(keys, request)
-            count = count_entries(self._backend, keys, request)
-        else:
-            steps = [_get(part) for part in self._backend.visible_ranges(keys)]
+        backend, past = self._backend, None
+        if request.revision > 0:
+            backend.check_retained(request.revision)
+            self._pins.append(self._keyspace.pin(request.revision))
+            past = TxnView(self._keyspace, backend.prefix, request.revision)
 
-        def respond(results: Iterator[Any], revision: int) -> rpc.ResponseOp:
-            entries = [entry for _ in steps for entry in _entries(next(results))] or past
-            response = rpc.RangeResponse(header=rpc.ResponseHeader(revision=revision), count=count or len(entries))
-            picked, more = pick_entries(self._backend, request, entries, response.count)
-            if not request.count_only:
-                kvs = [self._backend.key_value(entry, keys_only=request.keys_only) for entry in picked]
-                response.MergeFrom(rpc.RangeResponse(kvs=kvs, more=more))
-            return rpc.ResponseOp(response_range=response)
+        async def respond(_: Iterator[Any], view: TxnView, response: rpc.ResponseOp) -> None:
+            source, found = past or view, response.response_range
+            found.header.revision = view.revision
+            async with backend.time_slice:
+                count = sum(map(source.count, backend.visible_ranges(keys)))
+            records = self._metered(request, read_records(backend, keys, request, source.scan))
+            for number, part in enumerate(await encode_range(backend, request, count, records)):
+                if number > 1:  # the first two parts are the count and a single slice of keys
+                    await trio.lowlevel.checkpoint()
+                found.MergeFromString(part)
 
-        return steps, respond
+        return [], respond
+
+    def _metered(
+        self, request: rpc.RangeRequest, records: Iterator[tuple[str, Record]]
+    ) -> Iterator[tuple[str, Record]]:
+        """Pass the records through, counting them towards ``READ_BYTES_MAX``."""
+        skips_values = request.keys_only and is_key_ordered(request)
+        for key, record in records:
+            self._bytes_read += len(key) + (RECORD_HEADER.size if skips_values else len(record))
+            if self._bytes_read > READ_BYTES_MAX:
+                raise _ReadLimitError("the transaction reads too much")
+            yield key, record
 
     def _put(self, request: rpc.PutRequest) -> tuple[Sequence[Operation], Respond]:
         key = decode_key(request.key)
         self._backend.check_writable(key)
+        self._backend.check_lease(request.lease)
         if request.ignore_value and request.value:
             raise GrpcError(Status.INVALID_ARGUMENT, "etcdserver: value is provided")
         if request.ignore_lease and request.lease:
             raise GrpcError(Status.INVALID_ARGUMENT, "etcdserver: lease is provided")
         put = Put(key, request.value, KEEP if request.ignore_lease else decode_lease(request.lease) or None)
         if request.ignore_value or request.ignore_lease:
-            self.required_keys.append(key)
+            self._required_keys.append(key)
         if not request.ignore_value:
             puts = self._backend.values.puts(put)
         elif key in self._store:
             entry = self._store.entry(key)
-            self.guards.append(Compare.mod_revision(key, "==", entry.mod_revision))
+            self._guards.append(Compare.mod_revision(key, "==", entry.mod_revision))
             puts = self._backend.values.puts_keeping_value(entry, put)
         else:
-            self.guards.append(Compare.version(key, "==", 0))
+            self._guards.append(Compare.version(key, "==", 0))
             puts = [Put(key, None, KEEP)]  # the key is missing, so this put fails if its branch runs
-        steps: list[Operation] = [Get(key), *puts] if request.prev_kv else [*puts]
+        steps: list[Operation] = [*puts]
         if FIRST_REVISION_KEY in self._store:
             steps.append(Delete(FIRST_REVISION_KEY))
 
-        def respond(results: Iterator[Any], revision: int) -> rpc.ResponseOp:
-            previous, *_ = [next(results) for _ in steps]
-            response = rpc.PutResponse(header=rpc.ResponseHeader(revision=revision))
-            if request.prev_kv and previous is not None:
-                response.prev_kv.CopyFrom(self._backend.key_value(previous))
-            return rpc.ResponseOp(response_put=response)
+        async def respond(results: Iterator[Any], view: TxnView, response: rpc.ResponseOp) -> None:
+            for _ in steps:
+                next(results)
+            keys = decode_keys(request.key, b"")
+            if request.prev_kv:
+                async with self._backend.time_slice:
+                    for previous in entries_of(self._backend, view.scan(keys)):
+                        response.response_put.prev_kv.CopyFrom(self._backend.key_value(previous))
+            view.advance(keys)
+            response.response_put.header.revision = view.revision
 
         return steps, respond
 
     def _delete_range(self, request: rpc.DeleteRangeRequest) -> tuple[Sequence[Operation], Respond]:
-        self._backend.check_writes()
-        parts = self._backend.visible_ranges(decode_keys(request.key, request.range_end))
-        steps: list[Operation] = []
-        for part in parts:
-            if request.prev_kv:
-                steps.append(_get(part))
-            steps.append(Delete(part.start) if part.is_single else DeleteRange(start=part.start, stop=part.stop))
+        backend = self._backend
+        backend.check_writes()
+        parts = backend.visible_ranges(decode_keys(request.key, request.range_end))
+        steps = [
+            Delete(part.start) if part.is_single else DeleteRange(start=part.start, stop=part.stop) for part in parts
+        ]
 
-        def respond(results: Iterator[Any], revision: int) -> rpc.ResponseOp:
-            previous: list[Entry] = []
-            deleted = 0
-            for _ in parts:
-                if request.prev_kv:
-                    previous += _entries(next(results))
-                deleted += int(next(results))
-            response = rpc.DeleteRangeResponse(
-                header=rpc.ResponseHeader(revision=revision),
-                deleted=deleted,
-                prev_kvs=[self._backend.key_value(entry) for entry in previous],
-            )
-            return rpc.ResponseOp(response_delete_range=response)
+        async def respond(results: Iterator[Any], view: TxnView, response: rpc.ResponseOp) -> None:
+            done = response.response_delete_range
+            for part in parts:
+                if deleted := int(next(results)):
+                    if request.prev_kv:
+                        async for previous in backend.slices(entries_of(backend, view.scan(part))):
+                            done.MergeFrom(rpc.DeleteRangeResponse(prev_kvs=[*map(backend.key_value, previous)]))
+                    done.deleted += deleted
+                    view.advance(part)
+            done.header.revision = view.revision
 
         return steps, respond
 
@@ -310,13 +391,9 @@ def _steps(operations: Sequence[tuple[Sequence[Operation], Respond]]) -> list[Op
     return [step for steps, _ in operations for step in steps]
 
 
-def _get(keys: KeyRange) -> Operation:
-    return Get(keys.start) if keys.is_single else GetRange(start=keys.start, stop=keys.stop)
-
-
-def _entries(result: Entry | list[Entry] | None) -> list[Entry]:
-    """Convert the result of ``Get`` or ``GetRange`` to a list of entries."""
-    return result if isinstance(result, list) else [] if result is None else [result]
+def _has_written(result: TxnResult) -> bool:
+    """Return whether a transaction without reads changed a key. Only a delete that found nothing has a false result."""
+    return any(_has_written(one) if isinstance(one, TxnResult) else one for one in result.results)
 
 
 def _key_not_found() -> GrpcError:

@@ -1,0 +1,44 @@
+"""Checks whether all keys of a lease lie within a set of key ranges, without visiting each key of a large lease."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable
+
+from replikv.etcd.keys import KeyRange, decode_lease
+from replikv.machine.keyspace import Keyspace
+from replikv.machine.sorted_keys import SortedKeys
+from replikv.store.arguments import range_of
+
+__all__ = ["KeySet"]
+
+
+class KeySet:
+    """A union of key ranges, each relative to a gateway's prefix."""
+
+    def __init__(self, prefix: str, ranges: Iterable[KeyRange]) -> None:
+        self._bounds: list[str] = []
+        """The map keys at which the set alternately starts and stops. If their number is odd, the set has no end."""
+        for keys in sorted((range_of(prefix, "", one.start, one.stop) for one in ranges), key=lambda one: one.start):
+            if not self._bounds or keys.start > self._bounds[-1]:
+                self._bounds.append(keys.start)
+            elif keys.stop is None or keys.stop > self._bounds[-1]:
+                self._bounds.pop()  # this range extends the previous one
+            else:
+                continue
+            if keys.stop is None:
+                break
+            self._bounds.append(keys.stop)
+
+    def covers(self, keyspace: Keyspace, lease: int) -> bool:
+        """Return whether every key attached to a lease, given by its etcd ID, is in this set.
+
+        A small lease is checked key by key, in at most 0.1 ms. A large one is sorted, and takes one search per range.
+        """
+        bounds, keys = self._bounds, keyspace.attachments._keys.get(decode_lease(lease), ())
+        if not isinstance(keys, SortedKeys):
+            return all(bisect_right(bounds, key) & 1 for key in keys)
+        for stop, start in zip(["", *bounds[1::2]], [*bounds[::2], None], strict=False):  # the gaps between the ranges
+            if next(keys.irange(stop, start, (True, False)), None) is not None:
+                return False
+        return True
