@@ -44,7 +44,7 @@ from replikv.etcd.messages import Message
 from replikv.etcd.permissions import Permissions
 from replikv.etcd.rpc import KeyValue, MemberListRequest, ResponseHeader, StatusRequest
 from replikv.etcd.time_slices import TimeSlice
-from replikv.etcd.users import User, Users
+from replikv.etcd.users import Users
 from replikv.etcd.values import ValueCodec
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.store.bound.attribution import AUTHOR_CHARACTERS_MAX, Attribution, attributed
@@ -272,16 +272,16 @@ class Backend:
 
         return unary(request, response, handle)
 
-    def unary_for_user(
+    def unary_with_context(
         self,
         request: type[Request],
         response: type[Response],
-        handler: Callable[[Request, User], Awaitable[Response | EncodedChunks]],
+        handler: Callable[[Request, Context], Awaitable[Response | EncodedChunks]],
     ) -> Method:
-        """Like :meth:`unary`, for a handler that also checks the calling user's access to what it finds."""
+        """Like :meth:`unary`, for a handler that needs to know who is calling."""
 
         async def handle(message: Request, context: Context) -> Response | EncodedChunks:
-            return await self._call(context, handler, message, self.users.identify(context))
+            return await self._call(context, handler, message, context)
 
         return unary(request, response, handle)
 

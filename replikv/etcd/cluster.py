@@ -109,13 +109,16 @@ class AuthService:
             "users are managed by the application; pass users= to EtcdGateway, or a --config file to 'replikv run'"
         )
         return {
-            "Authenticate": self._backend.unary(AuthenticateRequest, AuthenticateResponse, self._authenticate),
+            "Authenticate": self._backend.unary_with_context(
+                AuthenticateRequest, AuthenticateResponse, self._authenticate
+            ),
             "AuthStatus": self._backend.unary(AuthStatusRequest, AuthStatusResponse, self._status),
             **dict.fromkeys(USER_METHODS, unimplemented),
         }
 
-    async def _authenticate(self, request: AuthenticateRequest) -> AuthenticateResponse:
+    async def _authenticate(self, request: AuthenticateRequest, context: Context) -> AuthenticateResponse:
         token = self._backend.users.authenticate(request.name, request.password)
+        context.account.client.trust()
         return AuthenticateResponse(header=self._backend.header(), token=token)
 
     async def _status(self, _: AuthStatusRequest) -> AuthStatusResponse:

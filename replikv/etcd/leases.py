@@ -23,7 +23,6 @@ from replikv.etcd.rpc import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
-from replikv.etcd.users import User
 from replikv.machine import commands
 from replikv.peer.cluster_settings import NEEDS_COMMANDS
 
@@ -51,15 +50,15 @@ class LeaseService:
 
     def methods(self) -> Mapping[str, Method]:
         """Return the service's methods by name."""
-        unary, for_user = self._backend.unary, self._backend.unary_for_user
+        unary, with_context = self._backend.unary, self._backend.unary_with_context
         return {
             "LeaseGrant": unary(LeaseGrantRequest, LeaseGrantResponse, self._grant),
             "LeaseRevoke": unary(LeaseRevokeRequest, LeaseRevokeResponse, self._revoke),
             "LeaseKeepAlive": self._backend.bidirectional(
                 LeaseKeepAliveRequest, LeaseKeepAliveResponse, self._keep_alive
             ),
-            "LeaseTimeToLive": for_user(LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, self._time_to_live),
-            "LeaseLeases": for_user(LeaseLeasesRequest, LeaseLeasesResponse, self._leases),
+            "LeaseTimeToLive": with_context(LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, self._time_to_live),
+            "LeaseLeases": with_context(LeaseLeasesRequest, LeaseLeasesResponse, self._leases),
         }
 
     async def _grant(self, request: LeaseGrantRequest) -> LeaseGrantResponse:
@@ -118,13 +117,13 @@ class LeaseService:
                 ttl_s = 0
             await send(LeaseKeepAliveResponse(header=self._backend.header(), id=request.id, ttl=int(ttl_s)))
 
-    async def _time_to_live(self, request: LeaseTimeToLiveRequest, user: User) -> EncodedChunks:
+    async def _time_to_live(self, request: LeaseTimeToLiveRequest, context: Context) -> EncodedChunks:
         backend, lease = self._backend, decode_lease(request.id)
         _, ttl_ms, left_ms = await self._store._replicator.query_lease(lease, renew=False) if lease else (0, 0, 0)
         names: list[str] = []
         if ttl_ms and request.keys:
             await self._store.barrier()
-            backend.permissions.check_lease(user.reads, request.id)
+            backend.permissions.check_lease(backend.users.identify(context).reads, request.id)
             names = backend.peer.replica.keyspace.attachments.keys(lease)
         response = LeaseTimeToLiveResponse(
             header=backend.header(), id=request.id, ttl=left_ms // 1000 if ttl_ms else -1, granted_ttl=ttl_ms // 1000
@@ -136,12 +135,13 @@ class LeaseService:
             chunks.append(LeaseTimeToLiveResponse(keys=visible).SerializeToString())
         return chunks
 
-    async def _leases(self, _: LeaseLeasesRequest, user: User) -> EncodedChunks:
+    async def _leases(self, _: LeaseLeasesRequest, context: Context) -> EncodedChunks:
         """List the leases. As in etcd, a single lease whose keys the user cannot read fails the whole request.
 
         Leases with hidden keys belong to the application, so they are neither listed nor held against the user.
         """
         backend = self._backend
+        user = backend.users.identify(context)
         await self._store.barrier()
         chunks = [LeaseLeasesResponse(header=backend.header()).SerializeToString()]
         async with contextlib.aclosing(backend.slices(self._store.leases(), LEASES_PER_SLICE)) as parts:
