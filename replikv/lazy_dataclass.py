@@ -29,6 +29,7 @@ def dataclass(
     """Return a class decorator that is equivalent to :func:`dataclasses.dataclass` with the same arguments."""
 
     def decorate(declared: type[T]) -> type[T]:
+        declared.__doc__ = declared.__doc__ or declared.__name__  # the default is the signature, which is slow to get
         cls: Any = dataclasses.dataclass(declared, init=False, repr=False, eq=False, kw_only=kw_only, slots=slots)
         options = cls.__dataclass_params__
         options.init, options.repr, options.eq, options.frozen = init, True, eq, frozen

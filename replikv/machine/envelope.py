@@ -128,13 +128,14 @@ def unpack_commands(data: bytes) -> list[bytes]:
     commands: list[bytes] = []
     unpack, item_bytes = _ITEM.unpack_from, _ITEM.size
     position, end = 0, len(data)
-    while position < end:
-        start = position + item_bytes
-        if start > end:
-            raise InternalError(f"the entry ends inside a command header, at byte {position}")
-        initial, length = unpack(data, position)
-        if initial != _BYTE_STRING_32 or length > end - start:
-            raise InternalError(f"expected a command at byte {position} of the entry")
-        position = start + length
-        commands.append(data[start:position])
+    try:
+        while position < end:
+            initial, length = unpack(data, position)
+            start = position + item_bytes
+            position = start + length
+            if initial != _BYTE_STRING_32 or position > end:
+                raise InternalError(f"expected a command at byte {start - item_bytes} of the entry")
+            commands.append(data[start:position])
+    except struct.error:
+        raise InternalError(f"the entry ends inside a command header, at byte {position}") from None
     return commands

@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Iterator
+from itertools import repeat
 from typing import Final
 
 from replikv.errors import InternalError
@@ -88,10 +89,7 @@ class Session:
         """Advance the low watermark, discarding the results below it. Amortized O(1) per sequence number."""
         results = self.results
         if below - self.low_watermark <= len(results):
-            freed_bytes = 0
-            for sequence in range(self.low_watermark, below):
-                freed_bytes += len(results.pop(sequence, b""))
-            self.result_bytes -= freed_bytes
+            self.result_bytes -= sum(map(len, map(results.pop, range(self.low_watermark, below), repeat(b""))))
         else:
             for sequence in [sequence for sequence in results if sequence < below]:
                 self.result_bytes -= len(results.pop(sequence))

@@ -56,7 +56,10 @@ class StallDetector(trio.abc.Instrument):
 
     def after_io_wait(self, timeout: float) -> None:  # noqa: ARG002
         """Record the start of a loop iteration. Trio calls this after waiting for I/O."""
-        self.before_io_wait(0.0)
+        now = monotonic()
+        if now - self.due > STALL_S:  # as above, but inlined, because this runs several times per put
+            self._last_stall = now - self.due, now
+        self.due = now
 
     @property
     def late_s(self) -> float:

@@ -65,9 +65,11 @@ class _GilYielder(trio.abc.Instrument):
         """Pause if needed. Trio calls this on every loop iteration, with a timeout of 0 if tasks are ready."""
         if timeout > 0 or time.perf_counter() < self._paused_at + PAUSE_EVERY_S:
             return
-        if any(has_work() for has_work in self.threads):
-            time.sleep(PAUSE_S)
-            self._paused_at = time.perf_counter()
+        for has_work in self.threads:
+            if has_work():
+                time.sleep(PAUSE_S)
+                self._paused_at = time.perf_counter()
+                return
 
 
 _gil_yielder: Final = trio.lowlevel.RunVar[_GilYielder]("pauses for replikv's threads")

@@ -7,7 +7,16 @@ from typing import Final, NamedTuple
 
 from replikv.raft.membership import Membership
 
-__all__ = ["ENTRY_OVERHEAD_BYTES", "NO_NODE", "Entry", "EntryKind", "HardState", "SnapshotMetadata", "payload_bytes"]
+__all__ = [
+    "ENTRY_OVERHEAD_BYTES",
+    "NO_NODE",
+    "Entry",
+    "EntryKind",
+    "HardState",
+    "SnapshotMetadata",
+    "payload_bytes",
+    "total_size",
+]
 
 NO_NODE: Final = ""
 """The placeholder node id that means "no vote" or "no leader"."""
@@ -60,4 +69,12 @@ class SnapshotMetadata(NamedTuple):
 
 def payload_bytes(entries: tuple[Entry, ...] | list[Entry]) -> int:
     """Return the total payload size of the entries, excluding overhead. Flow control is based on this size."""
-    return sum([len(entry.data) for entry in entries])
+    total = 0
+    for entry in entries:  # faster than a comprehension for the usual one or two entries
+        total += len(entry.data)
+    return total
+
+
+def total_size(entries: tuple[Entry, ...] | list[Entry]) -> int:
+    """Return the sum of :attr:`Entry.size` over the entries."""
+    return ENTRY_OVERHEAD_BYTES * len(entries) + payload_bytes(entries)

@@ -138,8 +138,9 @@ class RaftLog:
 
     def find_conflict(self, entries: Sequence[Entry]) -> int:
         """Return the index of the first given entry that is missing from the log or conflicts with it, or 0 if none."""
+        last_index = self.last_index()
         for entry in entries:
-            if not self.matches(entry.index, entry.term):
+            if entry.index > last_index or not self.matches(entry.index, entry.term):  # usually, it is a new entry
                 return entry.index
         return 0
 
@@ -201,11 +202,14 @@ class RaftLog:
 
         Nothing may be applied until a received snapshot is durable, because later entries depend on its state.
         """
-        return self.applying if self.unstable.snapshot else min(self.committed, self.unstable.offset - 1)
+        unstable = self.unstable
+        if unstable.snapshot:
+            return self.applying
+        return self.committed if self.committed < unstable.offset else unstable.offset - 1  # faster than min()
 
     def has_next_committed_entries(self) -> bool:
         """Return whether :meth:`take_committed_entries` would return any entries. O(1)."""
-        return self.applying < self.max_appliable_index()
+        return self.applying < self.committed and self.applying < self.max_appliable_index()
 
     def take_committed_entries(self) -> list[Entry]:
         """Return the entries that are ready to be applied and have not been returned before."""

@@ -47,7 +47,8 @@ def committed_index(voters: Collection[str], match: Mapping[str, int]) -> int:
 
 def joint_committed_index(voters: Collection[str], outgoing: Collection[str], match: Mapping[str, int]) -> int:
     """Return the highest index acknowledged by a majority of both sets."""
-    return min(committed_index(voters, match), committed_index(outgoing, match))
+    index = committed_index(voters, match)
+    return min(index, committed_index(outgoing, match)) if outgoing else index
 
 
 def vote_result(voters: Collection[str], votes: Mapping[str, bool]) -> VoteResult:

@@ -11,7 +11,7 @@ from typing import Protocol
 
 from replikv.errors import InternalError
 from replikv.lazy_dataclass import dataclass
-from replikv.raft.entries import Entry, HardState, SnapshotMetadata
+from replikv.raft.entries import Entry, HardState, SnapshotMetadata, total_size
 from replikv.raft.membership import Membership
 from replikv.raft.messages import Message
 
@@ -181,9 +181,10 @@ class MemoryStorage:
         offset = fresh[0].index - self._base_index - 1
         if offset > len(self._entries):
             raise InternalError(f"appending entry {fresh[0].index} after entry {self.last_index()} leaves a gap")
-        self._bytes -= sum(entry.size for entry in self._entries[offset:])
+        if offset < len(self._entries):
+            self._bytes -= total_size(self._entries[offset:])
         self._entries[offset:] = fresh
-        self._bytes += sum(entry.size for entry in fresh)
+        self._bytes += total_size(fresh)
 
     def compact(self, index: int) -> None:
         """Remove the entries up to and including ``index``.
@@ -196,7 +197,7 @@ class MemoryStorage:
             raise UnavailableIndexError(index)
         term = self.term(index)
         dropped = index - self._base_index
-        self._bytes -= sum(entry.size for entry in self._entries[:dropped])
+        self._bytes -= total_size(self._entries[:dropped])
         del self._entries[:dropped]
         self._base_index, self._base_term = index, term
 

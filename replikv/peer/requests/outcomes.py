@@ -97,11 +97,8 @@ class Seals:
 
     def __init__(self, randomness: random.Random) -> None:
         self._random = randomness
-        # Pending seals by nonce. A seal is removed when its task receives the response or is cancelled.
-        self._seals: dict[int, Seal] = {}
-
-    def __len__(self) -> int:
-        return len(self._seals)
+        self.pending: dict[int, Seal] = {}
+        """The seals by nonce. A seal is removed when its task receives the response or is cancelled."""
 
     async def submit(self, token: tuple[int, int], deadline: float) -> bytes:
         """Submit a SEAL for the command identified by ``token``, and return the response.
@@ -110,10 +107,10 @@ class Seals:
         """
         seal = Seal(token, trio.lowlevel.current_task(), deadline)
         nonce = NONCE_BIT | self._random.getrandbits(62)
-        self._seals[nonce] = seal
+        self.pending[nonce] = seal
 
         def abort(_: object) -> trio.lowlevel.Abort:
-            self._seals.pop(nonce, None)
+            self.pending.pop(nonce, None)
             return trio.lowlevel.Abort.SUCCEEDED
 
         answer: bytes = await trio.lowlevel.wait_task_rescheduled(abort)
@@ -122,7 +119,7 @@ class Seals:
     @property
     def waiting(self) -> bool:
         """Whether any SEAL commands are waiting to be proposed. The cost is linear in the number of pending SEALs."""
-        return any(seal.sent_ticks is None for seal in self._seals.values())
+        return any(seal.sent_ticks is None for seal in self.pending.values())
 
     def take(self, now_ticks: int, session: int, low: int) -> tuple[list[int], list[bytes]]:
         """Return the SEAL commands to propose now, as a list of nonces and a list of encoded commands.
@@ -131,7 +128,7 @@ class Seals:
         """
         nonces: list[int] = []
         commands: list[bytes] = []
-        for nonce, seal in self._seals.items():
+        for nonce, seal in self.pending.items():
             if seal.sent_ticks is None:
                 seal.sent_ticks = now_ticks
                 owner, target = seal.token
@@ -145,16 +142,16 @@ class Seals:
     def requeue(self, nonces: Iterable[int]) -> None:
         """Requeue the given SEAL commands, which could not be proposed."""
         for nonce in nonces:
-            if nonce in self._seals:
-                self._seals[nonce].sent_ticks = None
+            if nonce in self.pending:
+                self.pending[nonce].sent_ticks = None
 
     def retry_all(self) -> None:
         """Requeue all in-flight SEAL commands, because they may have been lost."""
-        self.requeue(self._seals)
+        self.requeue(self.pending)
 
     def retry_overdue(self, before_ticks: int) -> None:
         """Requeue unanswered seals that were proposed before ``before_ticks``."""
-        for seal in self._seals.values():
+        for seal in self.pending.values():
             if seal.sent_ticks is not None and seal.sent_ticks < before_ticks:
                 seal.sent_ticks = None
 
@@ -162,11 +159,11 @@ class Seals:
         """Wake the tasks that are waiting for any SEAL commands that the replica just applied."""
         for command, result in zip(commands, results, strict=True):
             if len(command) >= HEADER.size and command[1] == CommandKind.SEAL:
-                seal = self._seals.pop(HEADER.unpack_from(command)[4], None)
+                seal = self.pending.pop(HEADER.unpack_from(command)[4], None)
                 if seal is not None:
                     resume(seal.task, Returned(result))
 
     def expire(self, now: float, error: Callable[[], Exception]) -> None:
         """Raise ``error()`` in every task whose deadline has passed."""
-        for nonce in [nonce for nonce, seal in self._seals.items() if seal.deadline <= now]:
-            resume(self._seals.pop(nonce).task, Raised(error()))
+        for nonce in [nonce for nonce, seal in self.pending.items() if seal.deadline <= now]:
+            resume(self.pending.pop(nonce).task, Raised(error()))

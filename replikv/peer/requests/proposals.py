@@ -233,7 +233,7 @@ class Proposals:
 
         Return None if no seals are waiting.
         """
-        if not self._seals.waiting:
+        if not (self._seals.pending and self._seals.waiting):
             return None
         nonces, commands = self._seals.take(now_ticks, self.session, self._advance_low_watermark())
         return pack_commands(commands), lambda: self._seals.requeue(nonces)
@@ -279,7 +279,7 @@ class Proposals:
     @property
     def waiting(self) -> bool:
         """Whether anything is ready to be sent."""
-        if self._seals and self._seals.waiting:
+        if self._seals.pending and self._seals.waiting:
             return True
         if not self.session:
             return self._registration_sent_ticks is None
@@ -288,7 +288,7 @@ class Proposals:
     @property
     def idle(self) -> bool:
         """Whether no callers are waiting."""
-        return not (self._queue or self._in_flight or self._seals)
+        return not (self._queue or self._in_flight or self._seals.pending)
 
     @property
     def in_flight(self) -> int:
@@ -299,11 +299,19 @@ class Proposals:
 
     def applied(self, commands: Sequence[bytes], results: Sequence[bytes]) -> None:
         """Complete this session's proposals among the commands that the replica just applied."""
-        if self._seals:
+        if self._seals.pending:
             self._seals.applied(commands, results)
         if not self.session:
             self._find_registration(commands, results)
             return
+        if self._in_flight or self._unsettled:
+            self._complete(commands, results)
+        if (timed := self._timed) is not None and timed.sequence not in self._in_flight:
+            called_at = self._early_deadlines.get(timed, timed.deadline - self.timeout_s)
+            self.latency.add(trio.current_time() - called_at)
+            self._timed = None
+
+    def _complete(self, commands: Sequence[bytes], results: Sequence[bytes]) -> None:
         session, in_flight = self.session, self._in_flight
         for command, result in zip(commands, results, strict=True):
             owner, sequence = _session_and_sequence(command, _SESSION_AT)
@@ -320,10 +328,6 @@ class Proposals:
             self._answer(proposal, result)
             if self.session != session:
                 return  # the session is gone, so the replica rejected its later commands as well
-        if (timed := self._timed) is not None and timed.sequence not in in_flight:
-            called_at = self._early_deadlines.get(timed, timed.deadline - self.timeout_s)
-            self.latency.add(trio.current_time() - called_at)
-            self._timed = None
 
     def _answer(self, proposal: Proposal, result: bytes) -> None:
         status = result[0]

@@ -211,7 +211,7 @@ class Proposer:
 
     def _propose_entry(self, batches: list[Batch]) -> None:
         try:
-            self._node.propose(b"".join(batch.commands for batch in batches))
+            self._node.propose(b"".join([batch.commands for batch in batches]))
         except ProposalDroppedError:
             self.pause()
             for batch in batches:

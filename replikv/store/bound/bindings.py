@@ -177,7 +177,7 @@ class Bindings:
 
     def _follow(self) -> None:
         """React to newly applied commands. A Cluster that does not update the objects reads them only on demand."""
-        if self._owner is None:
+        if self._all and self._owner is None:
             self._read()
         else:
             self._notice_changes()
