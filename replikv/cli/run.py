@@ -7,19 +7,21 @@ import contextlib
 import dataclasses
 import functools
 import ssl
-import tomllib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from replikv.cli.recover import parse_members
+from replikv.cli.arguments import hiding_passwords, read_address, read_path, split_pairs, split_prefixes, split_words
+from replikv.cli.run_config import read_config
+from replikv.cli.run_members import read_members
 from replikv.cluster.cluster import Cluster
 from replikv.errors import ConfigurationError
 from replikv.process.signals import stop_on_signal
 from replikv.settings import Settings
 from replikv.storage.meta import META_NAME
+from replikv.store.bound.secrets import SHORT_CHARACTERS_MAX
 
 if TYPE_CHECKING:
     from replikv.cli.recover import Commands
@@ -44,6 +46,8 @@ start, but not the others. Peers read their shared secret from the REPLIKV_SECRE
   members = { a = "10.0.0.1:7001", b = "10.0.0.2:7001", c = "10.0.0.3:7001" }
   set = { history_revisions = 100000 }
 
+Lists can be separated by commas or spaces, and a path can start with ~, both in the file and on the command line.
+
 Users can only be defined in the file. If there are any, etcd clients must log in with a name and password:
 
   [users]
@@ -59,8 +63,8 @@ def add_run(commands: Commands) -> None:
         description=DESCRIPTION,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--data-dir", type=Path, metavar="DIR", help="the peer's data directory (required)")
-    parser.add_argument("--config", type=Path, metavar="FILE", help="read arguments from this TOML file")
+    parser.add_argument("--data-dir", metavar="DIR", help="the peer's data directory (required)")
+    parser.add_argument("--config", metavar="FILE", help="read arguments from this TOML file")
     parser.add_argument("--etcd", metavar="HOST:PORT", help="serve etcd clients at this address")
     parser.add_argument(
         "--json",
@@ -69,15 +73,9 @@ def add_run(commands: Commands) -> None:
         metavar="PREFIX",
         help="key prefixes under which etcd clients read and write values as JSON; must be the same on every peer",
     )
-    parser.add_argument(
-        "--etcd-cert", type=Path, metavar="FILE", help="serve etcd clients over TLS with this certificate"
-    )
-    parser.add_argument(
-        "--etcd-key", type=Path, metavar="FILE", help="the certificate's private key, if it is in a separate file"
-    )
-    parser.add_argument(
-        "--etcd-client-ca", type=Path, metavar="FILE", help="require client certificates signed by this CA"
-    )
+    parser.add_argument("--etcd-cert", metavar="FILE", help="serve etcd clients over TLS with this certificate")
+    parser.add_argument("--etcd-key", metavar="FILE", help="the certificate's private key, if it is in a separate file")
+    parser.add_argument("--etcd-client-ca", metavar="FILE", help="require client certificates signed by this CA")
     parser.add_argument(
         "--etcd-hosts",
         nargs="+",
@@ -111,43 +109,28 @@ def add_run(commands: Commands) -> None:
 
 def _run_configured(parser: argparse.ArgumentParser, options: argparse.Namespace) -> int:
     """Run the peer, reading any arguments missing from the command line from the config file."""
-    if options.config is not None:
-        known = sorted(vars(options).keys() - {"command", "config", "run"})
-        config = _read(options.config)
-        options.users = config.pop("users", None)
-        from_file = parser.parse_args(_config_args(options.config, config, known))
-        for name in known:
-            if getattr(options, name) is None:
-                setattr(options, name, getattr(from_file, name))
-    if options.data_dir is None:
-        parser.error("the following arguments are required: --data-dir")
-    return run_peer(options)
+    with hiding_passwords():
+        options.json = options.json and split_prefixes(options.json)
+        if options.config is not None:
+            for name, value in read_config(read_path("--config", options.config)).items():
+                if getattr(options, name) is None:
+                    setattr(options, name, value)
+        if options.data_dir is None:
+            parser.error("the following arguments are required: --data-dir")
+        _normalize(options)
+        return run_peer(options)
 
 
-def _read(file: Path) -> dict[str, Any]:
-    try:
-        return tomllib.loads(file.read_text("utf-8-sig"))
-    except OSError as exc:
-        raise ConfigurationError(f"cannot read {file}: {exc.strerror}") from exc
-    except ValueError as exc:  # invalid UTF-8 or invalid TOML
-        raise ConfigurationError(f"{file} is not valid TOML: {exc}") from exc
-
-
-def _config_args(file: Path, config: Mapping[str, Any], known: Sequence[str]) -> list[str]:
-    """Convert a config file's entries to command-line arguments. Raise ConfigurationError for an unknown entry."""
-    args = []
-    for name, value in config.items():
-        if name.replace("-", "_") not in known:
-            names = ", ".join(known).replace("_", "-")
-            raise ConfigurationError(f"{file}: unknown argument {name!r}; choose from {names}")
-        values = [f"{key}={_text(each)}" for key, each in value.items()] if isinstance(value, dict) else value
-        option = name.replace("_", "-")
-        args += [f"--{option}={_text(each)}" for each in (values if isinstance(values, list) else [values])]
-    return args
-
-
-def _text(value: object) -> str:
-    return str(value).lower() if isinstance(value, bool) else str(value)
+def _normalize(options: argparse.Namespace) -> None:
+    """Expand the paths, split the lists and check the addresses, from both the file and the command line."""
+    for name in ("data_dir", "etcd_cert", "etcd_key", "etcd_client_ca"):
+        if (text := getattr(options, name)) is not None:
+            setattr(options, name, read_path(f"--{name.replace('_', '-')}", text))
+    for name in ("address", "listen", "etcd"):
+        if text := getattr(options, name):
+            setattr(options, name, read_address(f"--{name}", text))
+    options.join = [read_address("each address in --join", text) for text in split_words(options.join or ())]
+    options.etcd_hosts = split_words(options.etcd_hosts or ())
 
 
 def run_peer(options: argparse.Namespace) -> int:
@@ -156,14 +139,15 @@ def run_peer(options: argparse.Namespace) -> int:
     alone = not options.members and not options.join
     if node_id is None and alone and not (options.data_dir / META_NAME).exists():
         node_id = FIRST_NODE_ID
+    settings = _settings(options.set or ())
     cluster = Cluster(
         node_id,
-        members=_members(options.members) if options.members else None,
+        members=read_members(options.members, options.data_dir, settings) if options.members else None,
         address=options.address,
         listen=options.listen,
-        join=[address for arg in options.join or () for address in arg.split(",")],
+        join=options.join,
         data_dir=options.data_dir,
-        settings=_settings(options.set or ()),
+        settings=settings,
     )
     trio.run(_run, cluster, _gateway(cluster, options) if options.etcd else None)
     return 0
@@ -178,26 +162,18 @@ async def _run(cluster: Cluster, gateway: EtcdGateway | None) -> None:
             await trio.sleep_forever()
 
 
-def _members(args: list[str]) -> dict[str, str]:
-    members = parse_members(args)
-    addresses = {name: address for name, address in members.items() if address}
-    if missing := members.keys() - addresses.keys():
-        raise ConfigurationError(f"--members has no address for {min(missing)!r}: write {min(missing)}=HOST:PORT")
-    return addresses
-
-
-def _settings(args: Iterable[str]) -> Settings:
+def _settings(given: Sequence[str] | Mapping[str, str]) -> Settings:
     defaults = dataclasses.asdict(Settings())
     chosen: dict[str, Any] = {}
-    for arg in args:
-        name, _, text = arg.partition("=")
-        if name not in defaults:
-            raise ConfigurationError(f"--set {arg}: unknown setting {name!r}")
+    for name, text in given.items() if isinstance(given, Mapping) else split_pairs(given):
+        if name not in defaults:  # this may be a misplaced password, so only a short number is quoted
+            shown = text if len(text) <= SHORT_CHARACTERS_MAX and text.isdecimal() else "..."
+            raise ConfigurationError(f"--set {name}={shown}: unknown setting {name!r}")
         kind = type(defaults[name])
         try:
             chosen[name] = {"true": True, "false": False}[text.lower()] if kind is bool else kind(text)
         except (KeyError, ValueError) as exc:
-            raise ConfigurationError(f"--set {arg}: the value must be of type {kind.__name__}") from exc
+            raise ConfigurationError(f"--set {name}={text}: the value must be of type {kind.__name__}") from exc
     return Settings(**chosen)
 
 

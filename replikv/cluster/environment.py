@@ -129,7 +129,9 @@ def arguments_from_env(**given: Any) -> Iterator[dict[str, Any]]:
             try:
                 arguments[argument] = read(text)
             except ConfigurationError as exc:
-                raise ConfigurationError(f"{PREFIX}{name}: {exc}") from None
+                has_login = name in ("MEMBERS", "JOIN", "ADDRESS", "LISTEN") and "@" in text
+                reason = "an address must be host:port, without a user name or a password" if has_login else exc
+                raise ConfigurationError(f"{PREFIX}{name}: {reason}") from None
             origins.append(f"{argument} is {PREFIX}{name}")
     _add_defaults(arguments)
     try:

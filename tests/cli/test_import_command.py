@@ -62,7 +62,7 @@ def test_a_code_page_is_read_only_if_it_is_named() -> None:
     """It is read if it is named. If it is not, the error says how the text would look in the most frequent one."""
     assert TREE == read(YAML.encode("cp1252"), "a.yaml", encoding="cp1252")
     assert {"motd": "Grüße"} == read(EXPORT.encode("cp1252"), encoding="cp1252")
-    with pytest.raises(EncodingError, match=r"^line 6: invalid UTF-8.* the text reads 'Grüße'.* --encoding cp1252"):
+    with pytest.raises(EncodingError, match=r"^line 6: invalid UTF-8.* the character is 'ü'.* --encoding cp1252"):
         read(YAML.encode("cp1252"), "a.yaml")
     with pytest.raises(ReplikvError, match="unknown text encoding 'ansi-x'"):
         read(YAML, "a.yaml", encoding="ansi-x")
@@ -159,7 +159,7 @@ BOMB = "a0: &a0 {a: 1, b: 1}\n" + "".join(f"a{n}: &a{n} {{a: *a{n - 1}, b: *a{n 
         ("a.toml", "a = 1\nb =", "line 2: invalid TOML: Invalid value"),
         ("a.toml", "a = 1\nb = 07:32:00\n", "line 2: the key 'b': a value of type datetime.time"),
         ("a.toml", "a = 1\nb =\u00a02\n", "line 2: invalid TOML: .*no-break space"),
-        (".env", "A=1\n\nB\n", "line 3: 'B' has no value; write B="),
+        (".env", "A=1\n\nB\n", "line 3: expected NAME=value; for an empty value"),
         (".env", 'A=1\n\nB="a\n', "line 3: expected NAME=value; check for a missing quote"),
         (".env", "A=1\nB=1\nA=2\n", "line 3: the key 'A': it occurs twice"),
         ("a.conf", "a = 1", "cannot detect the format from the file's name or contents; add --format"),

@@ -9,9 +9,9 @@ import functools
 import json
 import sys
 from collections.abc import Collection, Iterator
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
+from replikv.cli.arguments import hiding_passwords, read_address, read_path
 from replikv.cli.comments import attach_comment
 from replikv.cli.escapes import printable
 from replikv.cli.importing.files import FORMATS, ReadOptions, read_file
@@ -61,7 +61,6 @@ def add_import(commands: Commands) -> None:
     parser.add_argument("file", metavar="FILE", help="the file to import, or - for standard input")
     parser.add_argument(
         "--data-dir",
-        type=Path,
         metavar="DIR",
         help="a running peer's data directory (default: REPLIKV_DATA_DIR); with --node-id, a new directory, which must"
         " be missing or empty",
@@ -96,15 +95,18 @@ def add_import(commands: Commands) -> None:
 
 def run_import(parser: argparse.ArgumentParser, options: argparse.Namespace) -> int:
     """Run the import and return the exit code. Raise ReplikvError on failure."""
-    if options.data_dir is None and options.node_id is None:
+    if options.data_dir is not None:
+        options.data_dir = read_path("--data-dir", options.data_dir)
+    elif options.node_id is None:
         options.data_dir = default_data_dir()
     if options.data_dir is None:
         parser.error("the following arguments are required: --data-dir")
     try:
-        if options.node_id is None:
-            _import_running(options)
-        else:
-            _import_new(options)
+        with hiding_passwords():
+            if options.node_id is None:
+                _import_running(options)
+            else:
+                _import_new(options)
         sys.stdout.flush()
     except KeyboardInterrupt:
         return INTERRUPTED
@@ -118,7 +120,8 @@ def _import_new(options: argparse.Namespace) -> None:
     settings = Settings()
     if options.value_bytes_max is not None:
         settings = dataclasses.replace(settings, value_bytes_max=options.value_bytes_max)
-    address, listen = checked_address(options.address), checked_address(options.listen, listening=True) or None
+    address = checked_address(options.address and read_address("--address", options.address))
+    listen = checked_address(options.listen and read_address("--listen", options.listen), listening=True) or None
     with _items(options, settings.key_bytes_max, settings.value_bytes_max) as items:
         if options.dry_run:
             check_new(options.data_dir)
@@ -197,8 +200,10 @@ def _opened(file: str) -> Iterator[BinaryIO]:
         return
     with contextlib.ExitStack() as stack:
         try:
-            opened = stack.enter_context(Path(file).open("rb"))
+            opened = stack.enter_context(read_path("FILE", file).open("rb"))
         except OSError as exc:
+            if "://" in file or "@" in file.partition(":")[2]:  # do not quote an address, which may have a password
+                raise StorageError("FILE must be a file, not a URL; download or export the keys first") from None
             raise StorageError(f"cannot open {file}: {exc.strerror or exc}") from exc
         yield opened
 

@@ -27,8 +27,6 @@ def _entries(text: str) -> Iterator[DocumentEntry]:
             raise EncodingError(f"line {line}: expected NAME=value; check for a missing quote")
         if found.key is None:
             continue
-        if found.value is None:
-            raise EncodingError(
-                f"line {line}: {found.key!r:.100} has no value; write {found.key:.100}= for an empty value"
-            )
+        if found.value is None:  # the line is not quoted, because it may be the rest of a wrapped password
+            raise EncodingError(f"line {line}: expected NAME=value; for an empty value, end the line with =")
         yield DocumentEntry(found.key, found.value, line)

@@ -12,12 +12,13 @@ from pathlib import PurePath
 from typing import BinaryIO, Final
 
 from replikv.cli.importing.document import Document, DocumentItems
+from replikv.cli.importing.exports import RedactingExportReader
 from replikv.cli.importing.json_files import read_json
 from replikv.cli.importing.text import decode
 from replikv.cli.importing.toml_files import read_toml
 from replikv.errors import ConfigurationError, EncodingError
 from replikv.machine.commands import encode_key
-from replikv.machine.jsonlines import FORMAT, ExportReader
+from replikv.machine.jsonlines import FORMAT
 from replikv.offline.restore import MapItems
 
 __all__ = ["FORMATS", "ReadOptions", "read_file"]
@@ -81,7 +82,10 @@ def read_file(file: BinaryIO, name: str, options: ReadOptions) -> tuple[MapItems
         lines: Iterator[bytes] = itertools.chain(io.BytesIO(head + file.readline()), file)
         if options.encoding:
             lines = iter(io.BytesIO(decode(b"".join(lines), options.encoding).encode()))
-        return ExportReader(lines, key_bytes_max=options.key_bytes_max, value_bytes_max=options.value_bytes_max), []
+        reader = RedactingExportReader(
+            lines, key_bytes_max=options.key_bytes_max, value_bytes_max=options.value_bytes_max
+        )
+        return reader, []
     bytes_max = _BYTES_MAX.get(kind, _JSON_BYTES_MAX)
     data = head + file.read(bytes_max + 1 - len(head))
     if len(data) > bytes_max:

@@ -118,7 +118,7 @@ def _pairs(text: str, data: list[Any]) -> Iterator[DocumentEntry]:
 
 def _text(text: str, key: Any, path: Path) -> str:
     if type(key) is not str:
-        raise EncodingError(at_line(_line_of(text, path), f"a key must be a string, not {json.dumps(key):.100}"))
+        raise EncodingError(at_line(_line_of(text, path), "a key must be a string"))
     return key
 
 
@@ -139,7 +139,9 @@ def _value(text: str, encoded: Any, path: Path) -> str | bytes:
     try:
         data = base64.b64decode(encoded or "", validate=True)
     except (TypeError, ValueError) as exc:
-        raise EncodingError(at_line(_line_of(text, path), f"invalid base64: {json.dumps(encoded):.100}")) from exc
+        raise EncodingError(
+            at_line(_line_of(text, path), "invalid base64; if you edited the file, encode your changes")
+        ) from exc
     try:
         return data.decode()
     except UnicodeDecodeError:

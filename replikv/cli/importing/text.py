@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import json
-import re
-from typing import Final
 
 from replikv.errors import ConfigurationError, EncodingError
 
 __all__ = ["decode"]
-
-_WORD: Final = re.compile(rb"[^\s\"'=:,]*\Z")
 
 
 def decode(data: bytes, encoding: str | None = None) -> str:
@@ -34,10 +30,8 @@ def _undecodable(data: bytes, exc: UnicodeDecodeError, *, given: bool) -> str:
     if given or not exc.encoding.startswith("utf-8"):
         return f"byte {exc.start + 1} of the file is not valid {exc.encoding.upper()}; set the encoding with --encoding"
     line = data.count(b"\n", 0, exc.start) + 1
-    begin = _WORD.search(data, 0, exc.start)
-    word = data[begin.start() if begin else exc.start : exc.start + 1] + data[exc.start + 1 :].split(maxsplit=1)[0]
-    seen = word[:40].decode("cp1252", "replace")
+    seen = data[exc.start : exc.start + 1].decode("cp1252", "replace")  # not the whole word, which may be a password
     return (
-        f"line {line}: invalid UTF-8. In the Western European Windows code page, the text reads {seen!r}. If that is"
+        f"line {line}: invalid UTF-8. In the Western European Windows code page, the character is {seen!r}. If that is"
         " correct, add --encoding cp1252; otherwise specify the file's encoding"
     )

@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import re
 import tomllib
-from typing import Final
+from typing import Any, Final
 
 from replikv.cli.importing.document import Document, flattened, unparsable
 from replikv.errors import EncodingError
 
-__all__ = ["read_toml"]
+__all__ = ["parse_toml", "read_toml"]
 
 _LOCATION: Final = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)$")
 
 
 def read_toml(text: str, *, flatten: bool) -> Document:
+    """Read the keys of a TOML file. Raise EncodingError, with the line number, if it is invalid."""
+    return Document(flattened(parse_toml(text), flatten=flatten), lambda path: _line_of(text, path[-1]))
+
+
+def parse_toml(text: str) -> dict[str, Any]:
     """Parse TOML with ``tomllib``. Raise EncodingError, with the line number, if it is invalid."""
     try:
-        data = tomllib.loads(text)
+        return tomllib.loads(text)
     except tomllib.TOMLDecodeError as exc:
         location = _LOCATION.search(str(exc))
         line = int(location[1] or text.count("\n") + 1) if location else None
@@ -26,7 +31,6 @@ def read_toml(text: str, *, flatten: bool) -> Document:
         raise unparsable("TOML", text, None, exc) from exc
     except RecursionError as exc:
         raise EncodingError("the data is nested too deeply") from exc
-    return Document(flattened(data, flatten=flatten), lambda path: _line_of(text, path[-1]))
 
 
 def _line_of(text: str, name: str) -> int | None:

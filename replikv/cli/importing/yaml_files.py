@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -20,6 +21,12 @@ __all__ = ["read_yaml"]
 
 _MAP: Final = "tag:yaml.org,2002:map"
 _MERGE: Final = "tag:yaml.org,2002:merge"
+
+_QUOTED: Final = re.compile(r"""('[^\w\s']'|'<[\w ]+>')|(?<!\w)['"].*""")
+"""A quoted punctuation mark or token name (group 1), or else the rest of an error message that quotes the file.
+
+An unquoted password that starts with ``!``, ``*`` or ``&`` is parsed as a tag, an alias or an anchor.
+"""
 
 _KEYS_MAX: Final = 10_000
 """The base limit on the number of keys. The actual limit is this number plus the file's length in characters.
@@ -64,19 +71,26 @@ def _entries(text: str, flatten: bool) -> Iterator[DocumentEntry]:
                 pending.pop()
     except MarkedYAMLError as exc:
         mark = exc.problem_mark or exc.context_mark
-        reason = ", ".join(part for part in (exc.context, exc.problem) if part)
+        reason = ", ".join(_unquoted(part) for part in (exc.context, exc.problem) if part)
+        if re.search(r"\b(tag|alias|anchor)\b", reason):
+            reason += "; put quotes around a value that starts with !, * or &"
         if mark and text.split("\n", mark.line + 1)[mark.line][mark.column : mark.column + 1] == "\t":
             reason = "tabs are not allowed for indentation; use spaces"
-        raise unparsable("YAML", text, mark.line + 1 if mark else None, reason) from exc
+        raise unparsable("YAML", text, mark.line + 1 if mark else None, reason) from None
     except ReaderError as exc:
         line = text.count("\n", 0, text.find(chr(exc.character))) + 1
         raise unparsable("YAML", text, line, f"the character {chr(exc.character)!r} is not allowed") from exc
     except RecursionError as exc:
         raise EncodingError("the data is nested too deeply") from exc
-    except ValueError as exc:
-        if isinstance(exc, EncodingError):
-            raise
-        raise unparsable("YAML", text, line, f"{exc}: put quotes around the value to store it as text") from exc
+    except EncodingError:
+        raise
+    except (ValueError, LookupError, AttributeError) as exc:  # PyYAML's constructors do not validate tagged values
+        reason = _unquoted(str(exc)).rstrip(":") if isinstance(exc, ValueError) else "the value does not match its tag"
+        raise unparsable("YAML", text, line, f"{reason}: put quotes around the value to store it as text") from None
+
+
+def _unquoted(message: str) -> str:
+    return _QUOTED.sub(r"\1", message).strip()
 
 
 def _pairs(loader: Any, node: Node) -> Iterator[tuple[Node, Node]]:

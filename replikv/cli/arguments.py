@@ -1,0 +1,99 @@
+"""Paths, lists and addresses in the arguments of ``replikv run`` and ``replikv import``.
+
+They are read like the ``REPLIKV_`` environment variables, because neither a config file nor ``--option=value`` passes
+through the shell's expansions. Errors never repeat a password.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import sys
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Final
+
+from replikv.control.project import parse_data_dir
+from replikv.errors import ConfigurationError, ReplikvError, cli_message
+from replikv.store.bound.secrets import without_passwords
+
+__all__ = ["hiding_passwords", "read_address", "read_path", "split_pairs", "split_prefixes", "split_words"]
+
+_QUOTABLE_ADDRESS: Final = re.compile(r"(?:[\w.:%\[\]-]*:)?\d+")
+"""Text that ends with a port, and so is safe for later errors to quote. Anything else may be a URL or a password."""
+
+
+@contextlib.contextmanager
+def hiding_passwords() -> Iterator[None]:
+    """Mask the password of each URL in the message of a ReplikvError that the ``with`` block raises."""
+    try:
+        yield
+    except ReplikvError as exc:
+        if (masked := without_passwords(cli_message(exc))) != cli_message(exc):
+            raise ReplikvError(masked) from None
+        raise
+
+
+def read_address(what: str, text: str) -> str:
+    """Return the stripped address, or raise ConfigurationError without quoting it if it is not ``host:port``."""
+    if not _QUOTABLE_ADDRESS.fullmatch(text.strip()):
+        raise ConfigurationError(
+            f"{what} must be host:port, such as 10.0.0.1:7001, without a scheme, a user name or a password"
+        )
+    return text.strip()
+
+
+def read_path(option: str, text: str) -> Path:
+    """Expand a leading ``~`` in a path. Raise ConfigurationError if the path is empty or still has its quotes.
+
+    Earlier releases took such a path literally, and may have stored data there. A literal path that holds anything
+    therefore takes precedence, so that an upgrade cannot replace a cluster with an empty one.
+    """
+    literal = Path(text)
+    if text.startswith(("~", "'", '"')) and _holds_data(literal):
+        print(
+            f"replikv: {option} uses {literal.absolute()}, because a path literally named {text!r} exists; write"
+            f" {'./' + text!r} to keep it there, or move it",
+            file=sys.stderr,
+        )
+        return literal
+    if not text:
+        raise ConfigurationError(f"{option} is empty; use . for the current directory")
+    try:
+        path = parse_data_dir(text)
+    except ConfigurationError as exc:
+        raise ConfigurationError(f"{option}: {exc}") from None
+    if text.startswith("~") and path == literal:
+        raise ConfigurationError(f"{option}: cannot find the home directory for {text!r}; use an absolute path")
+    return path
+
+
+def _holds_data(path: Path) -> bool:
+    try:
+        return bool(os.listdir(path))
+    except OSError:
+        return os.path.exists(path)  # a file, or a directory that cannot be listed
+
+
+def split_words(args: Iterable[str]) -> list[str]:
+    """Split each argument at commas and whitespace."""
+    return [word for arg in args for word in arg.replace(",", " ").split()]
+
+
+def split_prefixes(args: Iterable[str]) -> list[str]:
+    """Split each argument at commas, and at whitespace after a slash. An empty argument is the prefix of all keys."""
+    prefixes = []
+    for arg in args:
+        prefixes += [prefix for prefix in re.split(r"\s*,\s*|(?<=/)\s+", arg) if prefix or not arg]
+    return prefixes
+
+
+def split_pairs(args: Iterable[str]) -> list[tuple[str, str]]:
+    """Split arguments such as ``"a=1, b=2"`` into names and values. A separator only counts if ``name=`` follows."""
+    pairs = []
+    for arg in args:
+        for item in re.split(r"(?<![=\s,])[\s,]+(?=\w+\s*=)", arg):
+            name, _, value = item.partition("=")
+            pairs.append((name.strip(), value.lstrip() if name[-1:].isspace() else value))
+    return pairs
