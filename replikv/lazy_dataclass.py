@@ -4,8 +4,7 @@ The standard decorator compiles up to six methods per class, which takes almost 
 eighty dataclasses. This one generates ``__init__`` when it is first needed, and uses ordinary functions for the rest.
 
 The result is a regular dataclass: the standard decorator still collects the fields and adds the slots, so ``fields``,
-``replace`` and pattern matching work as usual. For ``InitVar``, ordering, or a subclass of a frozen dataclass, use the
-standard decorator.
+``replace`` and pattern matching work as usual. For ``InitVar`` or ordering, use the standard decorator.
 """
 
 from __future__ import annotations
@@ -30,7 +29,10 @@ def dataclass(
 
     def decorate(declared: type[T]) -> type[T]:
         declared.__doc__ = declared.__doc__ or declared.__name__  # the default is the signature, which is slow to get
-        cls: Any = dataclasses.dataclass(declared, init=False, repr=False, eq=False, kw_only=kw_only, slots=slots)
+        # The standard decorator insists on freezing the subclass of a frozen dataclass itself.
+        freezes = frozen and dataclasses.is_dataclass(declared)
+        standard = dataclasses.dataclass(init=False, repr=False, eq=False, frozen=freezes, kw_only=kw_only, slots=slots)
+        cls: Any = standard(declared)
         options = cls.__dataclass_params__
         options.init, options.repr, options.eq, options.frozen = init, True, eq, frozen
         methods: dict[str, object] = {"__repr__": _repr}

@@ -22,7 +22,7 @@ from replikv.errors import ConfigurationError, OutcomeUnknownError, UnavailableE
 from replikv.process.loop_thread import asyncio_task
 
 if TYPE_CHECKING:
-    from replikv import etcd  # requires an optional dependency
+    from replikv import etcd, recipes  # noqa: F401  # named in the quoted base classes below
 
 __all__ = [
     "ContextManagerRecipe",

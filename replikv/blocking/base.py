@@ -19,7 +19,7 @@ from replikv.bridge.wrappers import BaseWrapper
 from replikv.errors import ConfigurationError, ReplikvError
 
 if TYPE_CHECKING:
-    from replikv import etcd  # requires an optional dependency
+    from replikv import etcd, recipes  # noqa: F401  # named in the quoted base classes below
 
 __all__ = [
     "ContextManagerRecipe",

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextvars
-import dataclasses
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
 from typing import Final
 
+from replikv.lazy_dataclass import dataclass
 from replikv.machine.base import StateMachine
 from replikv.machine.replica import Replica
 from replikv.peer.driver import DriverFactories
@@ -23,7 +23,7 @@ from replikv.storage.lease_notes import LeaseNotes
 __all__ = ["SYSTEM", "System"]
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class System(DriverFactories):
     """Factories for the components of a peer. Each takes the same arguments as its default."""
 

@@ -148,7 +148,7 @@ class LeaseNotes:
 def _fingerprint(lock: Path, incarnation: str) -> bytes:
     """Return a hash that changes if the lock file is replaced, the host reboots, or the directory is reinitialized."""
     try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text("ascii")
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text("utf-8")
     except OSError:
         boot = platform.node()  # no boot id, but the host name still reveals a directory copied to another host
     status = lock.stat()

@@ -70,6 +70,16 @@ def test_a_lazy_dataclass_behaves_like_a_standard_one(values: tuple[bool, ...]) 
     assert behavior(define(dataclass(**options))) == behavior(define(dataclasses.dataclass(**options)))
 
 
+def test_a_frozen_lazy_dataclass_can_be_extended() -> None:
+    """The subclass has the fields of both classes."""
+    namespace = {"__annotations__": {"extra": "int"}, "extra": 0}
+    decorator = dataclass(frozen=True, slots=True)
+    extended: Any = decorator(type("Extended", (define(decorator),), namespace))
+    assert repr(copy.copy(extended("a", extra=1))) == "Extended(name='a', size=1, tags=[], cached=7, extra=1)"
+    with pytest.raises(dataclasses.FrozenInstanceError):
+        extended("a").extra = 1
+
+
 def test_an_application_can_subclass_a_frozen_class_before_its_first_use() -> None:
     """The subclass may be a plain class or a standard dataclass."""
     base = define(dataclass(frozen=True, slots=True))

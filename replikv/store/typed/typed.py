@@ -9,6 +9,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 
 from replikv.errors import ConfigurationError, EncodingError, SchemaError
+from replikv.lazy_dataclass import dataclass
 from replikv.store.arguments import RAISE
 from replikv.store.change import Change, Kind
 from replikv.store.entry import ABSENT, Absent, Entry
@@ -33,14 +34,14 @@ _MISSING: Final = object()
 """Sentinel default for untyped reads, used to detect a missing key."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class TypedEntry(Entry, Generic[T]):
     """An :class:`Entry` whose value is an instance of the typed store's class."""
 
     value: T
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class TypedChange(Change, Generic[T]):
     """A :class:`Change` whose values are instances of the typed store's class.
 

@@ -1,0 +1,95 @@
+"""A process imports only the features that it uses, and never in the peer's thread."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from replikv import recipes
+
+OPTIONAL = {
+    "replikv.aio.recipes.queue",
+    "replikv.recipes.barrier",
+    "replikv.recipes.election",
+    "replikv.recipes.jobs",
+    "replikv.recipes.lock",
+    "replikv.recipes.queue",
+    "replikv.recipes.registry",
+    "replikv.store.bound.binding",
+    "replikv.store.bound.libraries",
+    "replikv.store.bound.templates",
+    "replikv.store.typed.schema",
+    "replikv.store.typed.shapes",
+}
+"""Modules that a peer does not need until the application uses their feature."""
+
+UNUSED = {"replikv.blocking", "replikv.cli", "replikv.etcd", "replikv.offline", "replikv.testing", "zoneinfo"}
+
+PROGRAM = """
+import asyncio, dataclasses, json, sys, threading
+
+class Spy:
+    def find_spec(self, name, *_):
+        if threading.current_thread() is not threading.main_thread():
+            report["in other threads"].append(name)
+
+report = {"in other threads": []}
+sys.meta_path.insert(0, Spy())
+import replikv.aio, replikv.aio.recipes
+report["imported"] = list(sys.modules)
+
+@dataclasses.dataclass
+class Shop:
+    discount: int = 0
+
+async def main():
+    async with replikv.aio.Cluster("a", data_dir="data") as cluster:
+        await cluster.store.put("key", 1)
+        await cluster.store.get("key")
+        report["running"] = list(sys.modules)
+
+        from replikv.aio.recipes import Barrier, Election, Queue, Schedule, ServiceRegistry
+        shop = cluster.bind("shop/", Shop())
+        await cluster.store.put("shop/discount", 5)
+        await cluster.store.typed("shops/", Shop).put("first", shop)
+        async with cluster.lock("lock"):
+            await Queue(cluster.store, "queue").put(1)
+        has_run = asyncio.Event()
+
+        @Schedule(cluster).every(hours=1)
+        async def job():
+            has_run.set()
+
+        await has_run.wait()
+    report["used"] = list(sys.modules)
+
+asyncio.run(main())
+with open("report.json", "w") as file:
+    json.dump(report, file)
+"""
+
+
+@pytest.mark.slow
+def test_optional_features_are_imported_by_the_caller_that_first_uses_them(tmp_path: Path) -> None:
+    """An import in the peer's thread would stall the peer, and could deadlock with an import in the application."""
+    subprocess.run([sys.executable, "-c", PROGRAM], cwd=tmp_path, check=True, timeout=60)
+    report = json.loads((tmp_path / "report.json").read_text("utf-8"))
+    assert (OPTIONAL | UNUSED) & {*report["imported"], *report["running"]} == set()
+    assert (OPTIONAL | UNUSED) & {*report["used"]} == OPTIONAL
+    assert report["in other threads"] == []
+
+
+@pytest.mark.parametrize("name", ["replikv.recipes", "replikv.aio.recipes", "replikv.blocking.recipes"])
+def test_lazily_imported_recipes_look_like_ordinary_attributes(name: str) -> None:
+    """They are listed by ``dir`` and ``__all__``, and a misspelled name raises the usual error."""
+    package = importlib.import_module(name)
+    assert package.__all__ == recipes.__all__
+    assert set(package.__all__) <= set(dir(package))
+    assert [getattr(package, each).__name__ for each in package.__all__] == package.__all__
+    with pytest.raises(AttributeError, match=f"module '{name}' has no attribute 'Lok'"):
+        package.Lok  # noqa: B018
