@@ -74,6 +74,10 @@ time."""
 TRIMMED_PER_TICK = 500
 """How many compacted history records are freed per tick, which takes about 1 ms. Each command also frees a few."""
 
+# In Python 3.11, looking up an enum member costs as much as a call.
+_LEADER = Role.LEADER
+_MEMBERSHIP = EntryKind.MEMBERSHIP
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DriverFactories:
@@ -385,7 +389,7 @@ class Driver:
             self._ticks_due = 0
             self._tick()
         self._check_leader()
-        if raft.role is Role.LEADER and not self.quiescence.skips_sweep:
+        if raft.role is _LEADER and not self.quiescence.skips_sweep:
             self.settings_keeper.propose_due(self.ticks)
         self._proposer.flush()
         if (commit_unsent and not on_arrival) or self._commit_awaited():
@@ -663,7 +667,7 @@ class Driver:
 
     def _record_bindings(self, entries: Sequence[Entry]) -> None:
         for entry in entries:
-            if entry.kind == EntryKind.MEMBERSHIP:
+            if entry.kind == _MEMBERSHIP:
                 self.admission.record_entry(entry)
 
     def _set_membership(self, membership: Membership) -> None:

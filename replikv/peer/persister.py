@@ -109,8 +109,14 @@ class Persister:
 
     def _begin(self) -> bool:
         """Try to submit all waiting writes to io_uring, and return whether that worked."""
-        writes = [item for item in self._waiting if isinstance(item, Write)]
-        if len(writes) < len(self._waiting) or not self._storage.begin([write for write in writes if write.must_sync]):
+        writes, synced = [], []
+        for item in self._waiting:
+            if not isinstance(item, Write):
+                return False
+            writes.append(item)
+            if item.must_sync:
+                synced.append(item)
+        if not self._storage.begin(synced):
             return False
         self._in_ring, self._began_at = writes, time.perf_counter()
         self._waiting.clear()

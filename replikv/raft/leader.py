@@ -158,14 +158,14 @@ def _handle_acknowledgement(raft: Raft, progress: Progress, message: AppendEntri
     probe_matched = progress.match == message.index and progress.state is ProgressState.PROBE
     if not progress.maybe_update(message.index) and not probe_matched:
         return
-    if progress.state is ProgressState.PROBE:
+    if progress.state is ProgressState.REPLICATE:
+        progress.inflights.free_le(message.index)
+    elif progress.state is ProgressState.PROBE:
         progress.become_replicate()
     elif progress.state is ProgressState.SNAPSHOT and progress.match + 1 >= raft.log.first_index():
         # The follower has caught up to the start of the leader's log, through either the snapshot or entries.
         progress.become_probe()
         progress.become_replicate()
-    elif progress.state is ProgressState.REPLICATE:
-        progress.inflights.free_le(message.index)
     # The slowest follower usually acknowledges entries that are already committed. That cannot advance the commit
     # index, so skip the quorum calculation.
     committed = message.index > raft.log.committed and replication.maybe_commit(raft)

@@ -108,8 +108,8 @@ def maybe_leave_joint(raft: Raft) -> None:
     configuration may have lost leadership, or a transfer may have blocked an earlier proposal (etcd#12136).
     """
     if (
-        raft.role is Role.LEADER
-        and raft.tracker.membership.auto_leave
+        raft.tracker.membership.auto_leave
+        and raft.role is Role.LEADER
         and raft.pending_membership_index <= raft.log.applied
         and raft.transferee == NO_NODE
     ):

@@ -79,12 +79,13 @@ def encode_frame(fragments: Iterable[bytes], sequence: int, previous: int) -> tu
     checksum = zlib.crc32(payload, zlib.crc32(fixed))
     header = fixed + _CHECKSUM.pack(checksum)
     frame = bytearray().join((header, _CHECKSUM.pack(zlib.crc32(header)), payload))
-    displaced = frame[SECTOR_BYTES::SECTOR_BYTES]
-    frame[SECTOR_BYTES::SECTOR_BYTES] = _CONTINUED * len(displaced)
-    room = -len(frame) % SECTOR_BYTES
-    frame += displaced[:room]
-    for start in range(room, len(displaced), _PAYLOAD_PER_SECTOR):
-        frame += _CONTINUED + displaced[start : start + _PAYLOAD_PER_SECTOR]
+    if len(frame) > SECTOR_BYTES:
+        displaced = frame[SECTOR_BYTES::SECTOR_BYTES]
+        frame[SECTOR_BYTES::SECTOR_BYTES] = _CONTINUED * len(displaced)
+        room = -len(frame) % SECTOR_BYTES
+        frame += displaced[:room]
+        for start in range(room, len(displaced), _PAYLOAD_PER_SECTOR):
+            frame += _CONTINUED + displaced[start : start + _PAYLOAD_PER_SECTOR]
     frame += bytes(-len(frame) % SECTOR_BYTES)
     return frame, checksum
 
