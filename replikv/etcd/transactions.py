@@ -307,9 +307,13 @@ class _Lowering:
         async def respond(_: Iterator[Any], view: TxnView, response: rpc.ResponseOp) -> None:
             source, found = past or view, response.response_range
             found.header.revision = view.revision
-            async with backend.time_slice:
-                count = sum(map(source.count, backend.visible_ranges(keys)))
             records = self._metered(request, read_records(backend, keys, request, source.scan))
+            if keys.is_single:
+                single = list(records)
+                count, records = len(single), iter(single)
+            else:
+                async with backend.time_slice:
+                    count = sum(map(source.count, backend.visible_ranges(keys)))
             for number, part in enumerate(await encode_range(backend, request, count, records)):
                 if number > 1:  # the first two parts are the count and a single slice of keys
                     await trio.lowlevel.checkpoint()

@@ -50,7 +50,7 @@ class TxnView:
     def count(self, keys: KeyRange) -> int:
         """Return the number of keys in the range, by scanning it or the later changes, whichever are fewer."""
         keyspace, wanted = self._keyspace, self._absolute(keys)
-        if keys.is_single or keyspace.count_retained(wanted) <= keyspace.revision - self._base.revision:
+        if keyspace.count_retained(wanted) <= keyspace.revision - self._base.revision:
             return sum(1 for _ in self.scan(keys))
         count = keyspace.count(wanted)
         for _, changes in keyspace.changes_pinned(self._base, keyspace.revision):

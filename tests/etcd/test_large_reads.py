@@ -157,3 +157,38 @@ async def test_only_a_full_map_is_reported_as_out_of_space(limit):
             with pytest.raises(GrpcError, match=text) as raised:
                 await client.call(method, request)
             assert status == raised.value.status
+
+
+@pytest.mark.parametrize(("writes", "compacts"), [(True, False), (True, True), (False, True)])
+async def test_a_replica_that_skips_the_transaction_by_installing_a_snapshot(writes, compacts, autojump_clock):
+    """It reads from the snapshot's history. If that is compacted, it repeats a read, and says that a write happened."""
+    put = [{"request_put": {"key": b"b"}}] * writes
+
+    async def call(client):
+        if writes and compacts:
+            with pytest.raises(GrpcError, match="was applied at revision 3, but that revision was compacted"):
+                await client.txn([], [READ, *put])
+        else:
+            done = await client.txn([], [READ, *put])
+            assert [b"later" if compacts else b"first"] == values_of(done.responses[0].response_range.kvs)
+
+    async with running(snapshot_log_entries=5, trailing_entries=1) as peers:
+        leader = await peers.leader()
+        follower = peers.without(leader)[0]
+        await leader.store.put("a/0", "first")
+        await follower.store.txn([], [])  # opens the follower's session
+        async with connected(follower) as client, trio.open_nursery() as nursery:
+            replaced = client.backend.peer.replica.keyspace
+            peers.network.cut(leader.status().node_id, follower.status().node_id)
+            await leader.store.put("missed", "")
+            nursery.start_soon(call, client)
+            await trio.sleep(0.05)
+            for _ in range(20):
+                revision = await leader.store.put("a/0", "later")
+                if compacts:
+                    await leader.store.compact(revision)
+            await trio.sleep(0.05)
+            peers.network.heal()
+            while nursery.child_tasks:  # noqa: ASYNC110  # the connection must outlive the call
+                await trio.sleep(0.1)
+            assert replaced is not client.backend.peer.replica.keyspace
