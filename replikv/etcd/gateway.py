@@ -28,6 +28,7 @@ from replikv.etcd.grpc import Method, serve_grpc
 from replikv.etcd.json_api import JsonApi
 from replikv.etcd.kv import KVService
 from replikv.etcd.leases import LeaseService
+from replikv.etcd.limits import Limits
 from replikv.etcd.time_slices import TimeSlice
 from replikv.etcd.urls import publish_url
 from replikv.etcd.users import Users, parse_users
@@ -35,7 +36,7 @@ from replikv.etcd.watches import WatchService
 from replikv.machine.reserved_keys import HISTORY_PREFIX
 from replikv.process.logs import get_logger
 
-__all__ = ["EtcdGateway", "services_of"]
+__all__ = ["EtcdGateway", "limits_of", "services_of"]
 
 PORT_MAX: Final = 65535
 
@@ -181,7 +182,7 @@ class EtcdGateway:
                     services,
                     listeners,
                     tls=self._tls,
-                    time_slice=TimeSlice(backend.count_work),
+                    limits=limits_of(backend),
                     fallback=json_api.serve,
                 )
             )
@@ -249,6 +250,11 @@ async def _delete_stale_texts(backend: Backend) -> None:
         await trio.sleep(STALE_TEXTS_INTERVAL_S)
         with contextlib.suppress(ReplikvError):
             await backend.values.delete_stale_texts()
+
+
+def limits_of(backend: Backend) -> Limits:
+    """Return the limits that all of a gateway's connections share."""
+    return Limits(TimeSlice(backend.count_work), backend.users.has_token if backend.users.enabled else None)
 
 
 def services_of(backend: Backend) -> dict[str, Mapping[str, Method]]:

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import math
 import ssl
+import traceback
 import urllib.parse
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
@@ -23,10 +24,10 @@ from typing import Any, Final, Protocol, Self, TypeAlias, TypeVar
 
 import trio
 
-from replikv.etcd.http1 import Exchange
+from replikv.etcd.exchange import Exchange
 from replikv.etcd.http2 import Http2Server, Http2Stream
+from replikv.etcd.limits import Account, Limits, NoRoomError
 from replikv.etcd.messages import DecodeError, Message
-from replikv.etcd.time_slices import TimeSlice
 from replikv.process.logs import get_logger
 
 __all__ = [
@@ -38,6 +39,7 @@ __all__ = [
     "Send",
     "Status",
     "bidirectional",
+    "request_timed_out",
     "run_call",
     "serve_grpc",
     "server_streaming",
@@ -52,6 +54,9 @@ PREFIX_BYTES: Final = 5
 
 INLINE_DECODE_BYTES: Final = 16 * 1024
 """Requests up to this size are decoded inline, which takes at most half a millisecond."""
+
+ERROR_CHARACTERS_MAX: Final = 1024
+"""The length at which error messages are truncated. Some quote the request, and trailers bypass flow control."""
 
 TIMEOUT_UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 
@@ -87,6 +92,11 @@ class GrpcError(Exception):
         self.message = message
 
 
+def request_timed_out() -> GrpcError:
+    """Return the error for a request message that did not arrive in time."""
+    return GrpcError(Status.DEADLINE_EXCEEDED, "replikv: timed out waiting for the rest of the request")
+
+
 @dataclass(slots=True, frozen=True)
 class Context:
     """Information about a call that is passed to the handler along with the request."""
@@ -97,6 +107,8 @@ class Context:
     """The deadline on trio's clock, or infinity if the client did not set one."""
     peer: str
     """The client's address as ``host:port``, or an empty string if it is unknown."""
+    account: Account
+    """The account for any memory that the handler keeps on the client's behalf."""
 
 
 Request = TypeVar("Request", bound=Message)
@@ -183,7 +195,7 @@ async def serve_grpc(
     listeners: list[Any],
     *,
     tls: ssl.SSLContext | None = None,
-    time_slice: TimeSlice | None = None,
+    limits: Limits | None = None,
     fallback: Callable[[Exchange], Awaitable[None]] | None = None,
     task_status: trio.TaskStatus[Any] = trio.TASK_STATUS_IGNORED,
 ) -> None:
@@ -195,7 +207,7 @@ async def serve_grpc(
     """
     if tls is not None:
         tls.set_alpn_protocols(["h2", "http/1.1"])
-    await Http2Server(_Dispatcher(services, fallback).serve, http1=fallback, tls=tls, time_slice=time_slice).serve(
+    await Http2Server(_Dispatcher(services, fallback).serve, http1=fallback, tls=tls, limits=limits).serve(
         listeners, task_status=task_status
     )
 
@@ -217,7 +229,7 @@ class _Dispatcher:
         call = _GrpcCall(stream)
         try:
             method = self._find(stream.headers)
-            await run_call(method, _GrpcRequests(stream, method.request), call.send, stream.headers, stream.peer)
+            await run_call(method, _GrpcRequests(stream, method), call.send, stream.headers, stream.account)
         except trio.Cancelled:
             call.end(Status.UNAVAILABLE, "the server is stopping")
             raise
@@ -236,10 +248,10 @@ class _Dispatcher:
 
 
 async def run_call(
-    method: Method, requests: AsyncIterator[Any], send: Send[Any], metadata: Mapping[str, str], peer: str
+    method: Method, requests: AsyncIterator[Any], send: Send[Any], metadata: Mapping[str, str], account: Account
 ) -> None:
     """Run the handler, enforcing the call's deadline. All failures are raised as GrpcError."""
-    context = Context(metadata, _deadline(metadata.get("grpc-timeout")), peer)
+    context = Context(metadata, _deadline(metadata.get("grpc-timeout")), account.client.address, account)
     try:
         if context.deadline == math.inf:
             return await method.handler(requests, send, context)
@@ -250,17 +262,33 @@ async def run_call(
         if error is None:
             get_logger("etcd").exception("a call failed", exc_info=exc, method=metadata.get(":path"))
             error = GrpcError(Status.INTERNAL, f"internal error: {type(exc).__name__}")
-        raise error from None
-    raise GrpcError(Status.DEADLINE_EXCEEDED, "context deadline exceeded")
+        status, message = error.status, error.message
+        del error
+        _clear_frames(exc)
+    else:
+        status, message = Status.DEADLINE_EXCEEDED, "context deadline exceeded"
+    raise GrpcError(status, message)
+
+
+def _clear_frames(exc: BaseException) -> None:
+    """Free the locals of a failed handler, which include its request and response.
+
+    A traceback is often part of a reference cycle, which would keep them until the next full garbage collection.
+    """
+    traceback.clear_frames(exc.__traceback__)
+    for inner in exc.exceptions if isinstance(exc, BaseExceptionGroup) else ():
+        _clear_frames(inner)
 
 
 def _grpc_error(exc: Exception) -> GrpcError | None:
     """Return the GrpcError that a handler raised, unwrapping any exception groups around it.
 
-    Return None if the handler raised anything other than a single GrpcError.
+    Return None if the handler raised anything other than a single GrpcError or NoRoomError.
     """
     while isinstance(exc, ExceptionGroup) and len(exc.exceptions) == 1:
         exc = exc.exceptions[0]
+    if isinstance(exc, NoRoomError):
+        return GrpcError(Status.RESOURCE_EXHAUSTED, str(exc))
     return exc if isinstance(exc, GrpcError) else None
 
 
@@ -286,20 +314,27 @@ class _GrpcCall:
     async def send(self, *responses: Message | EncodedChunks) -> None:
         """Implement :class:`Send`."""
         data: list[bytes] = []
+        held = 0
         for response in responses:
             chunks = response if isinstance(response, list) else [response.SerializeToString()]
-            data.append(sum(map(len, chunks)).to_bytes(PREFIX_BYTES))  # the first byte is 0: not compressed
+            size = sum(map(len, chunks))
+            held += size if chunks is response else 2 * size  # the caller still has the message
+            data.append(size.to_bytes(PREFIX_BYTES))  # the first byte is 0: not compressed
             data += chunks
-        if not self._has_headers:
-            self._has_headers = True
-            self._stream.send_headers(self.HEADERS)
-        await self._stream.send(*data)
+        self._stream.account.hold_response(held)
+        try:
+            if not self._has_headers:
+                self._has_headers = True
+                self._stream.send_headers(self.HEADERS)
+            await self._stream.send(*data)
+        finally:
+            self._stream.account.release(held)
 
     def end(self, status: Status, message: str = "") -> None:
         """Finish the call by sending its status in the trailers."""
         trailers = [] if self._has_headers else list(self.HEADERS)
         trailers.append(("grpc-status", str(int(status))))
-        if message:
+        if message := message[:ERROR_CHARACTERS_MAX]:
             trailers.append(("grpc-message", urllib.parse.quote(message, safe=" !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~")))
         self._stream.send_headers(trailers, end=True)
 
@@ -307,19 +342,37 @@ class _GrpcCall:
 class _GrpcRequests:
     """An async iterator over the request messages of a call."""
 
-    def __init__(self, stream: Http2Stream, kind: type[Message]) -> None:
+    def __init__(self, stream: Http2Stream, method: Method) -> None:
         self._stream = stream
-        self._kind = kind
-        self._has_begun = False
+        self._kind = method.request
+        self._may_pause = method.streams_requests
+        self._held_bytes = 0
+        """The size of the previous message, which the handler keeps until the next one replaces it."""
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Any:
-        if self._has_begun:
+        account = self._stream.account
+        if self._held_bytes:
             await trio.lowlevel.checkpoint()  # yield to other tasks, since many messages may already be buffered
-        self._has_begun = True
-        prefix = await self._stream.receive_exactly(PREFIX_BYTES)
+        if self._may_pause:
+            await self._stream.wait_readable()
+        try:
+            data = await self._receive(account.begin_request())
+        except trio.TooSlowError:
+            raise request_timed_out() from None
+        finally:
+            account.end_request()
+        account.release(self._held_bytes)
+        self._held_bytes = PREFIX_BYTES + len(data)
+        if len(data) <= INLINE_DECODE_BYTES:
+            return self._decode(data)
+        async with account.client.time_slice:
+            return self._decode(data)
+
+    async def _receive(self, deadline: float) -> bytes:
+        prefix = await self._stream.receive_exactly(PREFIX_BYTES, deadline)
         if not prefix:
             raise StopAsyncIteration
         is_compressed, size = prefix[0], int.from_bytes(prefix[1:])
@@ -329,13 +382,10 @@ class _GrpcRequests:
             raise GrpcError(
                 Status.RESOURCE_EXHAUSTED, f"received message larger than max ({size} vs. {MESSAGE_BYTES_MAX})"
             )
-        data = await self._stream.receive_exactly(size)
+        data = await self._stream.receive_exactly(size, deadline)
         if len(prefix) < PREFIX_BYTES or len(data) < size:
             raise GrpcError(Status.INTERNAL, "the message is truncated")
-        if size <= INLINE_DECODE_BYTES:
-            return self._decode(data)
-        async with self._stream.limits.time_slice:
-            return self._decode(data)
+        return data
 
     def _decode(self, data: bytes) -> Message:
         try:

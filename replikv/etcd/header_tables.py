@@ -16,6 +16,9 @@ __all__ = ["Decoder", "Encoder"]
 BLOCKS_MAX: Final = 16
 """The maximum number of cached header blocks. A client typically calls only a few methods."""
 
+HEADERS_MAX: Final = 32
+"""The maximum number of headers in a cached request, which keeps the cache small."""
+
 
 class Encoder(hpack.Encoder):
     """An HPACK encoder that caches the encoding of repeated headers."""
@@ -50,7 +53,7 @@ class Decoder(hpack.Decoder):
         headers = self._headers.get(block)
         if headers is None:
             headers = list(super().decode(data, raw))
-            if len(data) == len(headers) and len(self._headers) < BLOCKS_MAX:
+            if len(data) == len(headers) <= HEADERS_MAX and len(self._headers) < BLOCKS_MAX:
                 self._headers[block] = headers
             else:
                 self._headers.clear()

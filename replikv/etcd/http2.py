@@ -7,6 +7,7 @@ clients or the cluster:
   between slices.
 - When a client stops reading, the server stops both sending to it and reading from it.
 - Each client has a budget for overhead frames that do not advance any call, such as pings and resets.
+- Connections, memory and deadlines are subject to the limits in ``limits.py``.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ from typing import Any, Final
 
 import trio
 
-from replikv.etcd.http1 import Exchange, serve_http1
-from replikv.etcd.time_slices import TimeSlice
-from replikv.process.logs import get_logger
+from replikv.etcd.exchange import ChunkReader, Exchange
+from replikv.etcd.http1 import serve_http1
+from replikv.etcd.limits import READ_BYTES_MIN, READ_TIMEOUT_S, Account, Client, Limits, NoRoomError
 from replikv.transport.sending import NoSigpipeStream
 
 try:
@@ -38,12 +39,14 @@ except ImportError as exc:
 
 __all__ = ["Http2Server", "Http2Stream"]
 
-CONNECTIONS_MAX: Final = 256
 STREAMS_MAX: Final = 1000
 """The maximum number of streams per connection. A client needs one for each lock it waits for, plus one to unlock."""
 
-STREAMS_PER_COUNT: Final = 100
-"""The number of new streams between exact counts of the open streams. Between counts, an estimate is used."""
+CLOSED_STREAMS_MAX: Final = 64
+"""The number of closed streams whose IDs h2 remembers. Its default of 65,536 takes megabytes per connection."""
+
+UNSWEPT_STREAMS_MAX: Final = 8
+"""The number of closed streams whose full state h2 may keep, in addition to one for each open stream."""
 
 HEADERS_BYTES_MAX: Final = 16 * 1024
 """The size limit for a request's headers, compressed or not. gRPC libraries accept between 8 KiB and 16 KiB."""
@@ -55,12 +58,7 @@ STREAM_WINDOW_BYTES: Final = 256 * 1024
 CONNECTION_WINDOW_BYTES: Final = 1024 * 1024
 """The flow-control windows, which limit how much a client may send before the server has processed any of it."""
 
-BUFFERED_BYTES_MAX: Final = 256 * 1024 * 1024
-"""The limit on buffered requests and responses across all connections. Above it, large messages are rejected."""
-
-LARGE_BYTES: Final = 256 * 1024
-
-RECEIVE_BYTES_MAX: Final = 64 * 1024
+RECEIVE_BYTES_MAX: Final = 16 * 1024
 
 OUTBOX_BYTES_MAX: Final = 128 * 1024
 """When a connection has this many unsent bytes, its streams must wait before sending more data."""
@@ -89,9 +87,6 @@ and window updates.
 
 BUDGET_PER_SENT: Final = 4
 
-HANDSHAKE_TIMEOUT_S: Final = 10.0
-"""The timeout for the TLS handshake, and separately for receiving the client's first frames after it."""
-
 PING_AFTER_S: Final = 60.0
 """How long a connection may be idle before the server pings the client."""
 
@@ -100,6 +95,9 @@ PING_TIMEOUT_S: Final = 20.0
 
 GOAWAY_TIMEOUT_S: Final = 0.5
 """The timeout for notifying a client that the server is shutting down."""
+
+DISPLACED_TIMEOUT_S: Final = 0.02
+"""The same timeout for a connection that is closed to make room. It is short so that such sockets do not pile up."""
 
 TLS_HANDSHAKE: Final = b"\x16\x03"
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -121,22 +119,13 @@ class Http2Server:
         *,
         http1: Callable[[Exchange], Awaitable[None]] | None = None,
         tls: ssl.SSLContext | None = None,
-        time_slice: TimeSlice | None = None,
+        limits: Limits | None = None,
     ) -> None:
         """Create a server. ``http1`` handles requests from HTTP/1.1 clients."""
-        self.handle = handle
+        self._handle = handle
         self._http1 = http1
-        self.time_slice = time_slice or TimeSlice()
-        """The lock held during each time slice of work."""
-        self.buffered_bytes = 0
-        """The total number of request and response bytes that handlers and clients have yet to read."""
         self._tls = tls
-        self._connections = 0
-        self.log = get_logger("etcd")
-
-    def exceeds_buffer_limit(self, size: int) -> bool:
-        """Return whether a request or response of this size must be rejected because the buffers are full."""
-        return size > LARGE_BYTES and self.buffered_bytes > BUFFERED_BYTES_MAX
+        self._limits = limits or Limits()
 
     async def serve(
         self,
@@ -145,42 +134,54 @@ class Http2Server:
         task_status: trio.TaskStatus[Any] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Serve until cancelled, then notify the clients and close the listeners."""
-        await trio.serve_listeners(self._accept, listeners, task_status=task_status)
+        paced = [_PacedListener(listener, self._limits) for listener in listeners]
+        await trio.serve_listeners(self._accept, paced, task_status=task_status)
 
     async def _accept(self, stream: trio.abc.Stream) -> None:
         """Serve one connection. Errors are logged instead of propagated."""
-        if self._connections >= CONNECTIONS_MAX:
-            self.log.warning("connection refused: too many clients", connections=self._connections)
-            await trio.aclose_forcefully(stream)
-            return
-        self._connections += 1
-        peer = _address(stream)
-        if isinstance(stream, trio.SocketStream):
-            stream = NoSigpipeStream(stream)
-        try:
-            if self._tls is not None:
-                stream = await _tls_handshake(stream, self._tls)
-            first = await _first_bytes(stream)
-            if self._http1 is not None and not first.startswith((PREFACE[:SNIFF_BYTES], TLS_HANDSHAKE)):
-                await serve_http1(self, self._http1, stream, peer, first)
-            else:
-                await _Http2Connection(self, stream, peer).run(first)
-        except* (*_DISCONNECT_ERRORS, trio.TooSlowError) as group:
-            self.log.debug("connection to a client lost", reason=repr(group.exceptions[0]))
-        except* ssl.SSLError as group:
-            self.log.warning("TLS with a client failed", client=_host(peer), reason=str(group.exceptions[0]))
-        except* Exception as group:
-            self.log.exception("serving a client failed", exc_info=group)
-        finally:
-            self._connections -= 1
-            await trio.aclose_forcefully(stream)
+        log = self._limits.log
+        with self._limits.connected(_address(stream)) as client:
+            if isinstance(stream, trio.SocketStream):
+                stream = NoSigpipeStream(stream)
+            try:
+                if self._tls is not None:
+                    stream = await _tls_handshake(stream, self._tls)
+                first = await _first_bytes(stream)
+                if self._http1 is not None and not first.startswith((PREFACE[:SNIFF_BYTES], TLS_HANDSHAKE)):
+                    await serve_http1(client, self._http1, stream, first)
+                else:
+                    await _Http2Connection(client, self._handle, stream).run(first)
+            except* (*_DISCONNECT_ERRORS, trio.TooSlowError) as group:
+                log.debug("connection to a client lost", reason=repr(group.exceptions[0]))
+            except* ssl.SSLError as group:
+                log.warning("TLS with a client failed", client=client.host, reason=str(group.exceptions[0]))
+            except* Exception as group:
+                log.exception("serving a client failed", exc_info=group)
+            finally:
+                await trio.aclose_forcefully(stream)
+
+
+class _PacedListener(trio.abc.Listener[trio.abc.Stream]):
+    """A listener that leaves new connections in the kernel's backlog until there is room for them."""
+
+    def __init__(self, listener: trio.abc.Listener[trio.abc.Stream], limits: Limits) -> None:
+        self._listener = listener
+        self._limits = limits
+
+    async def accept(self) -> trio.abc.Stream:
+        for _ in range(2):  # after one checkpoint, the previous connection's task may not have registered it yet
+            await trio.lowlevel.checkpoint()
+        await self._limits.wait_for_room()
+        return await self._listener.accept()
+
+    async def aclose(self) -> None:
+        await self._listener.aclose()
 
 
 async def _first_bytes(stream: trio.abc.Stream) -> bytes:
     first = b""
-    with trio.fail_after(HANDSHAKE_TIMEOUT_S):
-        while len(first) < SNIFF_BYTES and (data := await stream.receive_some(RECEIVE_BYTES_MAX)):
-            first += data
+    while len(first) < SNIFF_BYTES and (data := await stream.receive_some(len(PREFACE))):
+        first += data
     return first
 
 
@@ -188,18 +189,12 @@ async def _tls_handshake(stream: trio.abc.Stream, tls: ssl.SSLContext) -> trio.S
     """Perform the TLS handshake. Raise ssl.SSLError if negotiation fails."""
     encrypted = trio.SSLStream(stream, tls, server_side=True, https_compatible=True)
     try:
-        with trio.fail_after(HANDSHAKE_TIMEOUT_S):
-            await encrypted.do_handshake()
+        await encrypted.do_handshake()
     except trio.BrokenResourceError as exc:
         if isinstance(exc.__cause__, ssl.SSLError):
             raise exc.__cause__ from None
         raise
     return encrypted
-
-
-def _host(address: str) -> str:
-    """Strip the port from an address, so that repeated log lines about the same client are identical."""
-    return address.rpartition(":")[0]
 
 
 def _address(stream: trio.abc.Stream) -> str:
@@ -219,16 +214,16 @@ class Http2Stream:
     When the client cancels the request, the handler is cancelled, and anything sent afterwards is discarded.
     """
 
-    def __init__(self, connection: _Http2Connection, stream_id: int, headers: Iterable[tuple[Any, ...]]) -> None:
-        self.headers: dict[str, str] = {name.decode("latin-1"): value.decode("latin-1") for name, value in headers}
-        self.limits = connection.server
-        self.peer = connection.peer
-        """The client's address."""
+    def __init__(self, connection: _Http2Connection, stream_id: int, headers: dict[str, str], account: Account) -> None:
+        self.headers = headers
+        self.account = account
         self._connection = connection
         self._id = stream_id
         self._received = bytearray()
         self._unacknowledged_bytes = 0
         self._received_all = False
+        self._refusal: str | None = None
+        """The reason why the request body was discarded, if it did not fit."""
         self._arrived = trio.lowlevel.ParkingLot()
         self._sending: trio.Lock | None = None
         """The send lock, created the first time a send has to wait."""
@@ -236,21 +231,32 @@ class Http2Stream:
         self._scope = trio.CancelScope()
 
     async def receive_some(self) -> bytes:
-        """Return the next chunk of the request body, or empty bytes at the end."""
-        return await self.receive_exactly(1) + await self.receive_exactly(min(len(self._received), FRAME_BYTES_MAX))
+        """Implement :meth:`Exchange.receive_some`."""
+        await self.wait_readable()
+        return await self.receive_exactly(min(len(self._received), FRAME_BYTES_MAX))
 
     def end(self) -> None:
         """Complete the response, without trailers."""
         self.send_headers((), end=True)
 
-    async def receive_exactly(self, size: int) -> bytes:
-        """Return the next ``size`` bytes, or fewer if the request body ends first."""
-        while len(self._received) < size and not self._received_all:
+    async def wait_readable(self, size: int = 1) -> None:
+        """Wait until ``size`` bytes have arrived or the request body has ended. Raise NoRoomError if it was refused."""
+        while len(self._received) < size and self._refusal is None and not self._received_all:
             self._acknowledge()  # the client may have used up its flow-control window
             await self._arrived.park()
+        if self._refusal is not None:
+            raise NoRoomError(self._refusal)
+
+    async def receive_exactly(self, size: int, deadline: float = math.inf) -> bytes:
+        """Return the next ``size`` bytes, or fewer if the body ends first. Raise trio.TooSlowError at the deadline.
+
+        The bytes are held in the account until the caller releases them.
+        """
+        if len(self._received) < size or self._refusal is not None:
+            with trio.fail_at(deadline):
+                await self.wait_readable(size)
         data = bytes(self._received[:size])
         del self._received[:size]
-        self._connection.server.buffered_bytes -= len(data)
         if not self._received:
             self._acknowledge()
         return data
@@ -267,32 +273,36 @@ class Http2Stream:
     async def send(self, *chunks: bytes) -> None:
         """Send data, blocking while the client is not reading. Concurrent sends are not interleaved.
 
-        This is not a checkpoint if the data can be sent immediately. Chunks are joined one frame at a time, because
-        joining megabytes in one step would block the event loop.
+        This is not a checkpoint if the data can be sent immediately. The caller accounts for the data. If the client
+        reads too slowly, the stream is reset and the handler is cancelled.
         """
-        server, connection, size = self._connection.server, self._connection, sum(map(len, chunks))
+        connection = self._connection
         if self._sending is None or not self._sending.locked():
-            if not self._sent_all and size <= connection.send_capacity(self._id):
+            if not self._sent_all and sum(map(len, chunks)) <= connection.send_capacity(self._id):
                 connection.send_data(self._id, b"".join(chunks))
                 return
             self._sending = self._sending or trio.Lock()
-        if server.exceeds_buffer_limit(size):
-            self._refuse()
-        server.buffered_bytes += size
-        try:
-            async with self._sending:
-                left, later, joined = size, iter(chunks), bytearray()
-                while left and not self._sent_all:
-                    if (send_capacity := min(left, connection.send_capacity(self._id))) <= 0:
+        async with self._sending:
+            self.account.begin_response()
+            try:
+                await self._send_frames(ChunkReader(chunks))
+            except trio.TooSlowError:
+                if not self._sent_all:
+                    connection.reset(self._id, h2.errors.ErrorCodes.ENHANCE_YOUR_CALM)
+                    self.cancel()
+            finally:
+                self.account.end_response()
+
+    async def _send_frames(self, data: ChunkReader) -> None:
+        connection = self._connection
+        while data.bytes_left and not self._sent_all:
+            goal = max(data.bytes_left - READ_BYTES_MIN, 0)
+            with trio.fail_after(READ_TIMEOUT_S):
+                while data.bytes_left > goal and not self._sent_all:
+                    if (capacity := connection.send_capacity(self._id)) > 0:
+                        connection.send_data(self._id, data.read(capacity))
+                    else:
                         await connection.progress.park()
-                        continue
-                    while len(joined) < send_capacity:
-                        joined += next(later)
-                    connection.send_data(self._id, bytes(joined[:send_capacity]))
-                    del joined[:send_capacity]
-                    left -= send_capacity
-        finally:
-            server.buffered_bytes -= size
 
     # -- called by the connection --
 
@@ -300,24 +310,29 @@ class Http2Stream:
         """Call the handler."""
         try:
             with self._scope:
-                await self._connection.server.handle(self)
+                await self._connection.handle(self)
             if not self._sent_all:
                 self._sent_all = True
                 self._connection.reset(self._id, h2.errors.ErrorCodes.INTERNAL_ERROR)
         finally:
-            self._connection.server.buffered_bytes -= len(self._received)
+            self._connection.client.end_call(self.account)
             self._received.clear()
             self._acknowledge()
             self._connection.forget(self._id)
 
     def data_received(self, data: bytes, flow_controlled_bytes: int) -> None:
-        """Buffer received data for the handler."""
-        server = self._connection.server
-        self._received += data
+        """Buffer received data for the handler. If it does not fit, discard it and the rest of the request body."""
         self._unacknowledged_bytes += flow_controlled_bytes
-        server.buffered_bytes += len(data)
-        if server.exceeds_buffer_limit(len(self._received)):
-            self._refuse()
+        if self._refusal is None:
+            try:
+                self.account.hold(len(data))
+                self._received += data
+            except NoRoomError as exc:
+                self._refusal = str(exc)
+                self.account.release(len(self._received))
+                self._received.clear()
+        if self._refusal is not None:
+            self._acknowledge()
         if self._arrived:
             self._arrived.unpark_all()
 
@@ -332,12 +347,6 @@ class Http2Stream:
         self._sent_all = True
         self._scope.cancel()
 
-    def _refuse(self) -> None:
-        """Abort the call because the buffers are full. gRPC libraries report this as RESOURCE_EXHAUSTED."""
-        if not self._sent_all:
-            self._connection.reset(self._id, h2.errors.ErrorCodes.ENHANCE_YOUR_CALM)
-            self.cancel()
-
     def _acknowledge(self) -> None:
         if self._unacknowledged_bytes:
             self._connection.acknowledge(self._id, self._unacknowledged_bytes)
@@ -347,9 +356,11 @@ class Http2Stream:
 class _Http2Connection:
     """An HTTP/2 connection to a client."""
 
-    def __init__(self, server: Http2Server, stream: trio.abc.Stream, peer: str) -> None:
-        self.server = server
-        self.peer = peer
+    def __init__(
+        self, client: Client, handle: Callable[[Http2Stream], Awaitable[None]], stream: trio.abc.Stream
+    ) -> None:
+        self.client = client
+        self.handle = handle
         self.progress = trio.lowlevel.ParkingLot()
         """Where senders wait until the client reads some data or enlarges its flow-control window."""
         self._stream = stream
@@ -402,21 +413,21 @@ class _Http2Connection:
             self._log_fault(str(exc))
 
     def _log_fault(self, reason: str) -> None:
-        self.server.log.warning("connection closed", client=_host(self.peer), reason=reason)
+        self.client.limits.log.warning("connection closed", client=self.client.host, reason=reason)
 
     async def _handle_frames(self, calls: trio.Nursery, data: bytes | bytearray) -> None:
         frames = _FrameSplitter()
-        with trio.fail_after(HANDSHAKE_TIMEOUT_S) as handshake_scope:
-            while data:
-                self._last_received_at = trio.current_time()
-                for batch, count in frames.split(data):
-                    async with self.server.time_slice:
-                        self._handle(self._h2.receive_data(batch), count, calls)
-                    if count:
-                        handshake_scope.deadline = math.inf
-                while len(self._outbox) > UNREAD_BYTES_MAX:
-                    await self.progress.park()
-                data = await self._stream.receive_some(RECEIVE_BYTES_MAX)
+        while data:
+            self._last_received_at = trio.current_time()
+            for batch, count in frames.split(data):
+                async with self.client.time_slice:
+                    self._handle(self._h2.receive_data(batch), count, calls)
+                if count:
+                    self.client.finish_handshake()
+            data = batch = b""  # an idle connection would otherwise keep both
+            while len(self._outbox) > UNREAD_BYTES_MAX:
+                await self.progress.park()
+            data = await self._stream.receive_some(RECEIVE_BYTES_MAX)
 
     def _handle(self, events: Iterable[h2.events.Event], frames: int, calls: trio.Nursery) -> None:
         """Dispatch the events produced by a batch of frames. Raise _PolicyError if the client exceeds its budget."""
@@ -424,10 +435,7 @@ class _Http2Connection:
         for event in events:
             match event:
                 case h2.events.RequestReceived(stream_id=stream_id):
-                    useful += 1
-                    stream = Http2Stream(self, stream_id, event.headers)
-                    self._streams[stream_id] = stream
-                    calls.start_soon(stream.run)
+                    useful += self._start_call(stream_id, event.headers, calls)
                 case h2.events.DataReceived(stream_id=stream_id):
                     useful += bool(event.data or event.stream_ended)
                     if stream_id in self._streams:
@@ -442,6 +450,21 @@ class _Http2Connection:
                     self.progress.unpark_all()
         self._charge(frames - useful)
         self._flush()
+
+    def _start_call(self, stream_id: int, pairs: Iterable[tuple[Any, ...]], calls: trio.Nursery) -> bool:
+        """Start the handler for a new stream and return True, or reset the stream if there is no room for it."""
+        headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in pairs}
+        account = self.client.begin_call(headers)
+        if account is None:
+            # gRPC libraries report ENHANCE_YOUR_CALM as RESOURCE_EXHAUSTED. They retry a refused stream elsewhere.
+            codes = h2.errors.ErrorCodes
+            with contextlib.suppress(h2.exceptions.StreamClosedError):  # the client may have reset it in this batch
+                self.reset(stream_id, codes.REFUSED_STREAM if self.client.is_displaced else codes.ENHANCE_YOUR_CALM)
+            self._h2.sweep(len(self._streams))
+            return False
+        stream = self._streams[stream_id] = Http2Stream(self, stream_id, headers, account)
+        calls.start_soon(stream.run)
+        return True
 
     def _charge(self, frames: int) -> None:
         """Charge overhead frames to the client's budget. Raise _PolicyError if the budget is exhausted."""
@@ -480,6 +503,8 @@ class _Http2Connection:
                     continue
                 data, self._outbox = self._outbox, bytearray()
                 await self._stream.send_all(data)
+                self.client.charge(-len(data))
+                del data
                 self.progress.unpark_all()
 
     def _end(self, error: h2.errors.ErrorCodes = h2.errors.ErrorCodes.NO_ERROR) -> None:
@@ -488,7 +513,8 @@ class _Http2Connection:
             self._h2.close_connection(error)
             self._flush()
         self._is_closed = True
-        self._writing.deadline = min(self._writing.deadline, trio.current_time() + GOAWAY_TIMEOUT_S)
+        timeout_s = DISPLACED_TIMEOUT_S if self.client.is_displaced else GOAWAY_TIMEOUT_S
+        self._writing.deadline = min(self._writing.deadline, trio.current_time() + timeout_s)
         self._queued.unpark_all()
 
     def _flush(self) -> None:
@@ -497,15 +523,17 @@ class _Http2Connection:
             if not self._outbox:
                 self._queued.unpark_all()
             self._outbox += data
+            self.client.charge(len(data))
 
     # -- called by the streams --
 
     def send_capacity(self, stream_id: int) -> int:
         """Return how many data bytes can be sent now. If the result is not positive, wait on ``progress``."""
+        outbox_bytes_max = OUTBOX_BYTES_MAX if self.client.fits(FRAME_BYTES_MAX) else FRAME_BYTES_MAX
         return min(
             self._h2.local_flow_control_window(stream_id),
             self._h2.max_outbound_frame_size,
-            OUTBOX_BYTES_MAX - len(self._outbox),
+            outbox_bytes_max - len(self._outbox),
         )
 
     def send_data(self, stream_id: int, data: bytes) -> None:
@@ -528,6 +556,8 @@ class _Http2Connection:
         """Close a stream in both directions."""
         if not self._is_closed:
             self._h2.reset_stream(stream_id, error)
+            if error == h2.errors.ErrorCodes.NO_ERROR:  # an early response: a window of data may still be in flight
+                self._budget = min(self._budget + STREAM_WINDOW_BYTES // FRAME_BYTES_MAX, BUDGET_FRAMES)
             self._flush()
 
     def acknowledge(self, stream_id: int, size: int) -> None:
@@ -539,10 +569,13 @@ class _Http2Connection:
     def forget(self, stream_id: int) -> None:
         """Remove a stream whose handler has finished."""
         del self._streams[stream_id]
+        self._h2.sweep(len(self._streams))
 
 
 class _H2State(h2.connection.H2Connection):
     """An h2 connection state machine that enforces this server's limits from the first frame."""
+
+    MAX_CLOSED_STREAMS = CLOSED_STREAMS_MAX
 
     def __init__(self) -> None:
         super().__init__(
@@ -563,7 +596,6 @@ class _H2State(h2.connection.H2Connection):
             },
         )
         self.encoder, self.decoder = Encoder(), Decoder(HEADERS_BYTES_MAX)
-        self._counted_streams = 0
 
     @property
     def open_inbound_streams(self) -> int:
@@ -572,10 +604,12 @@ class _H2State(h2.connection.H2Connection):
         h2 reads this property on every request, and its own implementation iterates over all streams to count them and
         discard the closed ones.
         """
-        if len(self.streams) < min(self._counted_streams + STREAMS_PER_COUNT, STREAMS_MAX):
-            return len(self.streams)
-        self._counted_streams = super().open_inbound_streams
-        return self._counted_streams
+        return len(self.streams) if len(self.streams) < STREAMS_MAX else super().open_inbound_streams
+
+    def sweep(self, calls: int) -> None:
+        """Discard the state of closed streams once they outnumber the ``calls`` that are in progress."""
+        if len(self.streams) > 2 * calls + UNSWEPT_STREAMS_MAX:
+            _ = super().open_inbound_streams
 
 
 class _FrameSplitter:

@@ -17,9 +17,9 @@ import trio
 from replikv import ReplikvError
 from replikv.etcd.backend import Backend
 from replikv.etcd.cluster import VERSION
+from replikv.etcd.exchange import Exchange
 from replikv.etcd.grpc import EncodedChunks, GrpcError, Method, Status, run_call
-from replikv.etcd.http1 import Exchange
-from replikv.etcd.json_messages import JsonRequests, dump, to_text
+from replikv.etcd.json_messages import JsonRequests, dump, to_json
 from replikv.etcd.messages import Message
 
 __all__ = ["JsonApi"]
@@ -137,11 +137,11 @@ def _error(status: Status, message: str) -> str:
     return dump({"error": message, "message": message, "code": status})
 
 
-async def _respond(exchange: Exchange, status: int, text: str, *headers: tuple[str, str]) -> None:
-    data = text.encode()
-    exchange.send_headers([(":status", str(status)), JSON, ("content-length", str(len(data))), *headers])
+async def _respond(exchange: Exchange, status: int, body: str | list[bytes], *headers: tuple[str, str]) -> None:
+    pieces = [body.encode()] if isinstance(body, str) else body
+    exchange.send_headers([(":status", str(status)), JSON, ("content-length", str(sum(map(len, pieces)))), *headers])
     if exchange.headers.get(":method") != "HEAD":
-        await exchange.send(data)
+        await exchange.send(*pieces)
     exchange.end()
 
 
@@ -155,7 +155,7 @@ class _JsonCall:
     def __init__(self, exchange: Exchange, method: Method) -> None:
         self._exchange = exchange
         self._method = method
-        self._text = ""
+        self._body: str | list[bytes] = ""
         """The response body of a unary method."""
         self._has_headers = False
 
@@ -164,7 +164,7 @@ class _JsonCall:
         metadata = {name.removeprefix("grpc-metadata-"): value for name, value in exchange.headers.items()}
         status = 200
         try:
-            await run_call(method, JsonRequests(exchange, method), self._send, metadata, exchange.peer)
+            await run_call(method, JsonRequests(exchange, method), self._send, metadata, exchange.account)
         except GrpcError as error:
             status, phrase = HTTP_STATUS.get(error.status, (500, "Internal Server Error"))
             if method.streams_responses:
@@ -174,26 +174,42 @@ class _JsonCall:
                     "message": error.message,
                     "http_status": phrase,
                 }
-                await self._send_line(dump({"error": fields}), status)
-            self._text = _error(error.status, error.message)
+                await self._send_line(dump({"error": fields}).encode(), status=status)
+            self._body = _error(error.status, error.message)
         if self._has_headers:
             exchange.end()
         else:
-            await _respond(exchange, status, self._text)
+            await _respond(exchange, status, self._body)
 
     async def _send(self, *responses: Message | EncodedChunks) -> None:
-        for response in responses:
-            text = await to_text(self._method.response, response, self._exchange.limits.time_slice)
-            if not self._method.streams_responses:
-                self._text = text
-                continue
-            try:
-                await self._send_line(f'{{"result":{text}}}')
-            except (trio.BrokenResourceError, trio.TooSlowError) as exc:
-                raise GrpcError(Status.CANCELLED, "the client is not reading responses") from exc
+        account = self._exchange.account
+        encoded = [response if isinstance(response, list) else [response.SerializeToString()] for response in responses]
+        held = sum(  # unless a response is already encoded, the caller still has the message
+            sum(map(len, chunks)) * (1 if chunks is response else 2)
+            for response, chunks in zip(responses, encoded, strict=True)
+        )
+        account.hold_response(held)
+        try:
+            for response, chunks in zip(responses, encoded, strict=True):
+                pieces = await to_json(self._method.response, response, chunks, account)
+                if self._method.streams_responses:
+                    await self._send_result(pieces)
+                else:  # the body is held until the call ends
+                    self._body = pieces
+                del pieces
+        finally:
+            account.release(held)
 
-    async def _send_line(self, text: str, status: int = 200) -> None:
+    async def _send_result(self, pieces: list[bytes]) -> None:
+        try:
+            await self._send_line(b'{"result":', *pieces, b"}")
+        except (trio.BrokenResourceError, trio.TooSlowError) as exc:
+            raise GrpcError(Status.CANCELLED, "the client is not reading responses") from exc
+        finally:
+            self._exchange.account.release(sum(map(len, pieces)))
+
+    async def _send_line(self, *pieces: bytes, status: int = 200) -> None:
         if not self._has_headers:
             self._has_headers = True
             self._exchange.send_headers([(":status", str(status)), JSON])
-        await self._exchange.send(f"{text}\n".encode())
+        await self._exchange.send(*pieces, b"\n")

@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import functools
 import json
+import math
 import re
+from collections.abc import Callable
 from typing import Any, Final, Self
 
 import trio
 from google.protobuf import json_format
 
-from replikv.etcd.grpc import MESSAGE_BYTES_MAX, EncodedChunks, GrpcError, Method, Status
-from replikv.etcd.http1 import Exchange
+from replikv.etcd.exchange import Exchange
+from replikv.etcd.grpc import MESSAGE_BYTES_MAX, EncodedChunks, GrpcError, Method, Status, request_timed_out
+from replikv.etcd.json_nested import nested_to_text
+from replikv.etcd.limits import Account
 from replikv.etcd.messages import Message
+from replikv.etcd.rpc import TxnResponse
 from replikv.etcd.time_slices import TimeSlice
 
-__all__ = ["JsonRequests", "dump", "to_text"]
+__all__ = ["JsonRequests", "dump", "to_json"]
 
 TEXT_BYTES_MAX: Final = MESSAGE_BYTES_MAX * 3 // 2
 """The maximum size of a JSON request. Base64 encoding adds a third to the message size."""
@@ -27,14 +32,14 @@ Each value takes a few microseconds to parse. The largest non-nested transaction
 values.
 """
 
-READ_TIMEOUT_S: Final = 60.0
-"""How long a client may stall in the middle of a request."""
-
 BYTES_PER_SLICE: Final = 2048
 """The number of protobuf bytes to convert to JSON before yielding to other tasks.
 
 This amounts to at most 100 events. A chunk is always converted in one piece, even if it is larger.
 """
+
+NESTED_BYTES_MIN: Final = 8 * BYTES_PER_SLICE
+"""The size above which a transaction's response, which is a single chunk, is converted field by field."""
 
 _BASE64: Final = re.compile(r"[A-Za-z0-9+/_\r\n-]*+[=\r\n]*")
 _TOKENS: Final = re.compile(rb'\\.?|["{}\[,]', re.DOTALL)
@@ -45,25 +50,67 @@ def dump(value: object) -> str:
     return json.dumps(value, separators=(",", ":"))
 
 
-async def to_text(kind: type[Message], response: Message | EncodedChunks, time_slice: TimeSlice) -> str:
-    """Convert a response to JSON, yielding to other tasks periodically if the response is large."""
-    chunks = response if isinstance(response, list) else [response.SerializeToString()]
-    single: dict[str, str] = {}
-    repeated: dict[str, list[str]] = {}
+async def to_json(
+    kind: type[Message], response: Message | EncodedChunks, chunks: EncodedChunks, account: Account
+) -> list[bytes]:
+    """Convert a response to pieces of JSON text, yielding to other tasks periodically if the response is large.
+
+    ``chunks`` is the encoded response. The pieces are held in the account until the caller releases them. Raises
+    NoRoomError if they do not fit.
+    """
+    held = 0
+
+    def hold(size: int) -> None:
+        nonlocal held
+        account.hold_response(size)
+        held += size
+
+    try:
+        if isinstance(response, TxnResponse) and len(chunks[0]) > NESTED_BYTES_MIN:
+            pieces = [(await nested_to_text(response, account.client.time_slice, hold)).encode()]
+        else:
+            pieces = await _chunks_to_json(kind, chunks, account.client.time_slice, hold)
+    finally:
+        account.release(held)
+    account.hold_response(sum(map(len, pieces)))
+    return pieces
+
+
+async def _chunks_to_json(
+    kind: type[Message], chunks: EncodedChunks, time_slice: TimeSlice, hold: Callable[[int], None]
+) -> list[bytes]:
+    single: dict[str, bytes] = {}
+    repeated: dict[str, list[bytes]] = {}
     at = 0
     while at < len(chunks):
-        data = b""
-        while at < len(chunks) and len(data) < BYTES_PER_SLICE:
-            data, at = data + chunks[at], at + 1
+        start, size = at, 0
+        while at < len(chunks) and size < BYTES_PER_SLICE:
+            size, at = size + len(chunks[at]), at + 1
         async with time_slice:
-            for name, value in json_format.MessageToDict(kind.FromString(data)).items():
-                if isinstance(value, list):
-                    repeated.setdefault(name, []).append(dump(value)[1:-1])
-                else:
-                    single[name] = dump(value)
-    fields = single | {name: f"[{','.join(items)}]" for name, items in repeated.items()}
-    names = (field.json_name for field in kind.DESCRIPTOR.fields)
-    return "{" + ",".join(f'"{name}":{fields[name]}' for name in names if name in fields) + "}"
+            hold(_convert(kind.FromString(b"".join(chunks[start:at])), single, repeated))
+    pieces: list[bytes] = []
+    for name in (field.json_name for field in kind.DESCRIPTOR.fields):
+        label = f'{"," if pieces else ""}"{name}":'.encode()
+        if name in repeated:
+            pieces += label, b"[", *repeated[name], b"]"
+        elif name in single:
+            pieces += label, single[name]
+    return [b"{", *pieces, b"}"]
+
+
+def _convert(part: Message, single: dict[str, bytes], repeated: dict[str, list[bytes]]) -> int:
+    """Add the JSON text of a partial message to that of the fields converted so far, and return its size."""
+    size = 0
+    for name, value in json_format.MessageToDict(part).items():
+        text = dump(value).encode()
+        size += len(text)
+        if not isinstance(value, list):
+            single[name] = text
+        elif name in repeated:
+            repeated[name].append(b"," + text[1:-1])
+        else:
+            repeated[name] = [text[1:-1]]
+    return size
 
 
 class JsonRequests:
@@ -76,17 +123,28 @@ class JsonRequests:
         self._exchange = exchange
         self._method = method
         self._text = bytearray()
+        self._held_bytes = 0
+        """The size of the previous message, which the handler keeps until the next one replaces it."""
+        self._deadline = math.inf
+        """The deadline for the message that is arriving, or infinity between messages."""
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Message:
-        text = await self._next_object()
+        account = self._exchange.account
+        self._deadline = math.inf
+        try:
+            text = await self._next_object()
+        finally:
+            account.end_request()
         if not text.strip():
             if self._method.streams_requests:
                 raise StopAsyncIteration
             return self._method.request()
-        async with self._exchange.limits.time_slice:
+        account.release(self._held_bytes)
+        self._held_bytes = len(text)
+        async with account.client.time_slice:
             return _parse(self._method.request, text)
 
     async def _next_object(self) -> bytes:
@@ -120,21 +178,19 @@ class JsonRequests:
 
     async def _receive(self) -> bool:
         """Read more of the body into the buffer. Return False at the end of the body."""
-        limits, size = self._exchange.limits, len(self._text)
-        if size > TEXT_BYTES_MAX or limits.exceeds_buffer_limit(size):
+        account, size = self._exchange.account, len(self._text)
+        if size > TEXT_BYTES_MAX:
             raise _too_large(size)
         may_pause = self._method.streams_requests and (not size or self._text.isspace())
-        limits.buffered_bytes += size
-        try:
-            with trio.CancelScope() if may_pause else trio.move_on_after(READ_TIMEOUT_S):
-                data = await self._exchange.receive_some()
-                # The caller scans the new data before any other task runs, so the scan counts as part of this slice.
-                async with limits.time_slice:
-                    self._text += data
-                    return bool(data)
-        finally:
-            limits.buffered_bytes -= size
-        raise GrpcError(Status.DEADLINE_EXCEEDED, "replikv: timed out waiting for the rest of the request")
+        if self._deadline == math.inf and not may_pause:
+            self._deadline = account.begin_request()
+        with trio.move_on_at(self._deadline):
+            data = await self._exchange.receive_some()
+            # The caller scans the new data before any other task runs, so the scan counts as part of this slice.
+            async with account.client.time_slice:
+                self._text += data
+                return bool(data)
+        raise request_timed_out()
 
 
 def _parse(kind: type[Message], text: bytes) -> Message:

@@ -6,7 +6,7 @@ A transaction's response cannot be split into ``EncodedChunks``, because its key
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 from google.protobuf.json_format import MessageToDict
@@ -20,12 +20,15 @@ BYTES_PER_SLICE: Final = 128 * 1024
 """The number of keys, or bytes of keys and values, to convert before yielding. Either takes about a millisecond."""
 
 
-async def nested_to_text(message: Any, time_slice: TimeSlice) -> str:
-    """Convert a message to compact JSON, yielding to other tasks between its parts."""
-    return "".join(await _pieces(message, time_slice))
+async def nested_to_text(message: Any, time_slice: TimeSlice, hold: Callable[[int], None] = lambda _: None) -> str:
+    """Convert a message to compact JSON, yielding to other tasks between its parts.
+
+    ``hold`` is called with the size of each batch of converted keys, and may raise to abandon the conversion.
+    """
+    return "".join(await _pieces(message, time_slice, hold))
 
 
-async def _pieces(message: Any, time_slice: TimeSlice) -> list[str]:
+async def _pieces(message: Any, time_slice: TimeSlice, hold: Callable[[int], None]) -> list[str]:
     pieces = ["{"]
     for field, value in message.ListFields():
         pieces.append(f'{"," if len(pieces) > 1 else ""}"{field.json_name}":')
@@ -33,16 +36,17 @@ async def _pieces(message: Any, time_slice: TimeSlice) -> list[str]:
             async with time_slice:
                 pieces.append(_dump(MessageToDict(type(message)(**{field.name: value}))[field.json_name]))
         elif hasattr(value, "ListFields"):
-            pieces += await _pieces(value, time_slice)
+            pieces += await _pieces(value, time_slice, hold)
         else:
             pieces.append("[")
             if field.message_type.name == "KeyValue":
                 for batch in _batches(value):
                     async with time_slice:
                         pieces += _dump([MessageToDict(kv) for kv in batch])[1:-1], ","
+                    hold(len(pieces[-2]))
             else:
                 for item in value:
-                    pieces += *await _pieces(item, time_slice), ","
+                    pieces += *await _pieces(item, time_slice, hold), ","
             pieces[-1] = "]"  # ListFields omits empty lists, so this replaces a comma
     return [*pieces, "}"]
 

@@ -1,4 +1,4 @@
-"""Authentication and authorization: passwords, tokens, and the permissions that each request requires.
+"""Authentication and authorization: users, their key prefixes, passwords and tokens.
 
 A token contains the user name and an expiry time, signed with a key derived from the password. Tokens are not stored,
 so every gateway that has this user accepts them, as clients with several endpoints expect. Changing the password
@@ -7,21 +7,16 @@ invalidates the user's tokens. As in etcd, each use resets a token's TTL, but on
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import hashlib
 import hmac
-import itertools
 import time
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from replikv import ConfigurationError, LeaseExpiredError, Store
-from replikv.etcd import rpc
+from replikv import ConfigurationError
 from replikv.etcd.grpc import Context, GrpcError, Status
-from replikv.etcd.keys import decode_lease, encode_key
-from replikv.etcd.sizes import check_size
 
 __all__ = ["User", "Users", "parse_users"]
 
@@ -33,14 +28,6 @@ The derivation takes a few milliseconds, once per user, and makes it slower to b
 
 TRACKED_TOKENS_MAX: Final = 10_000
 """The maximum number of tokens whose last use is tracked."""
-
-_UNAUTHENTICATED_REQUESTS: Final = (
-    rpc.AuthenticateRequest,
-    rpc.AuthStatusRequest,
-    rpc.MemberListRequest,
-    rpc.StatusRequest,
-)
-"""The request types that need no authentication, as in etcd. Clients discover endpoints before they log in."""
 
 
 class Prefixes:
@@ -127,18 +114,31 @@ class Users:
             raise GrpcError(Status.INVALID_ARGUMENT, "etcdserver: authentication failed, invalid user ID or password")
         return self._token(name, str(round(1000 * (time.time() + self._token_ttl_s))))
 
+    def has_token(self, headers: Mapping[str, str]) -> bool:
+        """Return whether a request carries a token that was issued to a user.
+
+        An expired token counts, because it still renews leases, and its holder must get the error that prompts a login.
+        """
+        return self._verify(_token_in(headers) or _token_in(headers, "grpc-metadata-")) is not None
+
     def identify(self, context: Context, *, may_be_expired: bool = False) -> User:
         """Return the user who made the call. Raise GrpcError if the token is missing or invalid."""
         if not self.enabled:
             return _ANYONE
-        token = context.metadata.get("token") or context.metadata.get("authorization", "").removeprefix("Bearer ")
+        token = _token_in(context.metadata)
         if not token:
             raise GrpcError(Status.INVALID_ARGUMENT, "etcdserver: user name is empty")
+        if (verified := self._verify(token)) is not None:
+            user, first_expiry = verified
+            if self._renew(token, first_expiry) or may_be_expired:
+                return user
+        raise GrpcError(Status.UNAUTHENTICATED, "etcdserver: invalid auth token")
+
+    def _verify(self, token: str) -> tuple[User, float] | None:
+        """Return a token's user and original expiry time, or None if its signature is invalid."""
         name, _, expires_ms = token.rpartition(".")[0].partition(".")
         is_signed = name in self._users and hmac.compare_digest(self._token(name, expires_ms).encode(), token.encode())
-        if is_signed and expires_ms.isdecimal() and (self._renew(token, float(expires_ms) / 1000) or may_be_expired):
-            return self._users[name]
-        raise GrpcError(Status.UNAUTHENTICATED, "etcdserver: invalid auth token")
+        return (self._users[name], float(expires_ms) / 1000) if is_signed and expires_ms.isdecimal() else None
 
     def _renew(self, token: str, first_expiry: float) -> bool:
         """Reset a token's TTL and return True, or return False if the token has already expired."""
@@ -157,65 +157,9 @@ class Users:
         signature = hashlib.blake2b(expires_ms.encode(), key=self._keys[name], digest_size=16).hexdigest()
         return f"{name}.{expires_ms}.{signature}"
 
-    async def check(self, context: Context, request: object, store: Store) -> User:
-        """Return the calling user. Raise GrpcError unless that user is allowed to make this request."""
-        if isinstance(request, _UNAUTHENTICATED_REQUESTS):
-            return _ANYONE
-        user = self.identify(context)
-        if user.writes.has_all:
-            return user
-        if isinstance(request, rpc.TxnRequest):
-            check_size(request)
-        needed = user.reads if isinstance(request, rpc.LeaseTimeToLiveRequest) else user.writes
-        for lease in _check_keys(user, request) - {0}:
-            with contextlib.suppress(LeaseExpiredError):  # if the lease is missing, let the handler report it
-                for key in (await store.time_to_live(decode_lease(lease))).keys:
-                    needed.check(encode_key(key))
-        return user
 
-
-def _check_keys(user: User, request: object) -> set[int]:
-    """Check the user's access to the keys in a request, and return the IDs of the leases that the request uses.
-
-    The caller must also check access to the keys attached to those leases.
-    """
-    match request:
-        case rpc.RangeRequest() | rpc.Compare():
-            user.reads.check(request.key, request.range_end)
-        case rpc.PutRequest():
-            user.writes.check(request.key)
-            return {request.lease}
-        case rpc.DeleteRangeRequest():
-            user.writes.check(request.key, request.range_end)
-        case rpc.TxnRequest():
-            parts = itertools.chain(request.compare, request.success, request.failure)
-            return {lease for part in parts for lease in _check_keys(user, part)}
-        case rpc.RequestOp():
-            return {lease for _, inner in request.ListFields() for lease in _check_keys(user, inner)}
-        case rpc.LockRequest() | rpc.CampaignRequest():
-            user.writes.check(request.name + b"/")
-            return {request.lease}
-        case rpc.UnlockRequest():
-            user.writes.check(request.key)
-        case rpc.ProclaimRequest() | rpc.ResignRequest():
-            user.writes.check(request.leader.key)
-            return {request.leader.lease}
-        case rpc.LeaderRequest():
-            user.reads.check(request.name + b"/")
-        case rpc.LeaseGrantRequest():
-            user.check_writer()
-        case rpc.LeaseRevokeRequest():
-            user.check_writer()
-            return {request.id}
-        case rpc.LeaseTimeToLiveRequest():
-            return {request.id} if request.keys else set()
-        case rpc.HashRequest() | rpc.HashKVRequest():
-            user.reads.check(b"\0", b"\0")
-        case rpc.LeaseLeasesRequest() | rpc.AlarmRequest():
-            pass
-        case _:  # compactions and other requests that affect the whole map
-            raise _denied()
-    return set()
+def _token_in(headers: Mapping[str, str], prefix: str = "") -> str:
+    return headers.get(f"{prefix}token") or headers.get(f"{prefix}authorization", "").removeprefix("Bearer ")
 
 
 def _denied() -> GrpcError:

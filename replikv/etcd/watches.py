@@ -10,7 +10,9 @@ response.
 from __future__ import annotations
 
 import bisect
+import contextlib
 import dataclasses
+import math
 from collections import deque
 from collections.abc import AsyncIterator, Mapping
 from typing import Final
@@ -22,6 +24,7 @@ from replikv.etcd.backend import COMPACTED, Backend
 from replikv.etcd.events import Batch, BatchReader, Feed, Feeds, WatchFilter
 from replikv.etcd.grpc import Context, EncodedChunks, GrpcError, Method, Send
 from replikv.etcd.keys import decode_keys
+from replikv.etcd.limits import Account, NoRoomError
 from replikv.etcd.rpc import FilterType, WatchCreateRequest, WatchRequest, WatchResponse
 from replikv.etcd.users import User
 
@@ -40,6 +43,24 @@ RESPONSES_PER_SLICE: Final = 128
 BYTES_PER_SLICE: Final = 512 * 1024
 """The maximum number of responses and bytes that a stream sends before it yields to other tasks."""
 
+STREAM_BYTES: Final = 10 * 1024
+"""An estimate of the memory that a watch stream takes beyond that of any other call."""
+
+NOTICE_BYTES: Final = 320
+"""An estimate of the memory that a queued response without events takes."""
+
+KEY_COPIES: Final = 4
+"""The factor by which a watch's keys are multiplied when they are counted as held, to allow for their decoded forms."""
+
+CATCH_UPS_MAX: Final = 8
+"""The number of watches that may read the history at once, since each reader holds decoded changes.
+
+A reader never waits for its client. It closes when its watch's queue is full, and a new one continues later.
+"""
+
+RETRY_S: Final = 0.5
+"""How long a watch waits before it reads events again that did not fit in the gateway's memory."""
+
 FILTERS_MAX: Final = 16
 """The maximum number of filters read from a request. Only two filter types exist."""
 
@@ -53,19 +74,23 @@ class WatchService:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._feeds = Feeds(backend)
+        self._catch_ups = trio.CapacityLimiter(CATCH_UPS_MAX)
 
     def methods(self) -> Mapping[str, Method]:
         """Return the service's methods by name."""
         return {"Watch": self._backend.bidirectional(WatchRequest, WatchResponse, self._watch)}
 
     async def _watch(self, requests: AsyncIterator[WatchRequest], send: Send[WatchResponse], context: Context) -> None:
-        async with trio.open_nursery() as nursery:
-            stream = _WatchStream(self._backend, self._feeds, nursery, context)
-            nursery.start_soon(stream.outbox.run, send)  # keeps running after the client's last request
-            async for request in requests:
-                stream.handle(request)
-                while stream.outbox.notices > RESPONSES_PER_SLICE:
-                    await stream.outbox.sent.park()
+        context.account.hold(STREAM_BYTES)
+        with contextlib.closing(_Outbox(self._backend, context.account)) as outbox:
+            async with trio.open_nursery() as nursery:
+                stream = _WatchStream(self._backend, self._feeds, self._catch_ups, outbox, nursery, context)
+                nursery.start_soon(outbox.run, send)  # keeps running after the client's last request
+                async for request in requests:
+                    stream.handle(request)
+                    del request  # its decoded form can be several times the size that the account holds
+                    await outbox.wait_for_notices()
+                stream.note_if_idle()
 
 
 @dataclasses.dataclass(slots=True)
@@ -81,12 +106,15 @@ class _PendingEvents:
 class _Outbox:
     """The ordered queue of a stream's responses."""
 
-    def __init__(self, backend: Backend) -> None:
-        self.notices = 0
-        """The number of queued notices, which are responses without events."""
-        self.sent = trio.lowlevel.ParkingLot()
+    def __init__(self, backend: Backend, account: Account) -> None:
         self._backend = backend
-        self._waiting: deque[WatchResponse | _PendingEvents] = deque()
+        self._account = account
+        self._notices = 0
+        """The number of queued notices, which are responses without events."""
+        self._sent = trio.lowlevel.ParkingLot()
+        self._room = trio.lowlevel.ParkingLot()
+        """Where watches wait whose events did not fit."""
+        self._waiting: deque[bytes | _PendingEvents] = deque()
         self._appendable: dict[_Watch, _PendingEvents] = {}
         """Each watch's queued response to which more events can be appended.
 
@@ -96,13 +124,33 @@ class _Outbox:
 
     def add_notice(self, response: WatchResponse) -> None:
         """Queue a response that has no events."""
-        self.notices += 1
+        self._notices += 1
+        self._account.client.charge(NOTICE_BYTES)
         self._appendable.clear()
-        self._waiting.append(response)
+        self._waiting.append(response.SerializeToString())
         self._added.unpark_all()
 
-    def add_events(self, watch: _Watch, parts: EncodedChunks, revision: int, size: int) -> None:
-        """Queue the events of one or more complete revisions."""
+    async def wait_for_notices(self) -> None:
+        """Wait until there is room for another notice."""
+        while self._notices > (RESPONSES_PER_SLICE if self._account.client.fits(NOTICE_BYTES) else 0):
+            await self._sent.park()
+
+    async def wait_for_room(self) -> None:
+        """Wait until it is worth offering events again after :meth:`add_events` declined them."""
+        if not self._added:  # the sending task has work to do, which frees memory
+            await self._room.park()
+        else:
+            await trio.sleep(RETRY_S)
+
+    def add_events(self, watch: _Watch, parts: EncodedChunks, revision: int, size: int) -> bool:
+        """Queue the events of one or more complete revisions and return True, or return False if they do not fit."""
+        if self._waiting and not self._account.has_spare_room(size):
+            return False
+        hold = self._account.hold if self._waiting else self._account.hold_response
+        try:
+            hold(size)
+        except NoRoomError:
+            return False
         events = self._appendable.get(watch)
         if events is None or events.size + size > WAITING_BYTES_MAX:
             if not self._waiting:
@@ -113,6 +161,7 @@ class _Outbox:
         events.revision = revision
         events.size += size
         watch.waiting_bytes += size
+        return True
 
     async def run(self, send: Send[WatchResponse]) -> None:
         """Send queued responses until cancelled."""
@@ -122,17 +171,25 @@ class _Outbox:
             async with self._backend.time_slice:
                 responses = self._pop_responses()
             await send(*responses)
-            self.sent.unpark_all()
+            self._sent.unpark_all()
+            self._room.unpark(count=len(responses) if self._waiting else math.inf)
+            del responses
 
-    def _pop_responses(self) -> list[WatchResponse | EncodedChunks]:
-        responses: list[WatchResponse | EncodedChunks] = []
+    def close(self) -> None:
+        """Release the notices that were never sent. Events are released with the call's account."""
+        self._account.client.charge(-NOTICE_BYTES * self._notices)
+
+    def _pop_responses(self) -> list[EncodedChunks]:
+        """Remove the next responses from the queue and from the account, since ``send`` accounts for them itself."""
+        responses: list[EncodedChunks] = []
         size = revision = 0
         header = b""
         while self._waiting and len(responses) < RESPONSES_PER_SLICE and size < BYTES_PER_SLICE:
             first = self._waiting.popleft()
             if not isinstance(first, _PendingEvents):
-                self.notices -= 1
-                responses.append(first)
+                self._notices -= 1
+                self._account.client.charge(-NOTICE_BYTES)
+                responses.append([first])
                 continue
             watch = first.watch
             if self._appendable.get(watch) is first:
@@ -146,16 +203,27 @@ class _Outbox:
                 responses += [[header, watch.encoded_id, *parts] for parts in _fragments(first.parts)]
             else:
                 responses.append([header, watch.encoded_id, *first.parts])
+        self._account.release(size)
         return responses
 
 
 class _WatchStream:
     """A watch stream and its active watches."""
 
-    def __init__(self, backend: Backend, feeds: Feeds, nursery: trio.Nursery, context: Context) -> None:
+    def __init__(
+        self,
+        backend: Backend,
+        feeds: Feeds,
+        catch_ups: trio.CapacityLimiter,
+        outbox: _Outbox,
+        nursery: trio.Nursery,
+        context: Context,
+    ) -> None:
         self.backend = backend
         self.feeds = feeds
-        self.outbox = _Outbox(backend)
+        self.catch_ups = catch_ups
+        self.outbox = outbox
+        self.client = context.account.client
         self.progress_targets: dict[_Watch, int] = {}
         """Maps each watch to a target revision. The client's progress request is answered once all are reached."""
         self._nursery = nursery
@@ -177,6 +245,12 @@ class _WatchStream:
                 self.end(self._watches[request.cancel_request.watch_id])
             case "progress_request":
                 self._request_progress()
+        self.note_if_idle()
+
+    def note_if_idle(self) -> None:
+        """Mark the call as idle if it has no watches, so that refused watches do not keep a connection in use."""
+        if not self._watches:
+            self._context.account.idle_since = trio.current_time()
 
     def _create(self, request: WatchCreateRequest) -> None:
         header = self.backend.header()
@@ -199,6 +273,7 @@ class _WatchStream:
         if watch.revision + 1 < self.backend.compacted:
             self.end(watch, COMPACTED, self.backend.compacted)
         else:
+            self.client.charge(watch.key_bytes)
             self._nursery.start_soon(watch.run)
 
     def _rejection_reason(self, request: WatchCreateRequest) -> str | None:
@@ -213,6 +288,8 @@ class _WatchStream:
             return "mvcc: duplicate watch ID provided on the WatchStream"
         if self.feeds.ref_count >= self.backend.peer.settings.watches_max:
             return f"replikv: this gateway has {self.feeds.ref_count} watches; cancel some, or raise watches_max"
+        if not self.client.fits(_key_bytes(request)):
+            return "replikv: the gateway has no memory left for this watch; retry later, or cancel other watches"
         return None
 
     def end(self, watch: _Watch, reason: str = "", compact_revision: int = 0) -> None:
@@ -232,6 +309,7 @@ class _WatchStream:
             )
         )
         self.on_progress(watch)
+        self.note_if_idle()
 
     def _request_progress(self) -> None:
         newest = self.backend.store.revision
@@ -267,6 +345,9 @@ class _Watch:
         self.revision = request.start_revision - 1 if request.start_revision > 0 else revision
         """The revision up to which all events have been sent, queued or filtered out."""
         self.waiting_bytes = 0
+        self.key_bytes = _key_bytes(request)
+        self._was_declined = False
+        """Whether the most recent batch did not fit in the outbox, and must be read again from the history."""
         self._stream = stream
         self._backend = stream.backend
         filters = request.filters[:FILTERS_MAX]
@@ -298,25 +379,31 @@ class _Watch:
                     self._stream.end(self, COMPACTED, exc.revision + 1)  # see Backend.compacted
                 except ConfigurationError as exc:  # too many watches
                     self._stream.end(self, f"replikv: {exc}")
+                finally:
+                    self._stream.client.charge(-self.key_bytes)
 
     async def _follow(self, feed: Feed) -> None:
         async def catch_up(batch: Batch) -> bool:
             if not self.on_batch(batch):
-                await self._wait_drained()
+                return False
             # Request a batch even if it would be empty. Otherwise this watch would never catch up with the shared feed
             # if none of the remaining revisions affect its keys.
             self.request_progress()
             return self.revision < feed.revision
 
         while True:
-            while self.revision < feed.revision:
-                self._reader = BatchReader(self._backend, self._filter, self.revision)
-                await self._reader.read(catch_up)
+            if self.revision < feed.revision:
+                async with self._stream.catch_ups:
+                    self._reader = BatchReader(self._backend, self._filter, self.revision)
+                    await self._reader.read(catch_up)
+                if self.revision < feed.revision:
+                    await self._wait_for_room()
+                    continue
             self._reader = feed
             if self._progress_due or self in self._stream.progress_targets:
                 feed.request_progress()
             await feed.subscribe(self)
-            await self._wait_drained()
+            await self._wait_for_room()
 
     def on_batch(self, batch: Batch) -> bool:
         """Queue the batch's new events, and return whether there is room for another batch."""
@@ -326,10 +413,12 @@ class _Watch:
         if events and batch.revisions[0] <= self.revision:
             events = events[bisect.bisect(batch.revisions, self.revision) :]
             size = sum(map(len, events))
+        if events and not stream.outbox.add_events(self, events, batch.revision, size):
+            self._was_declined = True
+            return False
         self.revision = batch.revision
         if events:
             self._had_events = True
-            stream.outbox.add_events(self, events, batch.revision, size)
         elif self._progress_due:
             stream.outbox.add_notice(WatchResponse(header=self._backend.header(batch.revision), watch_id=self.id))
         self._progress_due = False
@@ -343,21 +432,26 @@ class _Watch:
         if self._drained:
             self._drained.unpark_all()
 
-    async def _wait_drained(self) -> None:
+    async def _wait_for_room(self) -> None:
         while self.waiting_bytes:
             await self._drained.park()
+        if self._was_declined:
+            self._was_declined = False
+            await self._stream.outbox.wait_for_room()
 
     async def _notify_progress(self) -> None:
         """Send a progress notification when the watch starts, and after each interval without events."""
-        outbox = self._stream.outbox
         while True:
-            while outbox.notices > RESPONSES_PER_SLICE:
-                await outbox.sent.park()
+            await self._stream.outbox.wait_for_notices()
             if not self._had_events:
                 self._progress_due = True
                 self.request_progress()
             self._had_events = False
             await trio.sleep(self._backend.peer.settings.watch_progress_interval_s)
+
+
+def _key_bytes(request: WatchCreateRequest) -> int:
+    return KEY_COPIES * (len(request.key) + len(request.range_end))
 
 
 def _fragments(events: EncodedChunks) -> list[EncodedChunks]:

@@ -9,7 +9,7 @@ from grpc_client import GrpcClient, serving
 
 from replikv.etcd import rpc
 from replikv.etcd.backend import Backend
-from replikv.etcd.gateway import services_of
+from replikv.etcd.gateway import limits_of, services_of
 from replikv.etcd.json_api import JsonApi
 from replikv.etcd.users import Users, parse_users
 
@@ -34,18 +34,19 @@ async def connected(cluster, *, prefix="", read_only=False, json=(), users=None)
     known = Users(parse_users(users) if users else {}, cluster.status().cluster_id, 300)
     async with trio.open_nursery() as nursery:
         backend = Backend(cluster, nursery, prefix=prefix, read_only=read_only, json=tuple(json), users=known)
-        services = services_of(backend)
+        services, limits = services_of(backend), limits_of(backend)
         async with (
-            serving(services, fallback=JsonApi(backend, services, ["test"]).serve) as listener,
+            serving(services, fallback=JsonApi(backend, services, ["test"]).serve, limits=limits) as listener,
             GrpcClient.connected(listener.connect()) as client,
         ):
-            yield Client(client, backend, listener)
+            yield Client(client, backend, listener, limits)
 
 
 class Client:
     """Calls methods by their short names, as in ``KV/Range``."""
 
-    def __init__(self, client, backend, listener=None):
+    def __init__(self, client, backend, listener=None, limits=None):
+        self.limits = limits
         self.listener = listener
         self.client = client
         self.backend = backend

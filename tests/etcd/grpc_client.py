@@ -26,9 +26,9 @@ class MemoryListener(trio.abc.Listener):
         self._make_pair = make_pair
         self._offered, self._accepted = trio.open_memory_channel(math.inf)
 
-    def connect(self):
+    def connect(self, make_pair=None):
         """The client's end of a new connection."""
-        ours, theirs = self._make_pair()
+        ours, theirs = (make_pair or self._make_pair)()
         self._offered.send_nowait(theirs)
         return ours
 
@@ -115,12 +115,12 @@ class GrpcClient:
                 self.h2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
             call.events.send_nowait(event)
 
-    async def start(self, path, **metadata):
+    async def start(self, path, content_type="application/grpc", **metadata):
         """Begin a call."""
         stream_id = self.h2.get_next_available_stream_id()
         call = self.calls[stream_id] = Call(self, stream_id)
         headers = [(":method", "POST"), (":scheme", "http"), (":path", path), (":authority", "test")]
-        headers += [("content-type", "application/grpc"), ("te", "trailers")]
+        headers += [("content-type", content_type), ("te", "trailers")]
         headers += [(name.replace("_", "-"), value) for name, value in metadata.items()]
         self.h2.send_headers(stream_id, headers)
         await self.flush()

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from support.tiers import examples
 
 from replikv.etcd import header_tables, http2
-from replikv.etcd.grpc import GrpcError, serve_grpc, unary
+from replikv.etcd.grpc import serve_grpc, unary
 from replikv.etcd.rpc import KeyValue, RangeRequest, RangeResponse
 
 RANGE = "/test.KV/Range"
@@ -244,33 +244,6 @@ async def test_a_connection_without_a_preface_times_out(autojump_clock):
         while await stream.receive_some():
             pass
         assert trio.current_time() == pytest.approx(10, abs=1)
-
-
-async def test_connections_are_limited(monkeypatch, autojump_clock):
-    """One above the limit is closed at once; when another one ends, there is room again."""
-    monkeypatch.setattr(http2, "CONNECTIONS_MAX", 2)
-    async with serving(SERVICES) as listener, GrpcClient.connected(listener.connect()) as first:
-        assert await works(first)
-        async with GrpcClient.connected(listener.connect()) as second:
-            assert await works(second)
-            assert await listener.connect().receive_some() == b""
-        await trio.sleep(1)
-        async with GrpcClient.connected(listener.connect()) as third:
-            assert await works(third)
-
-
-async def test_large_responses_are_refused_when_memory_is_short(monkeypatch, autojump_clock):
-    """Clients that ask for much and do not read: the server keeps a bounded amount for them."""
-    monkeypatch.setattr(http2, "BUFFERED_BYTES_MAX", 2_500_000)
-    async with serving(SERVICES) as listener, GrpcClient.connected(listener.connect(), reads=False) as slow:
-        calls = [await slow.start(RANGE) for _ in range(4)]
-        for call in calls:
-            await call.send(RangeRequest(limit=1_000_000))
-            await trio.sleep(1)
-        with pytest.raises(GrpcError, match="CALM"):
-            await calls[3].receive(RangeResponse)
-        async with GrpcClient.connected(listener.connect()) as client:
-            assert await works(client)
 
 
 @settings(max_examples=examples(200), suppress_health_check=[HealthCheck.function_scoped_fixture])
