@@ -55,7 +55,7 @@ PREFIX_BYTES: Final = 5
 INLINE_DECODE_BYTES: Final = 16 * 1024
 """Requests up to this size are decoded inline, which takes at most half a millisecond."""
 
-ERROR_CHARACTERS_MAX: Final = 1024
+ERROR_CHARACTERS_MAX: Final = 2048
 """The length at which error messages are truncated. Some quote the request, and trailers bypass flow control."""
 
 TIMEOUT_UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
