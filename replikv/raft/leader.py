@@ -162,8 +162,8 @@ def _handle_acknowledgement(raft: Raft, progress: Progress, message: AppendEntri
         progress.inflights.free_le(message.index)
     elif progress.state is ProgressState.PROBE:
         progress.become_replicate()
-    elif progress.state is ProgressState.SNAPSHOT and progress.match + 1 >= raft.log.first_index():
-        # The follower has caught up to the start of the leader's log, through either the snapshot or entries.
+    elif progress.match + 1 >= raft.log.first_index():
+        # The follower was sent a snapshot, and has caught up to the start of the log through either that or entries.
         progress.become_probe()
         progress.become_replicate()
     # The slowest follower usually acknowledges entries that are already committed. That cannot advance the commit
