@@ -59,6 +59,8 @@ CONNECTION_WINDOW_BYTES: Final = 1024 * 1024
 """The flow-control windows, which limit how much a client may send before the server has processed any of it."""
 
 RECEIVE_BYTES_MAX: Final = 16 * 1024
+BULK_RECEIVE_BYTES_MAX: Final = 64 * 1024
+"""The size of one read from a connection. The larger size, which is faster, is used while there is memory to spare."""
 
 OUTBOX_BYTES_MAX: Final = 128 * 1024
 """When a connection has this many unsent bytes, its streams must wait before sending more data."""
@@ -427,7 +429,8 @@ class _Http2Connection:
             data = batch = b""  # an idle connection would otherwise keep both
             while len(self._outbox) > UNREAD_BYTES_MAX:
                 await self.progress.park()
-            data = await self._stream.receive_some(RECEIVE_BYTES_MAX)
+            has_room = self.client.fits(3 * BULK_RECEIVE_BYTES_MAX)  # the data, the splitter's buffer and a batch
+            data = await self._stream.receive_some(BULK_RECEIVE_BYTES_MAX if has_room else RECEIVE_BYTES_MAX)
 
     def _handle(self, events: Iterable[h2.events.Event], frames: int, calls: trio.Nursery) -> None:
         """Dispatch the events produced by a batch of frames. Raise _PolicyError if the client exceeds its budget."""
