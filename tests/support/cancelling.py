@@ -161,7 +161,7 @@ def tables_of(cluster: Cluster) -> dict[str, int]:
         "early deadlines": len(proposals._early_deadlines),
         "again": len(proposals._retries),
         "unsettled": len(proposals._unsettled),
-        "seals": len(proposals._seals),
+        "seals": len(proposals._seals.pending),
         "reads waiting": len(barriers._waiting),
         "rounds of reads": len(barriers._rounds),
         "confirmed reads": len(barriers._confirmed),
