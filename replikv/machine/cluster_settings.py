@@ -21,8 +21,10 @@ from typing import Final, NamedTuple
 from replikv.errors import InternalError
 
 __all__ = [
+    "BATCHED_VERSION",
     "DEFAULT_VERSION",
     "KNOWN_VERSION",
+    "NEGATIVE_LEASES_VERSION",
     "ClusterOperation",
     "Limits",
     "ReplicatedSettings",
@@ -33,18 +35,22 @@ __all__ = [
     "encode_upgrade",
 ]
 
-KNOWN_VERSION: Final = 3
+KNOWN_VERSION: Final = 4
 """The highest command version that this release supports.
 
 Version 0 has the map operations up to COMPACT, and does not check that a key's lease exists. Version 1 adds leases,
 transactions and limits, and the checks that enforce them. Version 2 adds caller-chosen lease ids, and a separate result
 status for ranges with too many keys. Version 3 allows chosen ids of 2**63 and above, which etcd clients see as
-negative."""
+negative. Version 4 adds no commands, but stores the map in snapshots as batches (``batches.py``)."""
+
+NEGATIVE_LEASES_VERSION: Final = 3
+BATCHED_VERSION: Final = 4
 
 DEFAULT_VERSION: Final = 2
-"""The highest command version that a cluster enables by default. A member must request any higher version.
+"""The highest command version that a cluster enables by default. A higher one is enabled only when it is needed.
 
-Few clusters need version 3, and while it is disabled, peers that do not support it can still join.
+Few clusters need a higher version, and until one is enabled, peers that do not support it can still join, and the
+cluster can be rolled back to them.
 """
 
 

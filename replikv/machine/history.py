@@ -3,25 +3,30 @@
 A snapshot therefore contains both the current state and the retained history, with each record stored once. Restoring
 loads the first part and replays the second, so watches and historical reads still work after a snapshot is installed.
 
+Version 1 of the format encodes each record separately. Version 2 stores the first part as batches (``batches.py``).
+
 The bytes depend only on the replicated state, not on compacted history that a replica still holds in memory.
 """
 
 from __future__ import annotations
 
+import itertools
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from replikv.errors import InternalError
-from replikv.machine.chunks import pack_chunks
+from replikv.machine.batches import is_batch, pack_batches, unpack_batch
+from replikv.machine.chunks import CHUNK_ITEMS, pack_chunks
 from replikv.machine.keyspace import Keyspace, KeyWrite, Pin
-from replikv.machine.record import pack_record, unpack_record
+from replikv.machine.record import Record, Records, columns_of, pack_record, unpack_record
 
 __all__ = ["KeyspaceRestorer", "keyspace_chunks"]
 
 _HEADER: Final = struct.Struct(">BQQ")
 """The layout of the first chunk: format version, current revision and oldest retained revision."""
 _VERSION: Final = 1
+_BATCHED_VERSION: Final = 2
 _RECORD: Final = struct.Struct(">BIIQQQQ")
 """A record's layout: flags, key length, value length, create_revision, mod_revision, version, lease, key and value."""
 _TOMBSTONE: Final = 1
@@ -30,49 +35,93 @@ _LAST: Final = 2
 
 It is also set on every record in the snapshot's first part, which holds the map at the oldest retained revision.
 """
+_ORIGINALS_SHARDS: Final = 61
+"""The number of dicts that hold the original records of changed keys, so that none takes long to resize or free. It is
+a prime, because keys that agreed in the low bits of their hash would collide within a dict."""
+_FREED_AT_ONCE: Final = 4096
+"""The number of original records that can be freed without a pause."""
 
 
-def keyspace_chunks(keyspace: Keyspace) -> Iterator[bytes]:
+def keyspace_chunks(keyspace: Keyspace, *, batched: bool = False) -> Iterator[bytes]:
     """Serialize the current keyspace into chunks. Some of the chunks may be empty (see ``pack_chunks``).
 
     The iterator holds a ``Pin``, which keeps the required revisions in memory until the iterator is exhausted or
     discarded.
     """
     floor, revision = keyspace.floor, keyspace.revision
-    return _chunks(keyspace, keyspace.pin(floor), revision)
+    return _chunks(keyspace, keyspace.pin(floor), revision, batched)
 
 
-def _chunks(keyspace: Keyspace, pin: Pin, revision: int) -> Iterator[bytes]:
-    yield _HEADER.pack(_VERSION, revision, pin.revision)
-    yield from pack_chunks(_items(keyspace, pin, revision))
+def _chunks(keyspace: Keyspace, pin: Pin, revision: int, batched: bool) -> Iterator[bytes]:
+    yield _HEADER.pack(_BATCHED_VERSION if batched else _VERSION, revision, pin.revision)
+    runs, changes = _pinned_runs(keyspace, pin, revision), _change_items(keyspace, pin, revision)
+    if batched:
+        yield from pack_batches(runs)
+        yield from pack_chunks(changes)
+    else:
+        yield from pack_chunks(itertools.chain(_record_items(runs), changes))
     pin.release()
 
 
-def _items(keyspace: Keyspace, pin: Pin, revision: int) -> Iterator[bytes]:
-    pack = _RECORD.pack
-    for run in keyspace.scan_pinned(pin):
-        if not run:
+def _pinned_runs(keyspace: Keyspace, pin: Pin, revision: int) -> Iterator[Records]:
+    """Yield the map at the pinned revision in runs, each of which takes under a millisecond and may be empty."""
+    # One pass over the history finds the pinned record of every key that changed up to ``revision``. Looking the keys
+    # up one by one would search a revision's changes for each of them.
+    originals: list[dict[str, Record | None]] = [{} for _ in range(_ORIGINALS_SHARDS)]
+    changes = itertools.chain.from_iterable(changes for _, changes in keyspace.changes_pinned(pin, revision))
+    count = 0
+    for count, (key, _, previous) in enumerate(changes, start=1):
+        originals[hash(key) % _ORIGINALS_SHARDS].setdefault(key, previous)
+        if not count % CHUNK_ITEMS:
+            yield [], []
+
+    def original(key: str) -> Record | None:
+        known = originals[hash(key) % _ORIGINALS_SHARDS]
+        return known[key] if key in known else keyspace.version_at(key, pin.revision)
+
+    for keys, records in keyspace.scan_latest(pin):
+        revisions, _, live = columns_of(records)
+        if max(revisions) <= pin.revision and all(live):
+            yield keys, records
+            continue
+        found = [
+            original(key) if changed > pin.revision else record if is_live else None
+            for key, record, changed, is_live in zip(keys, records, revisions, live, strict=True)
+        ]
+        yield list(itertools.compress(keys, found)), list(filter(None, found))
+    for known in originals if count > _FREED_AT_ONCE else ():
+        known.clear()
+        yield [], []
+
+
+def _record_items(runs: Iterable[Records]) -> Iterator[bytes]:
+    for keys, records in runs:
+        if not keys:
             yield b""
-        for key, record in run:
-            value, create, mod, version, lease = unpack_record(record)
-            assert value is not None  # scans skip tombstones
-            name = key.encode()
-            yield pack(_LAST, len(name), len(value), create, mod, version, lease) + name + value
+        yield from map(_item, keys, records, itertools.repeat(_LAST))
+
+
+def _change_items(keyspace: Keyspace, pin: Pin, revision: int) -> Iterator[bytes]:
     for _, changes in keyspace.changes_pinned(pin, revision):
-        last = len(changes) - 1
-        for index, (key, record, _) in enumerate(changes):
-            value, create, mod, version, lease = unpack_record(record)
-            flags = (_LAST if index == last else 0) | (_TOMBSTONE if value is None else 0)
-            value = value or b""  # tombstones have no value
-            name = key.encode()
-            yield pack(flags, len(name), len(value), create, mod, version, lease) + name + value
+        for count, (key, record, _) in enumerate(changes, start=1):
+            yield _item(key, record, _LAST if count == len(changes) else 0)
+
+
+def _item(key: str, record: Record, flags: int) -> bytes:
+    value, create, mod, version, lease = unpack_record(record)
+    if value is None:
+        value, flags = b"", flags | _TOMBSTONE
+    name = key.encode()
+    return _RECORD.pack(flags, len(name), len(value), create, mod, version, lease) + name + value
 
 
 class KeyspaceRestorer:
     """A builder that restores a keyspace from :func:`keyspace_chunks` output, taking under a millisecond per chunk."""
 
-    def __init__(self, *, pinned_bytes_max: int) -> None:
+    def __init__(self, *, pinned_bytes_max: int, twin: Keyspace | None = None) -> None:
         self._pinned_bytes_max = pinned_bytes_max
+        self._twin = twin
+        self._version = 0
         self._keyspace: Keyspace | None = None
         """The keyspace being built, or None before the first chunk."""
         self._revision = 0
@@ -84,10 +133,13 @@ class KeyspaceRestorer:
         """Read one chunk. Raises InternalError if it is malformed or in an unsupported format."""
         try:
             if self._keyspace is None:
-                version, self._revision, floor = _HEADER.unpack(chunk)
-                if version != _VERSION:
-                    raise InternalError(f"the snapshot's map is in unsupported format {version}; upgrade replikv")
+                self._version, self._revision, floor = _HEADER.unpack(chunk)
+                if self._version not in (_VERSION, _BATCHED_VERSION):
+                    raise InternalError(f"the snapshot's map is in unsupported format {self._version}; upgrade replikv")
                 self._keyspace = Keyspace(revision=floor, pinned_bytes_max=self._pinned_bytes_max)
+                self._keyspace.twin = self._twin
+            elif self._version == _BATCHED_VERSION and is_batch(chunk):
+                self._keyspace.load(*unpack_batch(chunk))
             else:
                 self._read(self._keyspace, chunk)
         except (struct.error, UnicodeDecodeError) as exc:
@@ -108,6 +160,8 @@ class KeyspaceRestorer:
     def _read(self, keyspace: Keyspace, chunk: bytes) -> None:
         unpack, header_size, end = _RECORD.unpack_from, _RECORD.size, len(chunk)
         floor = keyspace.floor
+        keys: list[str] = []
+        records: list[Record] = []
         position = 0
         while position < end:
             flags, key_size, value_size, create, mod, version, lease = unpack(chunk, position)
@@ -119,11 +173,17 @@ class KeyspaceRestorer:
             key = chunk[start:middle].decode()
             value = chunk[middle:position]
             if mod <= floor:
-                keyspace.load(key, pack_record(value, create, mod, version, lease))
+                keys.append(key)
+                records.append(pack_record(value, create, mod, version, lease))
                 continue
+            if keys:
+                keyspace.load(keys, records)
+                keys, records = [], []
             self._writes.append((key, None if flags & _TOMBSTONE else value, lease))
             if mod != keyspace.revision + 1:
                 raise InternalError(f"the snapshot jumps from revision {keyspace.revision} to {mod}")
             if flags & _LAST:
                 keyspace.commit(self._writes)
                 self._writes.clear()
+        if keys:
+            keyspace.load(keys, records)

@@ -11,12 +11,16 @@ therefore distributed over *shards* by hash.
 incrementally, up to the *physical* floor, which never passes a pin. Command results never depend on the physical floor.
 
 *Pins* keep a revision of the map in memory while it is being read.
+
+*Twins.* A process that runs two peers of one cluster has two keyspaces with the same contents. Keys and records are
+immutable, so each keyspace reuses its twin's object wherever the two are equal, and the data is held only once.
 """
 
 from __future__ import annotations
 
 import bisect
 import itertools
+import operator
 import struct
 import sys
 import weakref
@@ -32,9 +36,11 @@ from replikv.machine.record import (
     LIVE,
     RECORD_HEADER,
     Record,
+    Records,
     checksum_of,
+    columns_of,
     digest_of,
-    is_live,
+    digest_of_all,
     lease_of,
     mod_revision_of,
     pack_record,
@@ -171,6 +177,8 @@ class Keyspace:
         self._records: list[dict[str, Record]] = [{} for _ in range(_SHARDS)]
         """The latest record for each key. For a deleted key this is a tombstone, which is kept until the revision of
         the deletion is freed from memory (see ``physical_floor``)."""
+        self.twin: Keyspace | None = None
+        """The keyspace of another peer that runs in the same thread. It affects only memory use, never a result."""
         self.value_cache: dict[str, Cell] = {}
         """Decoded values for readers (see ``value_cache.py``). Changing a key removes its cell. When the keyspace is
         replaced, the new one takes over this dict."""
@@ -352,13 +360,18 @@ class Keyspace:
         pin = self.pin(revision, breakable=True)
         return self._scan(pin, keys or KeyRange(), reverse, sys.maxsize if limit is None else limit)
 
-    def scan_pinned(self, pin: Pin) -> Iterator[list[tuple[str, Record]]]:
-        """Scan all keys under an existing pin, yielding batches that each take well under a millisecond.
+    def scan_latest(self, pin: Pin) -> Iterator[Records]:
+        """Scan every key that may have existed at a firmly pinned revision, in runs of a few hundred keys.
 
-        If none of a batch's keys existed at the pinned revision, an empty batch is yielded, so that the caller can
-        still pause for other work.
+        Each key comes with its *latest* record, which may be a tombstone or newer than the pin. No run is empty.
         """
-        return self._runs(pin, KeyRange(), False, SCAN_KEYS_MAX)
+        after: str | None = None
+        more = True
+        while more:
+            keys, more = self._select(KeyRange(), pin.revision, after, False, SCAN_KEYS_MAX)
+            if keys:
+                shards, after = self._records, keys[-1]
+                yield keys, [shards[hash(key) >> _SHARD_SHIFT][key] for key in keys]
 
     def _scan(self, pin: Pin, keys: KeyRange, reverse: bool, limit: int) -> Iterator[tuple[str, Record]]:
         if not limit:
@@ -487,6 +500,8 @@ class Keyspace:
         revision = self.revision + 1
         created, _, version, attached, _ = _unpack_header(previous)
         record: Record = _pack_header(created, revision, version + 1, lease, 1) + value  # type: ignore[assignment]  # inlined
+        if self.twin is not None:
+            record = self.twin._own_record(key, record)
         before = len(previous)
         self.changed_bytes = changed = self.changed_bytes + _CHANGE_BYTES + len(key) + before
         self._log[revision] = (changed, key, record, previous)
@@ -516,10 +531,13 @@ class Keyspace:
         revision = self.revision + 1
         changes: list[Any] = [0]
         self._log[revision] = changes
+        twin = self.twin
         for key, value, lease in writes:
             records = self._records[hash(key) >> _SHARD_SHIFT]
             replaced = records.get(key)
-            previous = _live(replaced)
+            previous = replaced if replaced is not None and replaced[LIVE] else None
+            if twin is not None and replaced is None and key in twin:
+                key = twin._live.find(key) or key  # noqa: PLW2901  # an equal object
             if value is not None:
                 if previous is not None:
                     created, _, version, attached, _ = _unpack_header(previous)
@@ -546,6 +564,8 @@ class Keyspace:
                 self._live.remove(key)
                 self.key_count -= 1
                 self._dead.add(key)
+            if twin is not None:
+                record = twin._own_record(key, record)
             changes += (key, record, replaced)
             records[key] = record
             self.value_cache.pop(key, None)
@@ -577,18 +597,42 @@ class Keyspace:
         else:
             skips += _pack_skip(revision)
 
-    def load(self, key: str, record: Record) -> None:
-        """Add a record as of ``revision`` while restoring from a snapshot, without logging it as a change."""
-        records = self._records[hash(key) >> _SHARD_SHIFT]
-        if key in records or not is_live(record) or mod_revision_of(record) > self.revision or self._log:
-            raise InternalError(f"the snapshot has a record for {key!r} that is invalid at revision {self.revision}")
-        records[key] = record
-        self._live.add(key)
-        self.key_count += 1
-        self._digest += digest_of(key, record)
-        self.state_bytes += KEY_BYTES + len(key) + len(record) - _HEADER_BYTES
-        if lease := lease_of(record):
+    def load(self, keys: list[str], records: list[Record]) -> None:
+        """Add one or more records as of ``revision`` while restoring from a snapshot, without logging any changes.
+
+        The keys must be ascending, within a call and across calls, and every call must precede the first change.
+        """
+        revisions, leases, live = columns_of(records)
+        order = [*KeyRange().select(self._live, 1, reverse=True), *keys]
+        if not all(map(operator.lt, order, order[1:])):
+            raise InternalError(f"the snapshot has keys that are repeated or out of order, near {keys[0]!r}")
+        if self._log or max(revisions) > self.revision or live.count(1) != len(keys):
+            raise InternalError(
+                f"the snapshot has a record near {keys[0]!r} that is invalid at revision {self.revision}"
+            )
+        self._digest += digest_of_all(keys, records)
+        if self.twin is not None:
+            keys, records = self.twin._own_records(keys, records)
+        shards = self._records
+        for key, record in zip(keys, records, strict=True):
+            shards[hash(key) >> _SHARD_SHIFT][key] = record
+        self._live.extend(keys)
+        self.key_count += len(keys)
+        self.state_bytes += (KEY_BYTES - _HEADER_BYTES) * len(keys) + sum(map(len, keys)) + sum(map(len, records))
+        for key, lease in itertools.compress(zip(keys, leases, strict=True), leases) if any(leases) else ():
             self.attachments.move(key, 0, lease)
+
+    def _own_record(self, key: str, record: Record) -> Record:
+        """Return this keyspace's latest record for the key if it equals ``record``, or else ``record``."""
+        own = self._records[hash(key) >> _SHARD_SHIFT].get(key)
+        return own if own is not None and own == record else record
+
+    def _own_records(self, keys: list[str], records: list[Record]) -> Records:
+        """Replace the keys and records with this keyspace's objects, wherever it has equal ones."""
+        own = KeyRange(keys[0]).select(self._live, len(keys))
+        if own != keys:
+            own = [self._live.find(key) or key for key in keys]
+        return own, list(map(self._own_record, own, records))
 
     # -- the floors ----------------------------------------------------------------------------------------------------
 

@@ -21,7 +21,7 @@ from typing import Final
 from replikv.errors import EncodingError
 from replikv.machine import commands
 from replikv.machine.base import StateMachine
-from replikv.machine.cluster_settings import ReplicatedSettings
+from replikv.machine.cluster_settings import BATCHED_VERSION, NEGATIVE_LEASES_VERSION, ReplicatedSettings
 from replikv.machine.commands import (
     COMPACT,
     COMPARE,
@@ -65,6 +65,7 @@ class KeyValueMachine(StateMachine):
         self.leases = Leases()
         self.cluster_settings = cluster_settings or ReplicatedSettings()
         """The cluster-wide versions and limits. This object is shared with the replica, which updates it."""
+        self._twin: KeyValueMachine | None = None
         self._operations: Final[dict[int, Callable[[bytes, int], bytes]]] = {
             Operation.DELETE: self._delete,
             Operation.UPDATE: self._update,
@@ -268,7 +269,8 @@ class KeyValueMachine(StateMachine):
 
     def _grant_chosen(self, data: bytes, offset: int) -> bytes:
         _, ttl_ms, lease = GRANT_CHOSEN.unpack(data[offset:])
-        if not lease or lease in NUMBERS or (lease > ID_MAX and self.cluster_settings.versions.commands < 3):
+        version = self.cluster_settings.versions.commands
+        if not lease or lease in NUMBERS or (lease > ID_MAX and version < NEGATIVE_LEASES_VERSION):
             raise CommandRejectedError(f"the id {lease} of a lease cannot be chosen")
         if lease in self.leases.table:
             return _pack_outcome(0, lease, False)
@@ -320,14 +322,14 @@ class KeyValueMachine(StateMachine):
 
     def snapshot(self) -> Iterator[bytes]:
         """Serialize the keyspace as of this call, including the history that has not been compacted."""
-        return keyspace_chunks(self.keyspace)
+        return keyspace_chunks(self.keyspace, batched=self.cluster_settings.versions.commands >= BATCHED_VERSION)
 
     def restorer(self) -> KeyspaceRestorer:
         """Return a builder that restores a keyspace from a snapshot, one chunk at a time.
 
         Pass the keyspace returned by its ``finish`` method to :meth:`replace_keyspace`.
         """
-        return KeyspaceRestorer(pinned_bytes_max=self.keyspace.pinned_bytes_max)
+        return KeyspaceRestorer(pinned_bytes_max=self.keyspace.pinned_bytes_max, twin=self.keyspace.twin)
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace the keyspace with one that was produced by :meth:`snapshot`."""
@@ -344,6 +346,14 @@ class KeyValueMachine(StateMachine):
         keyspace.value_cache = previous.value_cache
         self.keyspace = keyspace
         previous.sequence += 1
+        previous.twin = None
+        if self._twin is not None:
+            self.share_memory(self._twin)
+
+    def share_memory(self, twin: KeyValueMachine) -> None:
+        """Share keys and records with the map of another peer of the same cluster, which runs in the same thread."""
+        self._twin, twin._twin = twin, self
+        self.keyspace.twin, twin.keyspace.twin = twin.keyspace, self.keyspace
 
 
 def no_lease(lease: int) -> str:

@@ -1,8 +1,8 @@
 """Records. A record is a key's value at one revision, packed into a single ``bytes`` object after a fixed header.
 
-Python's garbage collector does not track ``bytes``, or a dict of them, however large. Records exist only in memory, and
-snapshots use a different format. However, the state digest is computed from these bytes, so they must be identical on
-every host.
+Python's garbage collector does not track ``bytes``, or a dict of them, however large. The state digest is computed from
+these bytes, and snapshots of large maps store them as they are, so the layout is the same on every host and must never
+change.
 
 A *tombstone* records that the key was deleted at its ``mod_revision``. Its ``lease`` is the lease that expired, or 0 if
 the key was deleted explicitly. It has no value, and its ``create_revision`` and ``version`` are 0.
@@ -10,14 +10,19 @@ the key was deleted explicitly. It has no value, and its ``create_revision`` and
 
 from __future__ import annotations
 
+import operator
 import struct
 import zlib
-from typing import Final, NewType
+from collections.abc import Iterable, Sequence
+from typing import Final, NewType, TypeAlias
 
 __all__ = [
     "Record",
+    "Records",
     "checksum_of",
+    "columns_of",
     "digest_of",
+    "digest_of_all",
     "is_live",
     "lease_of",
     "mod_revision_of",
@@ -27,6 +32,8 @@ __all__ = [
 ]
 
 Record = NewType("Record", bytes)
+Records: TypeAlias = tuple[list[str], list[Record]]
+"""Keys in ascending order, and the record of each one."""
 
 RECORD_HEADER: Final = struct.Struct("<QQQQB")
 """The header layout: create_revision, mod_revision, version, lease, and a flag that is set if there is a value."""
@@ -37,6 +44,7 @@ _HEADER_BYTES: Final = RECORD_HEADER.size
 _pack_header: Final = RECORD_HEADER.pack
 _unpack_header: Final = RECORD_HEADER.unpack_from
 _unpack_number: Final = struct.Struct("<Q").unpack_from
+_unpack_columns: Final = struct.Struct("<8xQ8xQB").unpack_from
 _MOD_REVISION: Final = 8
 _LEASE: Final = 24
 
@@ -76,6 +84,12 @@ def lease_of(record: Record) -> int:
     return lease
 
 
+def columns_of(records: Sequence[Record]) -> tuple[tuple[int, ...], tuple[int, ...], tuple[int, ...]]:
+    """Return the mod revisions, the leases and the has-value flags of one or more records."""
+    revisions, leases, flags = zip(*map(_unpack_columns, records), strict=True)
+    return revisions, leases, flags
+
+
 def checksum_of(key: str, record: Record) -> int:
     """Return the CRC-32 of a key and its record. This takes less than half a microsecond for a small value."""
     return zlib.crc32(record, zlib.crc32(key.encode()))
@@ -89,3 +103,10 @@ def digest_of(key: str, record: Record) -> int:
     """
     checksum = checksum_of(key, record)
     return checksum * checksum
+
+
+def digest_of_all(keys: Iterable[str], records: Iterable[Record]) -> int:
+    """Return the sum of :func:`digest_of` over the keys and their records, in half the time of separate calls."""
+    checksums = list(map(zlib.crc32, records, map(zlib.crc32, map(str.encode, keys))))
+    total: int = sum(map(operator.mul, checksums, checksums))
+    return total

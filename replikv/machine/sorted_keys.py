@@ -18,7 +18,7 @@ Invariants:
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Final
 
@@ -64,10 +64,31 @@ class SortedKeys:
         return self.irange()
 
     def __contains__(self, key: str) -> bool:
+        return self.find(key) is not None
+
+    def find(self, key: str) -> str | None:
+        """Return the string object in the set that equals ``key``, or None if there is none. O(log n)."""
         page = self._pages[bisect_right(self._fences, key) - 1]
         block = page.blocks[bisect_right(page.fences, key) - 1]
         at = bisect_left(block, key)
-        return at < len(block) and block[at] == key
+        return block[at] if at < len(block) and block[at] == key else None
+
+    def extend(self, keys: Sequence[str]) -> None:
+        """Add ascending keys that sort after every key in the set. No key may have been removed. O(1) per key."""
+        page = self._pages[-1]
+        room = BLOCK_KEYS - len(page.blocks[-1])
+        page.blocks[-1] += tuple(keys[:room])
+        page.count += min(room, len(keys))
+        for start in range(room, len(keys), BLOCK_KEYS):
+            block = tuple(keys[start : start + BLOCK_KEYS])
+            if len(page.blocks) == PAGE_BLOCKS:
+                page = _Page([], [])
+                self._fences.append(block[0])
+                self._pages.append(page)
+            page.fences.append(block[0])
+            page.blocks.append(block)
+            page.count += len(block)
+        self._count += len(keys)
 
     def add(self, key: str) -> None:
         """Add a key, which must not already be in the set. O(log n), plus copying one block."""
@@ -79,7 +100,7 @@ class SortedKeys:
         page.count += 1
         self._count += 1
         if len(block) < BLOCK_KEYS:
-            page.blocks[number] = (*block[:at], key, *block[at:])
+            page.blocks[number] = block[:at] + (key,) + block[at:]  # noqa: RUF005  # unpacking would copy it twice
             return
         # Split the full block. If the new key goes at the end, put it in a block of its own instead of splitting in
         # half, so that keys added in ascending order fill their blocks completely.

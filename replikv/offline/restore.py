@@ -344,7 +344,8 @@ def import_items(
     replica.advance(read.revision + NUMBERS_LEFT_OUT)
     keyspace = replica.keyspace
     revision = keyspace.revision
-    for key, value in read.items():
-        keyspace.load(key, pack_record(value, revision, revision, 1, 0))
+    records = {key: pack_record(value, revision, revision, 1, 0) for key, value in read.items()}
+    if keys := sorted(records):
+        keyspace.load(keys, [records[key] for key in keys])
     restored = begin_cluster(replica, directory, node_id, members={node_id: address}, listen=listen, settings=settings)
     return dataclasses.replace(restored, leased_keys_left_out=read.leased)

@@ -9,7 +9,8 @@
 3. The limits come from the leader's settings. It proposes them once per term, if different limits are in force.
 4. A leader proposes nothing until it has applied the entries from earlier terms, because only then does it know which
    versions and limits are in force.
-5. A version above ``DEFAULT_VERSION`` takes effect only if a member requests it.
+5. A version above ``DEFAULT_VERSION`` takes effect only when it is needed: version 3 if a member requests it, and
+   version 4 once the map has ``Settings.bulk_snapshot_keys`` keys.
 
 An UPGRADE never lowers a version, and both commands are idempotent. They therefore need no session, and a lost one is
 simply proposed again on the next tick or by the next leader.
@@ -20,7 +21,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from replikv.machine.cluster_settings import DEFAULT_VERSION, Limits, Versions, encode_set_limits, encode_upgrade
+from replikv.machine.cluster_settings import (
+    BATCHED_VERSION,
+    DEFAULT_VERSION,
+    NEGATIVE_LEASES_VERSION,
+    Limits,
+    Versions,
+    encode_set_limits,
+    encode_upgrade,
+)
 from replikv.machine.envelope import CommandKind, Envelope, pack_commands
 from replikv.machine.replica import Replica
 from replikv.peer.membership.admission import ANNOUNCEMENT_PREFIX, COMMANDS, GRANTED, MACHINE, Admission
@@ -34,7 +43,7 @@ from replikv.transport.refusals import Refused
 __all__ = ["NEEDS_COMMANDS", "ClusterSettingsKeeper", "limits_of", "versions_in"]
 
 NEEDS_COMMANDS: Final = "needs-commands"
-"""The announcement that a member publishes to request an upgrade to the newest command version."""
+"""The announcement that a member publishes to request an upgrade to command version 3."""
 
 _FIRST: Final = Versions(0, 0)
 
@@ -66,6 +75,7 @@ class ClusterSettingsKeeper:
 
     def __init__(self, settings: Settings, node: RawNode, replica: Replica, admission: Admission) -> None:
         self._limits = limits_of(settings)
+        self._bulk_snapshot_keys = settings.bulk_snapshot_keys
         self._node = node
         self._replica = replica
         self._admission = admission
@@ -121,12 +131,14 @@ class ClusterSettingsKeeper:
     def _wanted(self) -> Versions:
         """Return the versions that should take effect once all members support them."""
         known = self._replica.supported_versions
-        if any(
-            ANNOUNCEMENT_PREFIX + NEEDS_COMMANDS in record.attributes
-            for record in self._admission.membership.members.values()
-        ):
-            return known
-        return known.capped(Versions(DEFAULT_VERSION, known.machine))
+        is_large = len(self._replica.keyspace) >= self._bulk_snapshot_keys
+        return known.capped(Versions(BATCHED_VERSION if is_large else self._requested(), known.machine))
+
+    def _requested(self) -> int:
+        """Return the command version that the members need, regardless of the size of the map."""
+        members = self._admission.membership.members.values()
+        requested = any(ANNOUNCEMENT_PREFIX + NEEDS_COMMANDS in record.attributes for record in members)
+        return NEGATIVE_LEASES_VERSION if requested else DEFAULT_VERSION
 
     def _known_by_all(self) -> Versions:
         known = self._wanted()
@@ -136,6 +148,8 @@ class ClusterSettingsKeeper:
                 known = known.capped(versions)
             elif not first:
                 return _FIRST
+        if known.commands < BATCHED_VERSION:  # a large map gains nothing from version 3
+            known = known.capped(Versions(self._requested(), known.machine))
         return known if known.commands else _FIRST
 
     def _announced(self) -> dict[str, Versions | None]:

@@ -73,7 +73,16 @@ CHOSEN = [
     envelope(CommandKind.MAP, commands.encode_put(b"chosen", b"\x04", 77), 1, 14, 2),
 ]
 """A lease with a chosen id, and one that was granted after it."""
-LOGS = {"format-1": FIRST, "format-2": SECOND, "chosen-leases": CHOSEN}
+BATCHES = [
+    *CHOSEN,
+    envelope(CommandKind.CLUSTER, encode_upgrade(Versions(4, 2))),
+    envelope(CommandKind.MAP, commands.encode_update({f"é{number}".encode(): b"\x01" for number in range(260)})),
+    envelope(CommandKind.MAP, commands.encode_compact(100)),
+    envelope(CommandKind.MAP, commands.encode_pop(b"c")),
+    envelope(CommandKind.MAP, commands.encode_update({b"a": b"\x05", b"new": b"\x06"})),
+]
+"""A full batch and a partial one, with leases and non-ASCII keys, followed by a history."""
+LOGS = {"format-1": FIRST, "format-2": SECOND, "chosen-leases": CHOSEN, "batches": BATCHES}
 
 
 def made(log: list[bytes]) -> Replica:

@@ -14,7 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from support.tiers import examples
 
 from replikv.errors import CompactedError, InternalError
-from replikv.machine.history import KeyspaceRestorer, keyspace_chunks
+from replikv.machine.history import KeyspaceRestorer, _pinned_runs, keyspace_chunks
 from replikv.machine.keyspace import CHANGE_BYTES, Keyspace, KeyWrite, Pin
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import Record, digest_of, is_live, mod_revision_of, pack_record, unpack_record, value_of
@@ -155,7 +155,8 @@ class KeyspaceComparison(RuleBasedStateMachine):
         """Every retained or pinned revision equals the model, and others are rejected."""
         for pin in self.pins:
             assert not pin.broken
-            found = [item for run in self.keyspace.scan_pinned(pin) for item in run]
+            runs = _pinned_runs(self.keyspace, pin, (pin.revision + self.keyspace.revision) // 2)
+            found = [item for keys, records in runs for item in zip(keys, records, strict=True)]
             assert in_range(self.maps[pin.revision], KeyRange()) == found
         for revision in range(self.floor, len(self.maps)):
             model = self.maps[revision]
@@ -523,12 +524,21 @@ def test_loading_into_a_map_that_has_history_is_a_bug() -> None:
     """The records of a snapshot must be loaded before its changes, and only once."""
     keyspace = filled(1)
     with pytest.raises(InternalError):
-        keyspace.load("other", pack_record(b"v", 1, 1, 1, 0))
+        keyspace.load(["other"], [pack_record(b"v", 1, 1, 1, 0)])
     loading = Keyspace(revision=5)
-    loading.load("key", pack_record(b"v", 1, 5, 1, 0))
-    for record in (pack_record(b"v", 1, 5, 1, 0), pack_record(b"w", 1, 6, 1, 0), pack_record(None, 0, 5, 0, 0)):
+    valid = pack_record(b"v", 1, 5, 1, 0)
+    loading.load(["key"], [valid])
+    for keys, record in (
+        (["key", "z"], valid),
+        (["a", "z"], valid),
+        (["z", "y"], valid),
+        (["z", "z"], valid),
+        (["y", "z"], pack_record(b"w", 1, 6, 1, 0)),
+        (["y", "z"], pack_record(None, 0, 5, 0, 0)),
+    ):
         with pytest.raises(InternalError):
-            loading.load("key" if is_live(record) and mod_revision_of(record) == 5 else "other", record)
+            loading.load(keys, [valid, record])
+    assert [("key", valid)] == list(loading.scan())
     with pytest.raises(InternalError):
         KeyspaceRestorer(pinned_bytes_max=1).finish()
 

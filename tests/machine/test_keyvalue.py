@@ -310,7 +310,7 @@ def test_snapshot_is_not_disturbed() -> None:
         kv.run(commands.encode_compact(kv.revision))
         kv.machine.keyspace.trim(10_000)
 
-    assert expected == found
+    assert list(filter(None, expected)) == list(filter(None, found))  # empty chunks are only pauses
     kv.machine.keyspace.trim(10_000)
     assert kv.revision == kv.machine.keyspace.physical_floor
 

@@ -55,6 +55,20 @@ def small() -> Iterator[None]:
         yield
 
 
+@settings(max_examples=examples(50))
+@given(st.lists(st.integers(0, 40), max_size=8))
+def test_extending_equals_adding_in_ascending_order(counts: list[int]) -> None:
+    extended, added = SortedKeys(), SortedKeys()
+    names = (f"{number:04}" for number in itertools.count())
+    for count in counts:
+        run = list(itertools.islice(names, count))
+        extended.extend(run)
+        for key in run:
+            added.add(key)
+        check(extended)
+        assert [page.blocks for page in added._pages] == [page.blocks for page in extended._pages]
+
+
 class SortedKeysComparison(RuleBasedStateMachine):
     """Keys are added and removed, one by one and in runs."""
 

@@ -224,6 +224,8 @@ class Options:
     """Whether some peers start out on an earlier release that does not support the newest commands."""
     history_bytes_max: int = _one_of([64 << 20, 64 << 20, 3000, 20_000], default=64 << 20)
     history_age_s: float = _one_of([86_400.0, 86_400.0, 1.0, 5.0], default=86_400.0)
+    bulk_snapshot_keys: int = 100_000
+    """The number of keys at which snapshots switch to batches. A third of the seeds use a number that is reached."""
     watch_buffer: int = _one_of([1024, 8, 1], default=1024)
     machine: str = ""
     """An application StateMachine to run alongside the map, as ``module:Class``."""
@@ -242,6 +244,8 @@ class Options:
         random = Random(f"options of {seed}")  # noqa: S311  # a function of the seed
         draws = {field.name: field.metadata["draw"] for field in dataclasses.fields(cls) if field.metadata}
         drawn = cls(seed=seed, focus=focus, **{name: draw(random) for name, draw in draws.items()})
+        if Random(f"snapshots of {seed}").random() < 1 / 3:  # noqa: S311  # as above
+            drawn = dataclasses.replace(drawn, bulk_snapshot_keys=2)
         if focus != "none":
             without = {name: type(getattr(drawn, name))(0) for name in _DISTURBANCES}
             drawn = dataclasses.replace(drawn, **FOCUSES[focus].draw(seed, random, without))
@@ -315,6 +319,7 @@ class Options:
             uncommitted_bytes_max=self.uncommitted_bytes_max,
             snapshot_log_entries=self.snapshot_log_entries,
             trailing_entries=self.trailing_entries,
+            bulk_snapshot_keys=self.bulk_snapshot_keys,
             history_revisions=self.history_revisions,
             history_bytes_max=self.history_bytes_max,
             history_age_s=self.history_age_s,
