@@ -2,6 +2,10 @@
 
 A chunk file is written once and read sequentially. The checksums are chained, which detects missing or reordered blocks
 as well as any changed byte. The trailer proves that the file is not truncated. See ``docs/format.md`` for the layout.
+
+A thread that releases the GIL waits up to 5 ms to get it back if another thread is busy. Files are therefore read and
+written a megabyte at a time, and checksums are computed without releasing the GIL. Releasing it for every chunk would
+make a large snapshot take a minute in a busy process.
 """
 
 from __future__ import annotations
@@ -22,6 +26,10 @@ __all__ = ["SYNC_BYTES", "ChunkFileReader", "ChunkFileWriter", "ChunkFormat"]
 SYNC_BYTES: Final = 1 << 20
 """How many bytes of a snapshot or backup file are written between syncs. Syncing incrementally means that a sync of the
 write-ahead log never has to wait for the whole file to be flushed."""
+
+_READ_BYTES: Final = 1 << 20
+_CRC_BYTES: Final = 5 * 1024
+"""The largest input for which ``zlib.crc32`` keeps the GIL."""
 
 _HEADER: Final = struct.Struct(">8sII")  # magic, format version, body length; followed by the body and a checksum
 _CHECKSUM: Final = struct.Struct(">I")
@@ -45,6 +53,13 @@ class ChunkFormat:
     """The number of extra bytes in the trailer, after the chunk count and total size."""
 
 
+def _crc32(data: bytes, checksum: int) -> int:
+    view = memoryview(data)
+    for start in range(0, len(data), _CRC_BYTES):
+        checksum = zlib.crc32(view[start : start + _CRC_BYTES], checksum)
+    return checksum
+
+
 class ChunkFileWriter:
     """Writes a chunk file under a temporary name. The caller renames the file after :meth:`finish`."""
 
@@ -53,26 +68,32 @@ class ChunkFileWriter:
         self._filesystem = filesystem
         self._format = file_format
         self._file: File | None = filesystem.open(path, create=True)
-        self._offset = self._synced = 0
+        self._offset = 0
+        self._buffer = bytearray()
         self._chunks = self._chunk_bytes = 0
         header = _HEADER.pack(file_format.magic, file_format.version, len(body)) + body
         self._checksum = zlib.crc32(header)
         try:
-            self._put(header + _CHECKSUM.pack(self._checksum))
+            self._buffer += header + _CHECKSUM.pack(self._checksum)
+            self._flush()
         except BaseException:
             self.discard()
             raise
 
     @property
     def size(self) -> int:
-        """The number of bytes written so far."""
-        return self._offset
+        """The number of bytes written so far, including any that are still buffered."""
+        return self._offset + len(self._buffer)
 
     def write(self, chunk: bytes) -> None:
         """Append a chunk."""
-        self._put(self._block(_CHUNK, chunk))
+        file = self._open_file()
+        self._add_block(_CHUNK, chunk)
         self._chunks += 1
         self._chunk_bytes += len(chunk)
+        if len(self._buffer) >= SYNC_BYTES:
+            self._flush()
+            file.fdatasync()
 
     def finish(self, extra: bytes = b"") -> None:
         """Write the trailer and sync the file's contents, but not its directory entry.
@@ -80,7 +101,8 @@ class ChunkFileWriter:
         The file is then closed, because Windows cannot rename open files.
         """
         assert len(extra) == self._format.extra_bytes
-        self._put(self._block(_TRAILER, _COUNTS.pack(self._chunks, self._chunk_bytes) + extra))
+        self._add_block(_TRAILER, _COUNTS.pack(self._chunks, self._chunk_bytes) + extra)
+        self._flush()
         file = self._open_file()
         file.fsync()
         file.close()
@@ -98,17 +120,15 @@ class ChunkFileWriter:
             with contextlib.suppress(StorageError):
                 self._filesystem.unlink(self.path)
 
-    def _block(self, kind: int, data: bytes) -> bytes:
-        self._checksum = zlib.crc32(data, self._checksum)
-        return _BLOCK.pack(kind, len(data), self._checksum) + data
+    def _add_block(self, kind: int, data: bytes) -> None:
+        self._checksum = _crc32(data, self._checksum)
+        self._buffer += _BLOCK.pack(kind, len(data), self._checksum)
+        self._buffer += data
 
-    def _put(self, data: bytes) -> None:
-        file = self._open_file()
-        file.pwrite(data, self._offset)
-        self._offset += len(data)
-        if self._offset - self._synced >= SYNC_BYTES:
-            file.fdatasync()
-            self._synced = self._offset
+    def _flush(self) -> None:
+        self._open_file().pwrite(bytes(self._buffer), self._offset)
+        self._offset += len(self._buffer)
+        self._buffer.clear()
 
     def _open_file(self) -> File:
         if self._file is None:
@@ -123,6 +143,8 @@ class ChunkFileReader:
         self._file = file
         self._path = path
         self._format = file_format
+        # The part of the file that was read last, and its offset.
+        self._buffer, self._buffer_offset = b"", 0
         self.extra = b""
         """The trailer's extra bytes, after the chunk count and total size. Set once the last chunk has been read."""
         try:
@@ -185,13 +207,21 @@ class ChunkFileReader:
         return body[:length]
 
     def _read_block(self, offset: int, checksum: int) -> tuple[int, bytes, int]:
-        header = self._file.pread(_BLOCK.size, offset)
+        header = self._read(_BLOCK.size, offset)
         if len(header) < _BLOCK.size:
             raise self.corruption_error(offset, "the file is truncated")
         kind, length, expected = _BLOCK.unpack(header)
         if kind not in (_CHUNK, _TRAILER) or length > self.size - offset - _BLOCK.size:
             raise self.corruption_error(offset, "there is no valid chunk at this offset")
-        data = self._file.pread(length, offset + _BLOCK.size)
-        if zlib.crc32(data, checksum) != expected:
+        data = self._read(length, offset + _BLOCK.size)
+        if _crc32(data, checksum) != expected:
             raise self.corruption_error(offset, "a chunk checksum does not match")
         return kind, data, expected
+
+    def _read(self, size: int, offset: int) -> bytes:
+        """Return ``size`` bytes, or fewer at the end of the file."""
+        start = offset - self._buffer_offset
+        if start < 0 or start + size > len(self._buffer):
+            self._buffer = self._file.pread(max(size, min(_READ_BYTES, self.size - offset)), offset)
+            self._buffer_offset, start = offset, 0
+        return self._buffer[start : start + size]

@@ -110,8 +110,8 @@ def test_the_file_is_durable_before_it_is_visible() -> None:
     ("operation", "after", "error"),
     [
         ("pwrite", 0, errno.ENOSPC),
-        ("pwrite", 2, errno.ENOSPC),
-        ("pwrite", 4, errno.EIO),
+        ("pwrite", 1, errno.ENOSPC),
+        ("pwrite", 1, errno.EIO),
         ("fsync", 0, errno.EIO),
         ("rename", 0, errno.EIO),
     ],

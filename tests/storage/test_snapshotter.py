@@ -179,10 +179,10 @@ def test_a_full_disk_keeps_the_older_snapshots(disk: SimulatedDisk) -> None:
     """If the disk is full, the older snapshots stay, the new file is deleted, and the caller can try again."""
     snapshots = snapshotter(disk)
     take(snapshots, at(1), b"old")
-    for after in range(3):
+    for after in range(3):  # the header, the large chunk, and the trailer
         disk.fail(errno.ENOSPC, "pwrite", "*", after=after)
         with pytest.raises(StorageFullError):
-            take(snapshots, at(2), b"new")
+            take(snapshots, at(2), bytes(SYNC_BYTES))
         disk.heal()
         assert len(list(disk.files())) == 1
     assert (at(1), [b"old"]) == read(snapshots)
