@@ -80,8 +80,8 @@ class Runner(ProcessLocal):
         # Whether this is a cluster of workers on a single host. Such a cluster stores its address in its data
         # directory.
         self._is_local = False
-        # True if this runner runs the peer that a host's workers share, and False if it runs a worker's own peer.
-        self._is_hosted = False
+        # If this runner runs the peer that a host's workers share, the runner of this process's own peer.
+        self._worker_runner: Runner | None = None
         # Each task's open ``async with`` blocks, innermost last. None marks a block that did not start the peer.
         self._blocks: dict[trio.lowlevel.Task, list[RunningBlock | None]] = {}
         # The first worker slot to try at the next start. It moves past a slot whose port another program has taken.
@@ -147,7 +147,7 @@ class Runner(ProcessLocal):
         transport, machine = copy_transport(config.transport), copy_machine(config.machine)
         host_runner = self._from_config(dataclasses.replace(config, transport=transport, machine=machine))
         host_runner._bindings = Bindings(of=self._bindings)
-        host_runner._is_hosted = True
+        host_runner._worker_runner = self
         host_runner._startup.must_exist = self._is_connection
         return slots, host_runner
 
@@ -233,7 +233,7 @@ class Runner(ProcessLocal):
             raise
         finally:
             try:
-                if not self._is_hosted:
+                if self._worker_runner is None:
                     await self._finish_shutdown()
             finally:
                 self._note_exit()
@@ -258,7 +258,7 @@ class Runner(ProcessLocal):
     async def _run_member(self, task_status: trio.TaskStatus[None]) -> None:
         """Run the peer that the configuration describes."""
         data_dir = self._startup.data_dir
-        if data_dir is not None and not self._is_hosted:
+        if data_dir is not None and self._worker_runner is None:
             self._startup.must_exist = self._is_connection
             if (owner := worker_owner()) is not None:
                 await run_in_thread(create_for_workers, data_dir, owner)
@@ -335,6 +335,8 @@ class Runner(ProcessLocal):
             storage.close()
             raise
         self._created_peer, peer.needs_check = peer, self._bindings.may_concern
+        if (twin := self._host_runner or self._worker_runner) is not None and twin._created_peer is not None:
+            peer.replica.map.share_memory(twin._created_peer.replica.map)
         peer.supervisor.before_shutdown = self._background_tasks.finish_jobs
         try:
             with current_stall_detector().watched(peer.node_id):

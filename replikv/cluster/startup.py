@@ -121,7 +121,7 @@ class Startup:
         """
         storage: Storage
         if self._data_dir is None:
-            storage = VolatileStorage(SYSTEM.get().new_id)
+            storage = VolatileStorage(SYSTEM.get().new_id, keeps_snapshots=self._host_peer is None)
             if self._config.may_bootstrap:
                 self._initialize(storage)
             return storage

@@ -27,9 +27,11 @@ from replikv.peer.membership.changes import MembershipChanges
 from replikv.peer.monitoring.doctor import RECENT_S
 from replikv.peer.monitoring.restore_progress import RestoreProgress
 from replikv.peer.monitoring.unavailability import why_unavailable
+from replikv.peer.network.protocol import SnapshotHeader
 from replikv.peer.network.sizes import entry_bytes_max
 from replikv.peer.requests.pending import PendingRequests
 from replikv.peer.snapshots.receiving import SnapshotReceiver
+from replikv.peer.snapshots.references import Slices
 from replikv.peer.snapshots.sending import SnapshotSender
 from replikv.peer.snapshots.taking import call_storage
 from replikv.peer.system import System
@@ -45,9 +47,6 @@ from replikv.storage.base import Identity, Storage
 from replikv.transport.base import Channel, Hello, Transport
 
 __all__ = ["Runtime", "core_config"]
-
-RESTORE_SLICE_S = 0.005
-"""How long restoring the replica may run before yielding to other tasks."""
 
 
 class Runtime:
@@ -127,8 +126,10 @@ class Runtime:
             factories=system,
             randomness=randomness,
         )
+        snapshots = self.driver.snapshots
+        serialize = None if storage.keeps_snapshots else snapshots.serialize
         self.sender = SnapshotSender(
-            storage, transport, settings, self._snapshot_sent, self.driver.sizes.frame_bytes_of
+            storage, transport, settings, self._snapshot_sent, self.driver.sizes.frame_bytes_of, serialize
         )
         self.bootstrap: StaticBootstrap | None = None
         """The state of the static bootstrap, or None if this peer did not start as an empty initial member."""
@@ -144,7 +145,6 @@ class Runtime:
         # Whether this peer is the one that starts the new cluster's first election.
         self._campaigns_first = False
         self.decisions: Decisions = Decisions(self, config, transport, randomness, joins=joins)
-        snapshots = self.driver.snapshots
         self.receiver = SnapshotReceiver(storage, replica, settings, snapshots.write_lock, snapshots.install)
         self.membership_changes = MembershipChanges(self.identity, self.driver, transport, settings)
         self._log = get_logger("peer", node=self.identity.node_id)
@@ -165,20 +165,20 @@ class Runtime:
         self.restoring = None
 
     async def _restore_snapshot(self) -> None:
-        index = self.storage.image.snapshot().index
+        storage, index = self.storage, self.storage.image.snapshot().index
         if index == 0:
             return
         assert self.restoring is not None
-        restorer = self.replica.restorer()
-        with self.storage.open_snapshot(index) as (_, chunks):
-            slice_end = trio.current_time() + RESTORE_SLICE_S
-            for count, chunk in enumerate(chunks, start=1):
-                restorer.feed(chunk)
-                if trio.current_time() >= slice_end:
+        # A snapshot without chunks came by reference, and the replica has already loaded it.
+        if storage.keeps_snapshots or storage.snapshot_bytes:
+            restorer, slices = self.replica.restorer(), Slices()
+            with storage.open_snapshot(index) as (_, chunks):
+                for count, chunk in enumerate(chunks, start=1):
+                    restorer.feed(chunk)
                     self.restoring.report(f"read {count} chunks of the snapshot at entry {index}")
-                    await trio.lowlevel.checkpoint()
-                    slice_end = trio.current_time() + RESTORE_SLICE_S
-        restorer.finish()
+                    await slices.pause_if_due()
+            restorer.finish()
+            storage.drop_snapshot_data()
         self.driver.restored()
 
     @trio.lowlevel.enable_ki_protection
@@ -406,6 +406,13 @@ class Runtime:
         await driver.barriers.wait_applied(index, driver.deadline())
         await driver.snapshots.take(index)
         await self.sender.send_over(channel, driver.node.raft.term, index, node_id)
+
+    async def send_reference(self, channel: Channel, node_id: str, index: int) -> None:
+        """Like :meth:`send_first_snapshot`, but for a worker that can read this peer's data directory."""
+        driver = self.driver
+        await driver.barriers.wait_applied(index, driver.deadline())
+        metadata, chunks = await driver.snapshots.reference(index)
+        await self.sender.send_reference(channel, SnapshotHeader(driver.node.raft.term, metadata), chunks, node_id)
 
 
 def core_config(node_id: str, settings: Settings, applied: int) -> Config:

@@ -58,6 +58,7 @@ from replikv.peer.requests.pending import PendingRequests
 from replikv.peer.runtime import Runtime
 from replikv.peer.shutdown import Departure, ShutdownDeadline
 from replikv.peer.snapshots.continuous import ContinuousBackup
+from replikv.peer.snapshots.references import ReferenceLoader
 from replikv.peer.snapshots.taking import call_storage
 from replikv.peer.system import SYSTEM, System
 from replikv.process.exception_groups import is_cancellation, sole_error
@@ -122,7 +123,8 @@ class Supervisor:
         self.current: Runtime | None = None if storage.identity is None else self._new_runtime()
         """The current runtime, or None until the storage has an identity."""
         self._runtimes_started = 1
-        self._enrollment = Enrollment(config, transport, self._attributes, self._random)
+        loader = config.host and ReferenceLoader(self.replica, system.filesystem(), config.host)
+        self._enrollment = Enrollment(config, transport, self._attributes, self._random, loader)
         self.health: HealthTracker | None = None
         self._listening = False
         self.caught_up = False
@@ -468,7 +470,7 @@ class Supervisor:
             await trio.sleep(self._settings.election_timeout_s)  # back off, in case the same refusal comes again
         self._runtimes_started += 1
         if isinstance(self.storage, VolatileStorage):
-            self.storage = VolatileStorage(self._system.new_id)
+            self.storage = VolatileStorage(self._system.new_id, keeps_snapshots=self.storage.keeps_snapshots)
         learner = self.config.joining is not None and self.config.joining.learner
         # A learner stays a learner even if it was restarted without learner=True.
         if not isinstance(self.storage, VolatileStorage):

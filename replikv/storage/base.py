@@ -70,6 +70,9 @@ class Storage(abc.ABC):
     """The identity of the peer that owns this storage. For empty storage, it is None until :meth:`initialize` runs."""
     blocking: bool = True
     """Whether calls may block and must therefore run in a worker thread."""
+    keeps_snapshots: bool = True
+    """Whether snapshots keep their chunks once the replica has their state. If not, a snapshot only marks where the log
+    may be compacted, and the peer serializes its replica whenever it has to send one."""
 
     @abc.abstractmethod
     def draw_incarnation(self) -> str:
@@ -162,6 +165,9 @@ class Storage(abc.ABC):
         The snapshot's index is at least ``index``. It remains readable while open, even if a newer snapshot is
         committed. Raises CorruptionError.
         """
+
+    def drop_snapshot_data(self) -> None:  # noqa: B027  # most storages keep their snapshots
+        """Free the newest snapshot's chunks, which the replica has loaded, unless :attr:`keeps_snapshots` is true."""
 
     @abc.abstractmethod
     def release(self, index: int) -> None:

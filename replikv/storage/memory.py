@@ -19,7 +19,8 @@ class VolatileStorage(Storage):
 
     blocking = False
 
-    def __init__(self, new_id: Callable[[], str] = random_id) -> None:
+    def __init__(self, new_id: Callable[[], str] = random_id, *, keeps_snapshots: bool = True) -> None:
+        self.keeps_snapshots = keeps_snapshots
         self._new_id = new_id
         self.identity = None
         self.image = MemoryStorage()
@@ -76,6 +77,11 @@ class VolatileStorage(Storage):
             raise InternalError(f"no snapshot at or after {index}")
         metadata, chunks = self._snapshot
         yield metadata, iter(chunks)
+
+    def drop_snapshot_data(self) -> None:
+        """Implement :meth:`Storage.drop_snapshot_data`."""
+        if self._snapshot is not None and not self.keeps_snapshots:
+            self._snapshot = self._snapshot[0], ()
 
     @property
     def snapshot_bytes(self) -> int:

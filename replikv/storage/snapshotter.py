@@ -21,7 +21,7 @@ from replikv.storage.chunkfile import ChunkFileReader, ChunkFileWriter, ChunkFor
 from replikv.storage.filesystem import TEMPORARY_SUFFIX, FileSystem, remove_temporaries
 from replikv.storage.records import pack_snapshot, unpack_snapshot
 
-__all__ = ["SnapshotReader", "Snapshotter", "snapshot_names"]
+__all__ = ["SnapshotReader", "Snapshotter", "snapshot_names", "snapshot_path"]
 
 _FORMAT: Final = ChunkFormat(
     b"replikvS",
@@ -165,6 +165,11 @@ class SnapshotReader:
 def snapshot_names(names: list[str]) -> list[str]:
     """Return the snapshot file names in ``names``, oldest first."""
     return sorted((name for name in names if _NAME.fullmatch(name)), key=_index)
+
+
+def snapshot_path(data_dir: Path, metadata: SnapshotMetadata) -> Path:
+    """Return where a data directory stores the given snapshot."""
+    return data_dir / "snapshots" / _name(metadata)
 
 
 def _name(metadata: SnapshotMetadata) -> str:

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
-from support.clusters import QuickDisk, call_at_once
-from support.disks import use_disk
+from support.workers import Start, Total, starter
 
 from replikv import (
     Cluster,
@@ -18,37 +16,14 @@ from replikv import (
     MemoryNetwork,
     MemoryTransport,
     Settings,
-    StateMachine,
     TcpTransport,
 )
 from replikv.cluster.workers.slots import VACANT_S
 
-MEMBERS = {"a": "a:7000", "b": "b:7000", "c": "c:7000"}
-
-Start = Callable[..., Awaitable[Cluster]]
-
 
 @pytest.fixture
 def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery) -> Start:
-    """Starts a worker on a machine. A machine whose name is not in MEMBERS has a cluster of its own."""
-    use_disk(QuickDisk)
-    monkeypatch.setattr(trio.to_thread, "run_sync", call_at_once)
-    network = MemoryNetwork()
-
-    async def worker(name: str, **more: Any) -> Cluster:
-        cluster = Cluster(
-            name,
-            members=MEMBERS if name in MEMBERS else None,
-            address=f"{name}:7000",
-            data_dir=tmp_path / name,
-            workers=True,
-            transport=MemoryTransport(network),
-            **more,
-        )
-        await nursery.start(cluster.run)
-        return cluster
-
-    return worker
+    return starter(tmp_path, monkeypatch, nursery, MemoryNetwork())
 
 
 def roles(cluster: Cluster) -> dict[str, str]:
@@ -133,23 +108,6 @@ async def test_a_failure_of_the_peer_of_the_machine_ends_its_worker(
     (tmp_path / "one" / "meta").write_bytes(b"nothing that a peer has written")
     with pytest.raises(CorruptionError, match="meta"):
         await start("one")
-
-
-class Total(StateMachine):
-    """Adds numbers."""
-
-    def __init__(self) -> None:
-        self.total = 0
-
-    def apply(self, position: int, command: bytes) -> bytes:
-        self.total += int(command)
-        return b""
-
-    def snapshot(self) -> Iterator[bytes]:
-        yield str(self.total).encode()
-
-    def restore(self, chunks: Any) -> None:
-        self.total = int(b"".join(chunks))
 
 
 async def test_a_state_machine_is_copied_for_the_peer_of_the_machine(

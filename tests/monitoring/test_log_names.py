@@ -131,6 +131,7 @@ EVENTS = [
     "service not listed",
     "serving a client failed",
     "settings are not live",
+    "snapshot file unreadable",
     "snapshot installed",
     "snapshot interrupted",
     "snapshot sending failed",

@@ -133,7 +133,7 @@ class WorkerSlots:
             settings=host.settings,
             secret=host.secret,
         )
-        return Startup(config, lease_notes=notes, host=HostPeer(self._node_id, self._address))
+        return Startup(config, lease_notes=notes, host=HostPeer(self._node_id, self._address, self._directory.parent))
 
     def _shift(self, number: int) -> int:
         """Return the number to add to the port of the host's peer to get a worker slot's port.

@@ -142,7 +142,8 @@ async def _copy(peer: Peer, path: Path) -> Status | None:
                     if "item" in answer:
                         restorer.feed(base64.b64decode(answer["item"]))
                     elif "id" in answer:
-                        if not answer.get("result") or _has_joined(peer):
+                        # A replica that is not empty is being loaded, because the peer's join was accepted.
+                        if not answer.get("result") or peer.replica.position or _has_joined(peer):
                             return None
                         restorer.finish()
                         return _status(peer.node_id, answer["result"])

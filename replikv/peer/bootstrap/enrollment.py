@@ -16,6 +16,7 @@ from replikv.peer.config import Joining, PeerConfig
 from replikv.peer.membership.admission import LEARNER, REPLACES
 from replikv.peer.membership.initial_members import initial_cluster_id
 from replikv.peer.runtime import Runtime
+from replikv.peer.snapshots.references import ReferenceLoader
 from replikv.peer.snapshots.taking import call_storage
 from replikv.raft.entries import SnapshotMetadata
 from replikv.storage.base import Identity, Storage
@@ -31,7 +32,15 @@ class NoClusterError(ClusterClosedError):
 class Enrollment:
     """Obtains an identity and an initial state for a peer, and writes both to its storage."""
 
-    def __init__(self, config: PeerConfig, transport: Transport, attributes: Mapping[str, str], random: Random) -> None:
+    def __init__(
+        self,
+        config: PeerConfig,
+        transport: Transport,
+        attributes: Mapping[str, str],
+        random: Random,
+        loader: ReferenceLoader | None,
+    ) -> None:
+        self._loader = loader
         self._config = config
         self._transport = transport
         self._attributes = attributes
@@ -95,6 +104,7 @@ class Enrollment:
             if previous and outdated and not previous.admission.origin
             else "",
             rejoin_reason=rejoin.reason if rejoin and outdated else "",
+            loader=None if rejoin else self._loader,
         )
 
     async def _discover(self, storage: Storage, joining: Joining, answered: dict[str, float]) -> ExpectBootstrap | None:

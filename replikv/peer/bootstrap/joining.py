@@ -12,6 +12,7 @@ The peer keeps the same incarnation throughout the join, so the cluster still re
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final
 
@@ -26,6 +27,7 @@ from replikv.peer.membership.admission import (
     PREVIOUS_INCARNATION,
     REJOINS,
     REPLACES,
+    WORKER_OF,
     name_mismatch_reason,
 )
 from replikv.peer.membership.changes import MembershipChanges
@@ -43,6 +45,7 @@ from replikv.peer.membership.messages import (
 from replikv.peer.network.protocol import MalformedFrameError
 from replikv.peer.snapshots.channel import TransferError
 from replikv.peer.snapshots.receiving import receive_initial_snapshot
+from replikv.peer.snapshots.references import ReferenceLoader
 from replikv.peer.snapshots.taking import call_storage
 from replikv.process.logs import Logger, get_logger
 from replikv.settings import Settings
@@ -85,14 +88,16 @@ class Joiner:
         recognizes: Callable[[Hello], bool] | None = None,
         previous_incarnation: str = "",
         rejoin_reason: str = "",
+        loader: ReferenceLoader | None = None,
     ) -> None:
         """Create a joiner. If ``recognizes`` is given, only the peers for which it returns true are contacted.
 
         This ensures that a rejoining peer returns to its own cluster. ``previous_incarnation`` is given when the local
         data is too old to recognize every member. Unrecognized peers are then contacted too, but the request is valid
         only if their membership records that incarnation. Every peer that knows its cluster's origin (a unique id)
-        enforces this condition.
+        enforces this condition. A starting worker passes ``loader``, to get its state from its host's data directory.
         """
+        self._loader = loader
         self._previous_incarnation = previous_incarnation
         self._recognizes = recognizes
         self._reason_suffix = f" ({rejoin_reason})" if rejoin_reason else ""
@@ -108,6 +113,8 @@ class Joiner:
         # Maps each address to its last response.
         self._answers: dict[str, Denied] = {}
         self._found_peer_with_data = False
+        self._is_accepted = False
+        """Whether a member has accepted the current request, so that only the state is missing."""
         self._has_warned = False
         """Whether a warning that this peer is waiting has been logged."""
         self._log = get_logger("joining", node=node_id)
@@ -120,9 +127,8 @@ class Joiner:
     def diagnosis(self) -> str:
         """Return a message that explains what this peer is waiting for."""
         seconds = trio.current_time() - self._since
-        return (
-            f"joining for {seconds:.1f} s{self._reason_suffix}: {self._waiting_for() or 'no member has answered yet'}"
-        )
+        step = "loading the state" if self._is_accepted else self._waiting_for() or "no member has answered yet"
+        return f"joining for {seconds:.1f} s{self._reason_suffix}: {step}"
 
     def _waiting_for(self) -> str:
         """Return the latest denial reason, preferring denials from members that know the cluster's state."""
@@ -154,6 +160,8 @@ class Joiner:
             address=self._address,
             attributes=self._attributes,
         )
+        if self._loader is not None:
+            await self._loader.host.wait_listening(self._transport, hello, self._settings)
         retry_id_until = trio.current_time() + ID_IN_USE_TIMEOUTS * self._settings.connect_timeout_s
         straggler_wait_s, full = STRAGGLER_WAIT_S, ""
         while True:
@@ -298,7 +306,9 @@ class Joiner:
 
     async def _request_join(self, address: str, storage: Storage, hello: Hello) -> Denied | None:
         """Send one join request. Return the denial, or None if this peer became a member."""
-        incarnation = hello.incarnation
+        incarnation, loader = hello.incarnation, self._loader
+        if loader is not None and loader.is_usable:
+            hello = dataclasses.replace(hello, attributes={**hello.attributes, WORKER_OF: loader.host.node_id})
         try:
             channel = await self._transport.call(address, hello, self._settings)
         except (OSError, ConfigurationError) as exc:
@@ -317,11 +327,14 @@ class Joiner:
                 answer = decode_answer(await channel.receive())
             if isinstance(answer, Denied):
                 return answer
+            self._is_accepted = True
             self._log.info("joining", asked=address, cluster=answer.cluster_id)
             if storage.identity is not None:
                 # The old data is no longer needed, because the cluster has committed this peer as a new member.
                 await call_storage(storage, storage.clear)
             snapshot = await receive_initial_snapshot(channel, storage)
+            if loader is not None:
+                await loader.load(storage, snapshot.index)
             identity = Identity(answer.cluster_id, self._node_id, incarnation, self._address, self._listen)
             await call_storage(storage, storage.initialize, identity, snapshot)
         except (
@@ -331,6 +344,7 @@ class Joiner:
             MalformedFrameError,
             TransferError,
         ) as exc:
+            self._is_accepted = False
             return Denied(Denial.UNKNOWN, f"joining via {address} was interrupted: {str(exc) or type(exc).__name__}")
         finally:
             await channel.aclose()

@@ -121,6 +121,9 @@ PARTNER: Final = "partner"
 ``disk_rollback.py``). Sent in hellos only."""
 INITIAL_MEMBERS: Final = "founders"
 """The attribute that lists the initial members for ``expect=`` (see ``initial_members.py``). Sent in hellos only."""
+WORKER_OF: Final = "worker-of"
+"""The attribute with which a joining worker asks the peer with this node id for a snapshot by reference (see
+``snapshots/references.py``). Sent only in the hello of that call."""
 SILENT: Final = "silent"
 """The attribute that is set on a removal if the leader removed the member for being unreachable."""
 UNRECORDED: Final = frozenset(
@@ -293,6 +296,9 @@ class Admission:
         id."""
         if (claimed := self._claimed.get(node_id)) is None:
             return False
+        record = self.membership.members.get(node_id)
+        if record is not None and record.incarnation and record.incarnation == claimed[1]:
+            return False  # a shortcut for the usual case, because every frame is checked
         bound = self._binding_against(node_id, claimed[0])
         return bound is not None and claimed[1] != bound[1] and claimed[0] <= bound[0]
 

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import trio
 
-from replikv.errors import ConfigurationError
+from replikv.errors import AuthenticationError, ConfigurationError
 from replikv.peer.membership.admission import CATCHING_UP, is_permanent_learner
 from replikv.raft.membership import Membership
 from replikv.settings import Settings
-from replikv.transport.base import Transport
+from replikv.transport.base import Hello, Transport
 
 if TYPE_CHECKING:
     from replikv.peer.runtime import Runtime
@@ -22,6 +23,10 @@ __all__ = ["HostPeer", "unready_reason"]
 RECHECK_TIMEOUTS: Final = 5
 """The interval, in election timeouts, at which a worker process rechecks the host's peer once that peer has caught up.
 A lost connection triggers an earlier check."""
+
+STARTING_TIMEOUTS: Final = 3
+"""How long a starting worker waits for the host's peer to listen, in connect timeouts. The default of 15 s is enough to
+restore the largest map, and half of the time that gunicorn gives a worker to start."""
 
 
 def unready_reason(node_id: str, membership: Membership, missing: Sequence[str], settings: Settings) -> str:
@@ -52,8 +57,10 @@ def unready_reason(node_id: str, membership: Membership, missing: Sequence[str],
 class HostPeer:
     """A worker's view of the host's peer, which holds the host's data and vote and may run in another process."""
 
-    def __init__(self, node_id: str, address: str) -> None:
+    def __init__(self, node_id: str, address: str, directory: Path) -> None:
         self.node_id = node_id
+        self.directory = directory
+        """The data directory of the host's peer."""
         self._address = address
         # The incarnation that reported being caught up. None before that report, and after the connection is lost.
         self._caught_up: str | None = None
@@ -71,6 +78,23 @@ class HostPeer:
     def _is_confirmed(self, membership: Membership) -> bool:
         record = membership.members.get(self.node_id)
         return record is not None and record.incarnation == self._caught_up
+
+    async def wait_listening(self, transport: Transport, hello: Hello, settings: Settings) -> None:
+        """Wait while the host's peer is starting, so that the worker does not fetch the map from another host.
+
+        A starting peer refuses connections. One that accepts them without answering is stalled, and is not waited for.
+        """
+        deadline = trio.current_time() + STARTING_TIMEOUTS * settings.connect_timeout_s
+        while trio.current_time() < deadline:
+            try:
+                with trio.move_on_after(settings.election_timeout_s):
+                    await (await transport.call(self._address, hello, settings)).aclose()
+            except (AuthenticationError, ConfigurationError):
+                return  # joining reports these
+            except OSError:
+                await trio.sleep(settings.reconnect_delay_s)
+            else:
+                return
 
     @trio.lowlevel.enable_ki_protection
     async def watch(self, runtime: Runtime, transport: Transport) -> None:

@@ -10,7 +10,7 @@ import trio
 from replikv.errors import ClusterClosedError, ConfigurationError, UnavailableError
 from replikv.peer.bootstrap.cloned_directory import deny_copy, is_copy
 from replikv.peer.bootstrap.joining import serve_joiner
-from replikv.peer.membership.admission import EMPTY, REJOINS
+from replikv.peer.membership.admission import EMPTY, REJOINS, WORKER_OF
 from replikv.peer.membership.messages import is_request
 from replikv.peer.network.protocol import MalformedFrameError, SnapshotHeader, decode
 from replikv.peer.runtime import Runtime
@@ -161,9 +161,9 @@ class Connections:
             with trio.move_on_after(self._settings.connect_timeout_s):
                 await deny_copy(hello, runtime.identity, channel)
             return
+        is_own_worker = hello.attributes.get(WORKER_OF) == self._node_id
+        send = runtime.send_reference if is_own_worker else runtime.send_first_snapshot
         try:
-            await serve_joiner(
-                channel, runtime.membership_changes, runtime.driver.deadline(), runtime.send_first_snapshot, self._log
-            )
+            await serve_joiner(channel, runtime.membership_changes, runtime.driver.deadline(), send, self._log)
         except (UnavailableError, StorageFullError, ClusterClosedError, TransferError) as exc:
             self._log.info("join request failed", newcomer=hello.node_id, reason=str(exc))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import trio
 
@@ -12,7 +12,8 @@ from replikv.peer.applier import Applier
 from replikv.peer.membership.admission import Admission
 from replikv.peer.persister import Persister
 from replikv.peer.snapshots.receiving import ReceivedSnapshot
-from replikv.peer.snapshots.taking import SnapshotTaker, compactable_index, keepable_index
+from replikv.peer.snapshots.references import is_worth_referencing, reference_chunks
+from replikv.peer.snapshots.taking import SLICE_S, SnapshotTaker, compactable_index, keepable_index
 from replikv.process.logs import get_logger
 from replikv.raft.entries import Entry, SnapshotMetadata
 from replikv.raft.messages import InstallSnapshot
@@ -94,8 +95,16 @@ class SnapshotCoordinator:
         if self.requested or self._node.snapshot_wanted or self.taker.due(self._log_bytes, self._log_entries):
             self.requested = False
             self._log_bytes = self._log_entries = 0
-            metadata = SnapshotMetadata(self._applier.index, self._applier.term, self._admission.membership)
-            self.taker.begin(metadata, self._replica.snapshot(empty_chunks=True))
+            chunks = self._replica.snapshot(empty_chunks=True) if self._storage.keeps_snapshots else iter(())
+            self.taker.begin(self._applied(), chunks)
+
+    def _applied(self) -> SnapshotMetadata:
+        """Return the metadata for a snapshot at the last fully applied entry."""
+        return SnapshotMetadata(self._applier.index, self._applier.term, self._admission.membership)
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise ClusterClosedError(f"{self._node.raft.id} was closed before the snapshot was taken")
 
     async def take(self, index: int) -> None:
         """Wait for a durable snapshot at ``index`` or later, taking one if needed. Cancelling does not abort it.
@@ -103,13 +112,36 @@ class SnapshotCoordinator:
         Raises StorageError if the disk is full, and ClusterClosedError if the driver has stopped.
         """
         while self._storage.image.snapshot().index < index:
-            if self._closed:
-                raise ClusterClosedError(f"{self._node.raft.id} was closed before the snapshot was taken")
-            self.requested = True
-            self._wake()
+            self._check_open()
+            if not self.taker.busy:  # the snapshot in progress may be new enough
+                self.requested = True
+                self._wake()
             await self._finished.wait()
             if self.taker.failure is not None:
                 raise self.taker.failure
+
+    async def serialize(self) -> tuple[SnapshotMetadata, Iterator[bytes]]:
+        """Return a snapshot of the applied state without storing it. Some chunks are empty (``Replica.snapshot``)."""
+        while not self._applier.at_boundary:
+            self._check_open()
+            await trio.sleep(SLICE_S)
+        return self._applied(), self._replica.snapshot(empty_chunks=True)
+
+    async def reference(self, index: int) -> tuple[SnapshotMetadata, Iterator[bytes]]:
+        """Return a snapshot by reference (``references.py``) that covers ``index``, which must have been applied.
+
+        A new snapshot is taken only if the log has grown considerably since the last one. Workers that start together
+        therefore share a snapshot, and a worker that restarts rarely needs one. Raises like :meth:`take`.
+        """
+        while True:
+            image = self._storage.image
+            snapshot = image.snapshot()
+            if snapshot.index >= self._applier.index:
+                return snapshot, reference_chunks(snapshot, ())
+            following = image.entries(snapshot.index + 1, self._applier.index + 1)
+            if snapshot.index >= index or is_worth_referencing(self._storage.snapshot_bytes, following):
+                return self._applied(), reference_chunks(snapshot, following)
+            await self.take(snapshot.index + 1)
 
     def _compact(self, metadata: SnapshotMetadata) -> None:
         image = self._storage.image
@@ -162,6 +194,7 @@ class SnapshotCoordinator:
         if installing is None or installing.restorer is None or installing.metadata != metadata:
             raise InternalError(f"the log has a snapshot at entry {metadata.index}, but its state was not received")
         installing.restorer.finish()
+        self._storage.drop_snapshot_data()
         self._applier.installed(metadata.index, metadata.term)
         self._admission.applied_index = metadata.index
         self._node.installed(metadata.index)

@@ -10,11 +10,12 @@ import collections
 import contextlib
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from functools import partial
 from typing import Final, NamedTuple
 
 import trio
 
-from replikv.errors import ReplikvError
+from replikv.errors import ClusterClosedError, ReplikvError
 from replikv.peer.network.protocol import SnapshotHeader, encode_snapshot_header
 from replikv.peer.snapshots.channel import (
     CHANNEL_ERRORS,
@@ -31,7 +32,7 @@ from replikv.peer.snapshots.channel import (
     receive_frame,
     send_frame,
 )
-from replikv.peer.snapshots.taking import call_storage
+from replikv.peer.snapshots.taking import call_storage, chunks_in_slices, read_chunks
 from replikv.process.logs import get_logger
 from replikv.raft.entries import SnapshotMetadata
 from replikv.settings import Settings
@@ -72,8 +73,11 @@ class SnapshotSender:
         settings: Settings,
         report: Callable[[str, bool], None],
         frame_bytes_of: Callable[[str], int | None],
+        serialize: Callable[[], Awaitable[tuple[SnapshotMetadata, Iterator[bytes]]]] | None = None,
     ) -> None:
         self._storage = storage
+        # Returns a snapshot of the replica. If it is given, it is used instead of the snapshots in the storage.
+        self._serialize = serialize
         self._transport = transport
         self._read_bytes = READ_CHUNKS * settings.snapshot_chunk_bytes
         self._frame_bytes_max = settings.frame_bytes_max
@@ -114,6 +118,8 @@ class SnapshotSender:
                     self.failures.pop(node_id, None)
                 finally:
                     await channel.aclose()
+        except ClusterClosedError:
+            pass  # the runtime is stopping
         except (OSError, trio.BrokenResourceError, trio.ClosedResourceError, trio.EndOfChannel, TransferError) as exc:
             if isinstance(exc, ReplikvError) and not isinstance(exc, StorageFullError):  # e.g. out of descriptors
                 raise
@@ -151,35 +157,64 @@ class SnapshotSender:
             if self.joining.get(node_id) is transfer:  # otherwise, the node retried and has a newer transfer
                 del self.joining[node_id]
 
+    async def send_reference(
+        self, channel: Channel, header: SnapshotHeader, chunks: Iterator[bytes], node_id: str
+    ) -> None:
+        """Like :meth:`send_over`, but send a snapshot by reference to a worker on this host.
+
+        The transfer limits do not apply, because the chunks are few and do not leave the host.
+        """
+        transfer = Transfer(trio.current_time(), waiting=False)
+        await self._stream(channel, node_id, header, partial(_encode, chunks), transfer, RateLimiter(math.inf))
+
     async def _send(
         self, channel: Channel, node_id: str, term: int, index: int, transfer: Transfer
     ) -> SnapshotMetadata:
-        with self._storage.open_snapshot(index) as (metadata, chunks):
-            await send_frame(channel, encode_snapshot_header(SnapshotHeader(term, metadata)))
-            resume_from = decode_resume(await receive_frame(channel, RESPONSE_TIMEOUT_S))
-            digest = ChunkDigest()
-            passed = 0
-            last_sent_at = trio.current_time()
-            while batch := await call_storage(self._storage, self._read, chunks, digest):
-                # Chunks that the receiver already has are still read, because the digest covers the whole snapshot.
-                skipped = min(len(batch), resume_from - passed)
-                passed += skipped
-                for chunk in batch[skipped:]:
-                    await self._send_chunk(channel, node_id, chunk)
-                    transfer.moved(len(chunk))
-                    last_sent_at = transfer.moved_at
-                await trio.lowlevel.checkpoint()
-                if trio.current_time() >= last_sent_at + KEEPALIVE_INTERVAL_S:
-                    await send_frame(channel, KEEPALIVE)
-                    last_sent_at = trio.current_time()
-            await send_frame(channel, digest.end())
-            check_accepted(await receive_frame(channel, RESPONSE_TIMEOUT_S))
-        self._log.info(
-            "snapshot sent", to=node_id, index=metadata.index, size=transfer.moved_bytes, resumed=bool(passed)
-        )
+        with contextlib.ExitStack() as opened:
+            read: Callable[[ChunkDigest], Awaitable[list[bytes]]]
+            if self._serialize is None:
+                metadata, chunks = opened.enter_context(self._storage.open_snapshot(index))
+                read = partial(call_storage, self._storage, self._read, chunks)
+            else:
+                metadata, chunks = await self._serialize()
+                read = partial(_encode, chunks)
+            await self._stream(channel, node_id, SnapshotHeader(term, metadata), read, transfer, self._rate_limiter)
         return metadata
 
-    async def _send_chunk(self, channel: Channel, node_id: str, chunk: bytes) -> None:
+    async def _stream(
+        self,
+        channel: Channel,
+        node_id: str,
+        header: SnapshotHeader,
+        read: Callable[[ChunkDigest], Awaitable[list[bytes]]],
+        transfer: Transfer,
+        rate_limiter: RateLimiter,
+    ) -> None:
+        """Send one snapshot. ``read`` returns the next chunks, after adding them to the digest."""
+        await send_frame(channel, encode_snapshot_header(header))
+        resume_from = decode_resume(await receive_frame(channel, RESPONSE_TIMEOUT_S))
+        digest = ChunkDigest()
+        passed = 0
+        last_sent_at = trio.current_time()
+        while batch := await read(digest):
+            # Chunks that the receiver already has are still read, because the digest covers the whole snapshot.
+            skipped = min(len(batch), resume_from - passed)
+            passed += skipped
+            for chunk in batch[skipped:]:
+                await self._send_chunk(channel, node_id, chunk, rate_limiter)
+                transfer.moved(len(chunk))
+                last_sent_at = transfer.moved_at
+            await trio.lowlevel.checkpoint()
+            if trio.current_time() >= last_sent_at + KEEPALIVE_INTERVAL_S:
+                await send_frame(channel, KEEPALIVE)
+                last_sent_at = trio.current_time()
+        await send_frame(channel, digest.end())
+        check_accepted(await receive_frame(channel, RESPONSE_TIMEOUT_S))
+        self._log.info(
+            "snapshot sent", to=node_id, index=header.snapshot.index, size=transfer.moved_bytes, resumed=bool(passed)
+        )
+
+    async def _send_chunk(self, channel: Channel, node_id: str, chunk: bytes, rate_limiter: RateLimiter) -> None:
         theirs = self._frame_bytes_of(node_id)
         fragment_bytes = (self._frame_bytes_max if theirs is None else min(theirs, self._frame_bytes_max)) - len(CHUNK)
         if len(chunk) > fragment_bytes and theirs is None:
@@ -188,7 +223,7 @@ class SnapshotSender:
                 f" release that does not support fragmented chunks: upgrade {node_id}, or raise"
                 " Settings.frame_bytes_max on this peer"
             )
-        due = self._rate_limiter.reserve(len(chunk))
+        due = rate_limiter.reserve(len(chunk))
         while due > trio.current_time() + KEEPALIVE_INTERVAL_S:
             await trio.sleep(KEEPALIVE_INTERVAL_S)
             await send_frame(channel, KEEPALIVE)
@@ -199,13 +234,22 @@ class SnapshotSender:
         await send_frame(channel, CHUNK + chunk[last:])
 
     def _read(self, chunks: Iterator[bytes], digest: ChunkDigest) -> list[bytes]:
-        batch: list[bytes] = []
-        size = 0
-        while size < self._read_bytes and (chunk := next(chunks, None)) is not None:
+        batch = read_chunks(chunks, self._read_bytes)
+        for chunk in batch:
             digest.add(chunk)
-            batch.append(chunk)
-            size += len(chunk)
         return batch
+
+
+async def _encode(chunks: Iterator[bytes], digest: ChunkDigest) -> list[bytes]:
+    """Return the next chunks of a snapshot that is produced in the event loop, after adding them to the digest."""
+
+    def hashed() -> Iterator[bytes]:
+        for chunk in chunks:
+            if chunk:
+                digest.add(chunk)
+            yield chunk
+
+    return await chunks_in_slices(hashed())
 
 
 BURST_S: Final = 0.1

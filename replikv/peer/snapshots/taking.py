@@ -18,7 +18,15 @@ from replikv.storage.base import SnapshotWriter, Storage, StorageFullError
 
 T = TypeVar("T")
 
-__all__ = ["SnapshotTaker", "call_storage", "chunks_in_slices", "compactable_index", "keepable_index", "write_all"]
+__all__ = [
+    "SnapshotTaker",
+    "call_storage",
+    "chunks_in_slices",
+    "compactable_index",
+    "keepable_index",
+    "read_chunks",
+    "write_all",
+]
 
 SLICE_S = 0.001
 """How long to encode chunks without a break. The task then sleeps for equally long so that other tasks can run. Merely
@@ -115,6 +123,7 @@ class SnapshotTaker:
             else:
                 seconds = round(trio.current_time() - started, 3)
                 self._log.debug("snapshot taken", index=metadata.index, size=self.last_bytes, seconds=seconds)
+            del chunks  # an unfinished iterator pins the map's history
             self.busy = False
             self._ended()
 
@@ -138,6 +147,15 @@ class SnapshotTaker:
 async def call_storage(storage: Storage, call: Callable[..., T], *args: object) -> T:
     """Call a storage function, in a thread if it may block. Cancellation waits for the call to finish."""
     return await run_in_thread(call, *args) if storage.blocking else call(*args)
+
+
+def read_chunks(chunks: Iterator[bytes], size: int) -> list[bytes]:
+    """Read chunks until they add up to at least ``size`` bytes. Return an empty list when none remain."""
+    batch: list[bytes] = []
+    while size > 0 and (chunk := next(chunks, None)) is not None:
+        batch.append(chunk)
+        size -= len(chunk)
+    return batch
 
 
 def write_all(writer: SnapshotWriter, chunks: list[bytes]) -> None:

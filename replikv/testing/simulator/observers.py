@@ -172,4 +172,4 @@ class ObservedSnapshotTaker(SnapshotTaker):
                 )
             )
         self.observer.notify_oracle(Oracle.compare_machines)
-        super().begin(metadata, hashed())
+        super().begin(metadata, hashed() if self._storage.keeps_snapshots else chunks)

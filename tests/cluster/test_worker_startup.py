@@ -1,0 +1,181 @@
+"""How a starting worker gets the map, and how much of it each process holds."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+from structlog.testing import capture_logs
+from support.workers import Total, starter
+
+from replikv import Cluster, MemoryNetwork, MemoryTransport, Settings
+from replikv.peer.membership.readiness import STARTING_TIMEOUTS
+from replikv.peer.snapshots.references import LOG_BYTES_MIN
+from replikv.storage.filesystem import OsFileSystem
+
+VALUE_BYTES = LOG_BYTES_MIN // 16
+ITEMS = {f"key {number}": bytes([number]) * VALUE_BYTES for number in range(20)}
+
+
+@pytest.fixture
+def network():
+    return MemoryNetwork()
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch, nursery, network):
+    return starter(tmp_path, monkeypatch, nursery, network)
+
+
+@pytest.fixture
+def logs():
+    with capture_logs() as lines:
+        yield lines
+
+
+def sent_bytes(logs, node_id):
+    return sum(line["size"] for line in logs if line["event"] == "snapshot sent" and line["to"] == node_id)
+
+
+def snapshot_files(directory):
+    return sorted(directory.glob("snapshots/*"))
+
+
+def host_replica(worker):
+    return worker._host_runner._open_peer().replica
+
+
+async def start_together(start, hosts, **arguments):
+    workers = {}
+
+    async def work(host):
+        worker = await start(host, **arguments)
+        workers[worker.status().node_id] = worker
+
+    async with trio.open_nursery() as nursery:
+        for host in hosts:
+            nursery.start_soon(work, host)
+    return workers
+
+
+@pytest.mark.parametrize("bulk_snapshot_keys", [1, 1000])
+async def test_workers_that_start_together_read_one_snapshot_file(
+    autojump_clock, start, logs, tmp_path, bulk_snapshot_keys
+):
+    settings = Settings(bulk_snapshot_keys=bulk_snapshot_keys, snapshots_kept=10)
+    first = await start("one", settings=settings)
+    await first.store.update(ITEMS)
+    await trio.sleep(1)
+    assert snapshot_files(tmp_path / "one") == []
+
+    workers = await start_together(start, ["one"] * 3, settings=settings)
+    assert len(snapshot_files(tmp_path / "one")) == 1
+    for node_id, worker in workers.items():
+        assert dict(worker.store.items()) == ITEMS
+        assert 0 < sent_bytes(logs, node_id) < VALUE_BYTES
+        assert worker.metrics().snapshot_bytes == 0
+    assert first.status().commands_version == (4 if bulk_snapshot_keys == 1 else 2)
+
+
+async def test_a_later_worker_applies_the_commands_since_the_last_snapshot(autojump_clock, start, logs, tmp_path):
+    first = await start("one", machine=Total())
+    await first.store.update(ITEMS)
+    await first.propose(b"2")
+    machine = Total()
+    await (await start("one", machine=Total())).shutdown()
+    files = snapshot_files(tmp_path / "one")
+    for _ in range(200):
+        await first.store.increment("count")
+    await first.propose(b"3")
+
+    later = await start("one", machine=machine)
+    assert (dict(later.store.items()), machine.total) == (ITEMS | {"count": 200}, 5)
+    assert snapshot_files(tmp_path / "one") == files
+    assert sent_bytes(logs, "one.2") < VALUE_BYTES
+    await trio.sleep(1)
+    assert later._open_peer().replica.digest() == host_replica(first).digest()
+
+
+async def test_a_worker_receives_the_state_if_the_snapshot_file_is_damaged(autojump_clock, start, logs, tmp_path):
+    first = await start("one")
+    await first.store.update(ITEMS)
+    await start("one")
+    await first.store.increment("count")
+    [path] = snapshot_files(tmp_path / "one")
+    data = bytearray(path.read_bytes())
+    data[len(data) // 2] ^= 1
+    path.write_bytes(data)
+
+    later = await start("one")
+    assert dict(later.store.items()) == ITEMS | {"count": 1}
+    assert [line["path"] for line in logs if line["event"] == "snapshot file unreadable"] == [str(path)]
+    assert later.metrics().snapshot_bytes == 0
+    await trio.sleep(1)
+    assert later._open_peer().replica.digest() == host_replica(first).digest()
+
+
+async def restart_host(start, tmp_path, nursery, delay_s):
+    """Restart a worker of host c, whose host's peer starts only after the delay. Return the worker."""
+    workers = await start_together(start, "abc")
+    await workers["a.1"].store.update(ITEMS)
+    await workers["c.1"].store.barrier()
+    await workers["c.1"].shutdown()
+    hosting = OsFileSystem().open(tmp_path / "c" / "workers" / "0" / "lock")
+    assert hosting.try_lock()
+
+    async def release():
+        try:
+            await trio.sleep(delay_s)
+        finally:
+            hosting.close()
+
+    nursery.start_soon(release)
+    return await start("c")
+
+
+async def test_a_worker_waits_for_its_own_host_instead_of_asking_others(autojump_clock, start, logs, tmp_path, nursery):
+    worker = await restart_host(start, tmp_path, nursery, delay_s=10)
+    assert dict(worker.store.items()) == ITEMS
+    assert sent_bytes(logs, "c.1") < VALUE_BYTES
+
+
+async def test_a_worker_asks_other_hosts_if_its_own_does_not_come_up(autojump_clock, start, logs, tmp_path, nursery):
+    worker = await restart_host(start, tmp_path, nursery, delay_s=1000)
+    assert trio.current_time() < STARTING_TIMEOUTS * Settings().connect_timeout_s + 10
+    assert dict(worker.store.items()) == ITEMS
+    assert sent_bytes(logs, "c.1") > LOG_BYTES_MIN
+
+
+async def test_a_worker_stores_no_snapshot_but_can_send_one(autojump_clock, start, network, nursery):
+    """A peer can join through a worker, and a worker that was made the leader can catch up a follower."""
+    settings = Settings(snapshot_log_entries=5, trailing_entries=1)
+    worker = await start("one", settings=settings)
+    await worker.store.update(ITEMS)
+    joiner = Cluster("x", address="x:1", join=["one:7001"], transport=MemoryTransport(network), settings=settings)
+    await nursery.start(joiner.run)
+    assert dict(joiner.store.items()) == ITEMS
+
+    await trio.sleep(5)
+    await worker.change_members(promote=["one.1"])
+    await worker.transfer_leadership("one.1")
+    network.isolate("x")
+    await trio.sleep(5)
+    for _ in range(20):
+        await worker.store.increment("count")
+        await trio.sleep(0.1)
+    assert worker.status().first_index > joiner.status().last_index + 1
+    assert worker.metrics().snapshot_bytes == 0
+    network.heal()
+    await trio.sleep(5)
+    assert dict(joiner.store.items()) == ITEMS | {"count": 20}
+
+
+async def test_the_worker_that_runs_the_hosts_peer_holds_the_data_once(autojump_clock, start):
+    """This holds for data that was written while it ran, and after it took the host's peer over."""
+    first, second = await start("one"), await start("one")
+    await first.store.update(ITEMS)
+    for worker in (first, second):
+        await worker.store.put("key 0", 1)
+        await trio.sleep(1)
+        own, hosted = worker._open_peer().replica.keyspace, host_replica(worker).keyspace
+        assert [key for key in ITEMS if own.get(key) is not hosted.get(key)] == []
+        await worker.shutdown()
