@@ -1,6 +1,6 @@
 """Benchmark replikv on this host, alongside other systems if they are installed.
 
-If no benchmark is named, all benchmarks marked with * are run. This takes about 10 minutes, or 2 with --quick.
+If no benchmark is named, all benchmarks marked with * are run. This takes about 12 minutes, or 2 with --quick.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from benchmarks.reads import measure_reads
 from benchmarks.restart import measure_restart
 from benchmarks.results import Section
 from benchmarks.simulator import measure_simulator
+from benchmarks.startup import measure_startup
 from benchmarks.svg import draw
 from benchmarks.tails import measure_tails
 from replikv.version import COMPILED
@@ -95,6 +96,11 @@ def _growth(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
     return [dataclasses.replace(growth, curves=[*growth.curves, restart])]
 
 
+def _startup(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
+    measure = functools.partial(measure_startup, directory, rounds=given.rounds or 1, baseline=given.baseline)
+    return [measure(keys=(1000, 30_000)) if given.quick else measure()]
+
+
 def _failover(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
     return [measure_failover(directory, kills=3, stops=3) if given.quick else measure_failover(directory)]
 
@@ -120,6 +126,9 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
     "reads": Benchmark("local reads compared with a dict", _reads, by_default=True),
     "growth": Benchmark(
         "scaling with value size, keys, members, learners and watchers; restart time", _growth, by_default=True
+    ),
+    "startup": Benchmark(
+        "imports, worker starts, memory and snapshots, from 100,000 to a million keys", _startup, by_default=True
     ),
     "failover": Benchmark("how long puts stall when the leader is killed or stopped", _failover, by_default=True),
     "embedded": Benchmark("idle CPU usage, callback latency, and a CPU-bound leader", _embedded, by_default=True),
@@ -169,6 +178,9 @@ def _parse() -> argparse.Namespace:
         default=IN_FLIGHT,
         metavar="N",
         help="operations in flight (default: 1 64 512)",
+    )
+    parser.add_argument(
+        "--baseline", type=Path, metavar="DIR", help="a checkout of another version to compare startup with"
     )
     parser.add_argument("--frames", type=int, help="maximum frames per round in the frames benchmark")
     parser.add_argument("--seeds", type=int, help="number of seeds for the simulator benchmark")
