@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
-import multiprocessing
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Final, Literal, TypeAlias
@@ -12,6 +11,7 @@ from typing import Final, Literal, TypeAlias
 import trio
 
 from replikv.errors import ClusterClosedError, ConfigurationError
+from replikv.process.exits import is_multiprocessing_child
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import LoopThread
 from replikv.process.switch import Switch
@@ -94,7 +94,7 @@ class BackgroundTasks:
     @property
     def is_standby(self) -> bool:
         """Whether to run jobs only if no other process can. A child in a process pool may be killed at any time."""
-        return (self.is_forked or multiprocessing.parent_process() is not None) and not self.is_server_worker
+        return (self.is_forked or is_multiprocessing_child()) and not self.is_server_worker
 
     async def finish_jobs(self) -> None:
         """Start no more runs, and wait for those in progress. This is the first step of a graceful shutdown."""

@@ -19,6 +19,7 @@ import struct
 from typing import Final, NamedTuple
 
 from replikv.errors import InternalError
+from replikv.lazy_dataclass import dataclass
 
 __all__ = [
     "BATCHED_VERSION",
@@ -95,7 +96,7 @@ class Versions(NamedTuple):
         return self.commands >= wanted.commands and self.machine >= wanted.machine
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Limits:
     """The limits on the replicated state. The defaults apply until the first leader proposes its settings."""
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
 from collections.abc import Iterator
 
 from sortedcontainers import SortedList
 
+from replikv.lazy_dataclass import dataclass
 from replikv.machine.sorted_keys import SortedKeys
 
 __all__ = ["KeyRange"]
@@ -15,7 +15,7 @@ __all__ = ["KeyRange"]
 _LAST_CODE_POINT = 0x10FFFF
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class KeyRange:
     """The keys in [``start``, ``stop``) that start with ``prefix``. The default range contains all keys."""
 

@@ -123,7 +123,7 @@ class Supervisor:
         self.current: Runtime | None = None if storage.identity is None else self._new_runtime()
         """The current runtime, or None until the storage has an identity."""
         self._runtimes_started = 1
-        loader = config.host and ReferenceLoader(self.replica, system.filesystem(), config.host)
+        loader = None if config.host is None else ReferenceLoader(self.replica, system.filesystem(), config.host)
         self._enrollment = Enrollment(config, transport, self._attributes, self._random, loader)
         self.health: HealthTracker | None = None
         self._listening = False

@@ -6,7 +6,6 @@ import asyncio
 import atexit
 import contextlib
 import functools
-import multiprocessing
 import os
 import signal
 import sys
@@ -20,6 +19,7 @@ __all__ = [
     "call_at_exit",
     "call_before_thread_pools_close",
     "hook_into_server",
+    "is_multiprocessing_child",
     "reraise_at_exit",
     "server_is_stopping",
     "stop_server",
@@ -28,8 +28,17 @@ __all__ = [
 _functions: Final[dict[Callable[[], object], int]] = {}
 """Maps each function to call at exit to the pid of the process that registered it."""
 
+_PROCESSES: Final = "multiprocessing.process"
+"""A module that is slow to import, and is already loaded in any program that uses ``multiprocessing``."""
+
 _connected_pids: Final[set[int]] = set()
 _patched_servers: Final[set[type]] = set()
+
+
+def is_multiprocessing_child() -> bool:
+    """Return whether ``multiprocessing`` started this process."""
+    parent_process = getattr(sys.modules.get(_PROCESSES), "parent_process", None)  # another thread may be importing it
+    return parent_process is not None and parent_process() is not None
 
 
 def call_at_exit(function: Callable[[], object]) -> Callable[[], object]:
@@ -39,7 +48,7 @@ def call_at_exit(function: Callable[[], object]) -> Callable[[], object]:
     def run() -> None:
         _run(function)
 
-    if multiprocessing.parent_process() is None:
+    if not is_multiprocessing_child():
         atexit.register(run)
         cancel: Callable[[], object] = lambda: atexit.unregister(run)  # noqa: E731
     else:  # ``multiprocessing`` children use their own list of finalizers instead of ``atexit``
@@ -75,7 +84,8 @@ def _has_finished() -> bool:
     pool_worker = sys.modules["concurrent.futures.thread"]._worker.__code__
     idle = {ident for ident, frame in sys._current_frames().items() if frame.f_code is pool_worker}
     threads = [thread for thread in threading.enumerate() if thread.ident not in {*idle, threading.get_ident()}]
-    return all(each.daemon for each in threads) and all(each.daemon for each in multiprocessing.active_children())
+    processes = sys.modules.get(_PROCESSES)
+    return all(each.daemon for each in [*threads, *(processes.active_children() if processes else ())])
 
 
 def _run(function: Callable[[], object]) -> None:

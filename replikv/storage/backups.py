@@ -20,6 +20,7 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from replikv.errors import ConfigurationError, StorageError
+from replikv.lazy_dataclass import dataclass
 from replikv.storage.chunkfile import ChunkFileReader, ChunkFileWriter, ChunkFormat
 from replikv.storage.filesystem import TEMPORARY_SUFFIX, File, FileSystem, OsFile
 from replikv.storage.system_calls import BINARY
@@ -36,7 +37,7 @@ _FORMAT: Final = ChunkFormat(
 _LENGTH: Final = struct.Struct(">Q")
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Backup:
     """The metadata stored in a backup's header."""
 

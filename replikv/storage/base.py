@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import abc
 import contextlib
-import dataclasses
 import uuid
 from collections.abc import Iterator, Sequence
 
 from replikv.errors import StorageError
+from replikv.lazy_dataclass import dataclass
 from replikv.raft.entries import SnapshotMetadata
 from replikv.raft.stable import MemoryStorage, Write
 from replikv.storage.uring import IoUring
@@ -24,7 +24,7 @@ class NoDescriptorError(StorageFullError):
     """The process has run out of file descriptors. As with a full disk, the call can be retried later."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Identity:
     """The identity of the peer that owns a storage. It is set at first startup, and only the addresses can change."""
 

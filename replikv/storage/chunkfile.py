@@ -11,7 +11,6 @@ make a large snapshot take a minute in a busy process.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import struct
 import zlib
 from collections.abc import Iterator
@@ -19,6 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from replikv.errors import CorruptionError, InternalError, StorageError
+from replikv.lazy_dataclass import dataclass
 from replikv.storage.filesystem import File, FileSystem
 
 __all__ = ["SYNC_BYTES", "ChunkFileReader", "ChunkFileWriter", "ChunkFormat"]
@@ -39,7 +39,7 @@ _TRAILER: Final = 2
 _COUNTS: Final = struct.Struct(">QQ")  # the start of the trailer: the number of chunks and their total size
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ChunkFormat:
     """The parameters of one chunk file type, either snapshot or backup."""
 

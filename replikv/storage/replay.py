@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from replikv.errors import CorruptionError, StorageError
+from replikv.lazy_dataclass import dataclass
 from replikv.raft.entries import Entry, HardState, SnapshotMetadata
 from replikv.storage.base import StorageFullError
 from replikv.storage.filesystem import File, FileSystem
@@ -94,7 +95,7 @@ class Replay:
         self.entries.append(entry)
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class LogScan:
     """The result of reading all segments."""
 

@@ -8,7 +8,6 @@ started only after all earlier frames are synced, so only the last segment can c
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import itertools
 import re
 import struct
@@ -18,6 +17,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from replikv.errors import CorruptionError, StorageError
+from replikv.lazy_dataclass import dataclass
 from replikv.storage.filesystem import SECTOR_BYTES, TEMPORARY_SUFFIX, File, FileSystem
 
 __all__ = ["FRAMES_START", "Segment", "SegmentAllocator", "SegmentHeader", "segment_names"]
@@ -90,7 +90,7 @@ class SegmentHeader(NamedTuple):
         return found
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class Segment:
     """The in-memory record of a segment in an open log."""
 

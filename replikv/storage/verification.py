@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from replikv.errors import ConfigurationError, CorruptionError, DataDirInUseError
+from replikv.lazy_dataclass import dataclass
 from replikv.raft.entries import SnapshotMetadata
 from replikv.storage.assembly import RecoveredState, assemble, find_owner
 from replikv.storage.base import Identity
@@ -25,7 +26,7 @@ from replikv.storage.snapshotter import SnapshotReader, snapshot_names
 __all__ = ["SegmentReport", "SnapshotReport", "TornWrite", "Verification", "verify"]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class SegmentReport:
     """A summary of the readable part of a log segment."""
 
@@ -40,7 +41,7 @@ class SegmentReport:
     """The offset where the last frame ends."""
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class SnapshotReport:
     """A summary of the readable part of a snapshot."""
 
@@ -51,7 +52,7 @@ class SnapshotReport:
     chunk_bytes: int = 0
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class TornWrite:
     """An incomplete final write, which was never acknowledged."""
 
@@ -61,7 +62,7 @@ class TornWrite:
     """The number of bytes from ``offset`` to the last nonzero byte."""
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class Verification:
     """A report on a data directory's contents and any damage found."""
 

@@ -28,7 +28,15 @@ OPTIONAL = {
 }
 """Modules that a peer does not need until the application uses their feature."""
 
-UNUSED = {"replikv.blocking", "replikv.cli", "replikv.etcd", "replikv.offline", "replikv.testing", "zoneinfo"}
+UNUSED = {
+    "multiprocessing",
+    "replikv.blocking",
+    "replikv.cli",
+    "replikv.etcd",
+    "replikv.offline",
+    "replikv.testing",
+    "zoneinfo",
+}
 
 PROGRAM = """
 import asyncio, dataclasses, json, sys, threading

@@ -19,6 +19,7 @@ from typing import Any, Final
 from replikv.cluster.config import ClusterConfig
 from replikv.cluster.workers.slots import acquire_slot, all_slots_free, open_lock
 from replikv.errors import ConfigurationError, StorageError
+from replikv.lazy_dataclass import dataclass
 from replikv.storage.filesystem import OsFileSystem
 from replikv.storage.meta import read_meta
 from replikv.storage.ownership import open_file
@@ -33,7 +34,7 @@ RANGES: Final = range(10240, 19968, 128)
 FORMAT: Final = 1
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class LocalCluster:
     """The configuration that the processes of a single-host cluster share through their data directory."""
 

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from replikv.control.client import ControlClient
 from replikv.errors import ConfigurationError, ReplikvError
+from replikv.lazy_dataclass import dataclass
 from replikv.peer.monitoring.metrics import Histogram, Metrics
 
 __all__ = ["PeerReport", "collect_reports", "local_report", "worker_socket", "worker_sockets"]
@@ -24,7 +25,7 @@ THREADS_MAX: Final = 16
 """How many peers are asked at once, so that a few stalled workers delay a scrape by only one timeout."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class PeerReport:
     """The metrics and ``doctor()`` findings of one peer."""
 

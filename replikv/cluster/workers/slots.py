@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import dataclasses
 import itertools
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from pathlib import Path
@@ -31,6 +30,7 @@ import trio
 from replikv.cluster.config import ClusterConfig
 from replikv.cluster.startup import Startup
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
+from replikv.lazy_dataclass import dataclass
 from replikv.machine.base import StateMachine
 from replikv.peer.membership.readiness import HostPeer
 from replikv.peer.peer import Peer
@@ -72,7 +72,7 @@ same host has a port in that range.
 """
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class HostedPeer:
     """The callbacks that a worker uses to run and monitor the host's peer."""
 

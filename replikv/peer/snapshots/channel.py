@@ -19,6 +19,7 @@ from typing import Final
 
 import trio
 
+from replikv.lazy_dataclass import dataclass
 from replikv.transport.base import Channel
 
 __all__ = [
@@ -88,7 +89,7 @@ CHANNEL_ERRORS: Final = (trio.BrokenResourceError, trio.ClosedResourceError, tri
 """The errors that indicate a closed or broken channel. Chunks received before the error are still valid."""
 
 
-@dataclasses.dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False)
 class Transfer:
     """The progress of a snapshot transfer, as reported by ``doctor()``. Times are on trio's clock."""
 

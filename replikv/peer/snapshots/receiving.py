@@ -15,6 +15,7 @@ from typing import Final
 import trio
 
 from replikv.errors import InternalError
+from replikv.lazy_dataclass import dataclass
 from replikv.machine.replica import Replica, Restorer
 from replikv.peer.network.protocol import MalformedFrameError, SnapshotHeader, decode
 from replikv.peer.snapshots.channel import (
@@ -51,7 +52,7 @@ _SUPERSEDED: Final = REFUSED + b"another sender has taken the place"
 _DISK_FULL: Final = REFUSED + b"the disk is full"
 
 
-@dataclasses.dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False)
 class ReceivedSnapshot:
     """A snapshot that is durable on this peer and ready to be installed."""
 
@@ -64,7 +65,7 @@ class ReceivedSnapshot:
     """The event that the driver sets once the snapshot is installed or turns out to be unnecessary."""
 
 
-@dataclasses.dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False)
 class _Offer:
     """A sender and the snapshot that it offers."""
 
