@@ -345,17 +345,20 @@ class Operations:
         """See ``Cluster.snapshot``."""
         await self._cluster.snapshot()
 
-    async def stranded_state(self) -> dict[str, Any] | None:
+    async def stranded_state(self, by_reference: bool = False) -> dict[str, Any] | None:
         """Stream a snapshot of this replica in Base64 chunks, then return the peer's status.
 
         A worker process calls this when it cannot join the cluster because there is no quorum. If this peer has no data
-        or can reach a quorum, return None without streaming anything.
+        or can reach a quorum, return None without streaming anything. With ``by_reference``, stream a reference to a
+        snapshot file instead.
         """
-        status, replica = await self.status(), self._cluster._open_peer().replica
+        status, driver = await self.status(), self._cluster._open_peer().supervisor.driver
+        replica = driver.replica
         reached = [member["reachable"] for member in status["members"].values() if member["role"] == "voter"]
         if 2 * sum(reached) > len(reached) or not replica.position:
             return None
-        for chunk in replica.snapshot():
+        chunks = (await driver.snapshots.reference(driver.applier.index))[1] if by_reference else replica.snapshot()
+        for chunk in filter(None, chunks):
             await self._send(base64.b64encode(chunk).decode())
         return status
 

@@ -346,7 +346,7 @@ class KeyValueMachine(StateMachine):
         keyspace.value_cache = previous.value_cache
         self.keyspace = keyspace
         previous.sequence += 1
-        previous.twin = None
+        previous.twin = keyspace.twin = None
         if self._twin is not None:
             self.share_memory(self._twin)
 

@@ -31,6 +31,7 @@ from replikv.machine.history import KeyspaceRestorer
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.keyvalue import KeyValueMachine
 from replikv.machine.leases import LeasesRestorer
+from replikv.machine.opaque import OpaqueMachine
 from replikv.machine.sessions import Sessions, SessionsRestorer
 from replikv.machine.value_cache import clear_if_full
 
@@ -369,6 +370,34 @@ class Replica:
             restorer.feed(chunk)
         restorer.finish()
 
+    def adopt(self, other: Replica) -> None:
+        """Take over the state of another replica, which must not be used afterwards.
+
+        If this raises, for example in ``StateMachine.restore``, nothing is changed.
+        """
+        versions = other.cluster_settings.versions
+        if not self.supported_versions.covers(versions):
+            raise self.upgrade_required("the cluster uses", versions)
+        if other.has_custom_state and other.custom is not None:
+            if self.custom is None:
+                raise self.upgrade_required("the cluster uses", Versions(0, 1))
+            self._restore_custom(self.custom, other.custom.snapshot(), versions.machine)
+        self.digests.clear()
+        self.discard(self.keyspace)
+        self.map.replace_keyspace(other.keyspace)
+        self.sessions, self.position = other.sessions, other.position
+        self.map.leases = other.map.leases
+        self.has_custom_state = other.has_custom_state
+        self.cluster_settings = self.map.cluster_settings = other.cluster_settings
+
+    def _restore_custom(self, custom: StateMachine, chunks: Iterator[bytes], version: int) -> None:
+        custom.activate(max(1, version))
+        try:
+            custom.restore(chunks)
+        except BaseException:
+            custom.activate(max(1, self.cluster_settings.versions.machine))
+            raise
+
     def discard(self, keyspace: Keyspace) -> None:
         """Queue a keyspace for :meth:`trim` to free gradually. Freeing it in one go could stall the event loop."""
         self._replaced.append(keyspace)
@@ -478,35 +507,23 @@ class Restorer:
         """Replace the replica's state. If this raises, for example in ``StateMachine.restore``, nothing is changed."""
         if not self.complete:
             raise InternalError(f"the snapshot ends after {self._chunks} chunks, in section {self._section}")
-        replica = self._replica
         sessions, leases, keyspace = self._sessions.finish(), self._leases.finish(), self._map.finish()
         if unknown := keyspace.attachments.leases() - leases.table.keys():
             raise InternalError(
                 f"the snapshot has keys attached to leases that are missing from it: {sorted(unknown)[:8]}"
             )
-        if self._has_custom and replica.custom is not None:
-            self._restore_custom(replica.custom)
-        replica.digests.clear()
-        replica.discard(replica.keyspace)
-        replica.map.replace_keyspace(keyspace)
-        replica.sessions, replica.position = sessions, self._position
-        replica.map.leases = leases
-        replica.has_custom_state = self._has_custom
-        replica.cluster_settings = replica.map.cluster_settings = self._cluster_settings
+        custom = OpaqueMachine()
+        custom.restore(self._custom)
+        state = Replica(custom)
+        state.position, state.sessions, state.has_custom_state = self._position, sessions, self._has_custom
+        state.map.keyspace, state.map.leases, state.cluster_settings = keyspace, leases, self._cluster_settings
+        self._replica.adopt(state)
 
     def abandon(self) -> None:
         """Hand the partially restored state to the replica, which frees it. This does nothing after ``finish``."""
         keyspace = self._map.abandon()
         if keyspace is not None:
             self._replica.discard(keyspace)
-
-    def _restore_custom(self, custom: StateMachine) -> None:
-        custom.activate(max(1, self._cluster_settings.versions.machine))
-        try:
-            custom.restore(iter(self._custom))
-        except BaseException:
-            custom.activate(max(1, self._replica.cluster_settings.versions.machine))
-            raise
 
     def _check_supported(self) -> None:
         if not self._replica.supported_versions.covers(self._cluster_settings.versions):

@@ -151,26 +151,29 @@ class Runtime:
 
     # -- running -------------------------------------------------------------------------------------------------------
 
-    async def restore(self) -> None:
+    async def restore(self, loaded: Replica | None = None) -> None:
         """Rebuild the replica from the newest snapshot and the log, yielding to other tasks regularly.
+
+        If that snapshot came by reference, ``loaded`` is its state.
 
         This does not wait for other peers or for writes, and never modifies the disk, even if it is cancelled.
         """
         self.restoring = RestoreProgress(self.identity.node_id)
-        await self._restore_snapshot()
+        await self._restore_snapshot(loaded)
         image, driver = self.storage.image, self.driver
         while driver.replay():
             self.restoring.report(f"applied {driver.applier.index} of {image.last_index()} log entries")
             await trio.lowlevel.checkpoint()
         self.restoring = None
 
-    async def _restore_snapshot(self) -> None:
+    async def _restore_snapshot(self, loaded: Replica | None) -> None:
         storage, index = self.storage, self.storage.image.snapshot().index
         if index == 0:
             return
         assert self.restoring is not None
-        # A snapshot without chunks came by reference, and the replica has already loaded it.
-        if storage.keeps_snapshots or storage.snapshot_bytes:
+        if loaded is not None:
+            self.replica.adopt(loaded)
+        else:
             restorer, slices = self.replica.restorer(), Slices()
             with storage.open_snapshot(index) as (_, chunks):
                 for count, chunk in enumerate(chunks, start=1):
@@ -178,7 +181,7 @@ class Runtime:
                     self.restoring.report(f"read {count} chunks of the snapshot at entry {index}")
                     await slices.pause_if_due()
             restorer.finish()
-            storage.drop_snapshot_data()
+        storage.drop_snapshot_data()
         self.driver.restored()
 
     @trio.lowlevel.enable_ki_protection

@@ -123,8 +123,10 @@ class Supervisor:
         self.current: Runtime | None = None if storage.identity is None else self._new_runtime()
         """The current runtime, or None until the storage has an identity."""
         self._runtimes_started = 1
-        loader = None if config.host is None else ReferenceLoader(self.replica, system.filesystem(), config.host)
-        self._enrollment = Enrollment(config, transport, self._attributes, self._random, loader)
+        host = config.host
+        self.loader = None if host is None else ReferenceLoader(self.replica, system.filesystem(), host)
+        """In a worker process, the loader for snapshots in the data directory of the host's peer."""
+        self._enrollment = Enrollment(config, transport, self._attributes, self._random, self.loader)
         self.health: HealthTracker | None = None
         self._listening = False
         self.caught_up = False
@@ -225,10 +227,10 @@ class Supervisor:
         try:
             self._check_addresses()
             if self.config.joining is not None and self.current is None:
-                await self._enrollment.join(self.storage, self.config.joining)
-                self.current = self._new_runtime()
+                await self._join(self.config.joining)
+            else:
+                await self.runtime.restore()
             runtime = self.runtime
-            await runtime.restore()
             with trio.move_on_after(self._settings.election_timeout_s):
                 await check_for_original(self._transport, self._settings, runtime.identity, runtime.admission)
             await self._run_open(task_status)
@@ -239,6 +241,11 @@ class Supervisor:
             raise error from None
         finally:
             await self._close_storage()
+
+    async def _join(self, joining: Joining) -> None:
+        loaded = await self._enrollment.join(self.storage, joining)
+        self.current = self._new_runtime()
+        await self.current.restore(loaded)
 
     async def _abandon_storage(self) -> None:
         """Record on disk that this peer was removed, so that it rejoins if it is restarted with member addresses."""
@@ -477,11 +484,11 @@ class Supervisor:
             as_before = rejoin.outdated or not self.config.addresses
             learner = learner or (as_before and is_permanent_learner(previous.admission.attributes_of(self.node_id)))
         joining = Joining(identity.node_id, identity.address, identity.listen, learner=learner)
-        await self._enrollment.rejoin(self.storage, joining, rejoin, previous)
+        loaded = await self._enrollment.rejoin(self.storage, joining, rejoin, previous)
         if self.storage.identity is None:
             self.storage = previous.storage
         self.current = self._new_runtime()
-        await self.runtime.restore()
+        await self.runtime.restore(loaded)
 
     def _disconnect_runtime(self) -> None:
         """Close a stopped runtime's connections. Raises StorageError if one of its threads is stuck on the disk."""

@@ -77,22 +77,92 @@ async def test_workers_that_start_together_read_one_snapshot_file(
 
 
 async def test_a_later_worker_applies_the_commands_since_the_last_snapshot(autojump_clock, start, logs, tmp_path):
-    first = await start("one", machine=Total())
+    first = await start("one")
     await first.store.update(ITEMS)
-    await first.propose(b"2")
-    machine = Total()
-    await (await start("one", machine=Total())).shutdown()
+    await (await start("one")).shutdown()
     files = snapshot_files(tmp_path / "one")
     for _ in range(200):
         await first.store.increment("count")
-    await first.propose(b"3")
 
-    later = await start("one", machine=machine)
-    assert (dict(later.store.items()), machine.total) == (ITEMS | {"count": 200}, 5)
+    later = await start("one")
+    assert dict(later.store.items()) == ITEMS | {"count": 200}
     assert snapshot_files(tmp_path / "one") == files
     assert sent_bytes(logs, "one.2") < VALUE_BYTES
     await trio.sleep(1)
     assert later._open_peer().replica.digest() == host_replica(first).digest()
+
+
+async def test_a_workers_state_machine_is_restored_from_the_snapshot_file(autojump_clock, start, logs):
+    first, machine = await start("one", machine=Total()), Total()
+    await first.store.update(ITEMS)
+    await first.propose(b"2")
+    await start("one", machine=Total())
+    await first.propose(b"3")
+    later = await start("one", machine=machine)
+    assert (dict(later.store.items()), machine.total) == (ITEMS, 5)
+    assert sent_bytes(logs, "one.3") < VALUE_BYTES
+
+
+async def test_a_worker_that_rejoins_reads_the_snapshot_file(autojump_clock, start, logs, network):
+    first, second = await start("one"), await start("one")
+    network.isolate("one.2")
+    await first.store.update(ITEMS)
+    await trio.sleep(2 * Settings().memory_member_remove_after_s)
+    assert "one.2" not in first.status().members
+    network.heal()
+    await trio.sleep(10)
+    assert dict(second.store.items()) == ITEMS
+    assert sent_bytes(logs, "one.2") < VALUE_BYTES
+
+
+HOST_C, OTHER_HOSTS = ["c", "c.1", "c.2"], ["a", "a.1", "b", "b.1"]
+
+
+async def test_a_worker_that_starts_without_a_quorum_reads_the_snapshot_file(
+    autojump_clock, start, logs, network, tmp_path
+):
+    workers = await start_together(start, "abc")
+    await workers["a.1"].store.update(ITEMS)
+    await trio.sleep(2)
+    network.partition(HOST_C, OTHER_HOSTS)
+    await trio.sleep(8)
+    worker = await start("c")
+    assert dict(worker.store.items()) == ITEMS
+    assert len(snapshot_files(tmp_path / "c")) == 1
+
+    network.heal()
+    await trio.sleep(20)
+    assert await worker.store.increment("count") == 1
+    assert 0 < sent_bytes(logs, "c.2") < VALUE_BYTES
+
+
+async def test_reads_do_not_go_back_if_the_quorum_is_lost_during_a_slow_join(
+    autojump_clock, start, network, nursery, tmp_path
+):
+    """The worker starts on a copy that is newer than the snapshot that it is receiving."""
+    settings = Settings(snapshot_send_bytes_per_s=LOG_BYTES_MIN // 10)
+    workers = await start_together(start, "abc", settings=settings)
+    store = workers["a.1"].store
+    await store.update(ITEMS | {"count": 0})
+    await trio.sleep(2)
+    await workers["c.1"]._host_runner.snapshot()
+    snapshot_files(tmp_path / "c")[-1].write_bytes(b"damaged")
+
+    async def lose_quorum():
+        await trio.sleep(2)
+        await store.put("count", 1)
+        await trio.sleep(1)
+        network.partition(HOST_C, OTHER_HOSTS)
+        await trio.sleep(20)
+        network.heal()
+
+    nursery.start_soon(lose_quorum)
+    worker, seen = await start("c", settings=settings), set()
+    for _ in range(1000):
+        seen.add(worker.store["count"])
+        await trio.sleep(0.05)
+    assert seen == {1}
+    assert await worker.store.increment("count") == 2
 
 
 async def test_a_worker_receives_the_state_if_the_snapshot_file_is_damaged(autojump_clock, start, logs, tmp_path):

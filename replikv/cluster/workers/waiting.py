@@ -2,14 +2,13 @@
 
 A worker's peer has no disk, so it joins the cluster on every start, which requires a quorum. Without one, it copies the
 replica of the host's peer over the control socket, and the application reads from that copy. All other operations wait
-until the worker has joined. Reads never go back in time: the copy contains only committed commands, and the snapshot
-that a new member receives includes the later entry that added it.
+until the worker has joined. Reads never go back in time: the copy contains only committed commands, and the worker
+only accepts a snapshot that it requested after making the copy, which covers everything that was committed by then.
 """
 
 from __future__ import annotations
 
 import base64
-import contextlib
 import dataclasses
 import inspect
 import json
@@ -22,9 +21,13 @@ from typing import Any, Final, cast
 import trio
 
 from replikv.control.protocol import short_path
-from replikv.errors import ClusterClosedError, UnavailableError
+from replikv.errors import UnavailableError
+from replikv.machine.opaque import OpaqueMachine
+from replikv.machine.replica import Replica
 from replikv.peer.monitoring.status import Member, Status
 from replikv.peer.peer import Peer
+from replikv.peer.snapshots.channel import TransferError
+from replikv.peer.snapshots.references import ReferenceLoader
 from replikv.process.sigpipe import NO_SIGNAL
 
 __all__ = ["start_worker"]
@@ -118,45 +121,58 @@ async def start_worker(nursery: trio.Nursery, peer: Peer, socket: Path) -> Peer:
     nursery.start_soon(waiting.run)
     with waiting.copying:
         await trio.sleep(peer.settings.election_timeout_s)  # give hosts that start together time to connect
+        loader = peer.supervisor.loader
         while waiting.copied is None:
             await trio.sleep(ASK_S)
-            with contextlib.suppress(OSError):  # the host's peer is starting or moving to another process
-                waiting.copied = await _copy(peer, socket)
+            try:
+                waiting.copied = await _copy(peer, socket, loader)
+            except OSError:
+                pass  # the host's peer is starting or moving to another process
+            except TransferError:
+                loader = None  # the host's peer runs an earlier release, or its snapshot is unavailable
         return cast("Peer", waiting)
     return peer
 
 
-async def _copy(peer: Peer, path: Path) -> Status | None:
+async def _copy(peer: Peer, path: Path, loader: ReferenceLoader | None) -> Status | None:
     """Copy the state from the host's peer into ``peer``, and return the status that the host's peer reported.
 
-    Return None if the host's peer has no data, or if it has a quorum, in which case no copy is needed.
+    Return None if the host's peer has no data, or if it has a quorum, in which case no copy is needed. With a loader,
+    the state is copied by reference. Raises TransferError if that is not possible.
     """
-    restorer, received = peer.replica.restorer(), b""
-    try:
-        with trio.socket.socket(trio.socket.AF_UNIX) as socket, short_path(path) as address:
-            await socket.connect(address)
-            await socket.send(b'{"id": 1, "call": "stranded_state", "arguments": {}}\n', NO_SIGNAL)
-            while data := await socket.recv(1 << 17):
-                *lines, received = (received + data).split(b"\n")
-                for answer in map(json.loads, lines):
-                    if "item" in answer:
-                        restorer.feed(base64.b64decode(answer["item"]))
-                    elif "id" in answer:
-                        # A replica that is not empty is being loaded, because the peer's join was accepted.
-                        if not answer.get("result") or peer.replica.position or _has_joined(peer):
-                            return None
-                        restorer.finish()
-                        return _status(peer.node_id, answer["result"])
+    if loader is None:
+        state = Replica(OpaqueMachine())
+        restorer = state.restorer()
+        if not (status := await _ask(path, {}, restorer.feed)):
+            return None
+        restorer.finish()
+    else:
+        reference: list[bytes] = []
+        if not (status := await _ask(path, {"by_reference": True}, reference.append)):
+            return None
+        state = await loader.load(iter(reference))
+    if peer.supervisor.storage.identity is not None:  # the peer has joined in the meantime
         return None
-    finally:
-        restorer.abandon()
+    peer.replica.adopt(state)
+    return _status(peer.node_id, status)
 
 
-def _has_joined(peer: Peer) -> bool:
-    try:
-        return bool(peer.identity.cluster_id)
-    except ClusterClosedError:
-        return False
+async def _ask(path: Path, arguments: dict[str, bool], on_chunk: Callable[[bytes], None]) -> dict[str, Any] | None:
+    """Call ``stranded_state`` on the control socket, and return its result. Raises TransferError if the call fails."""
+    request, received = {"id": 1, "call": "stranded_state", "arguments": arguments}, b""
+    with trio.socket.socket(trio.socket.AF_UNIX) as socket, short_path(path) as address:
+        await socket.connect(address)
+        await socket.send(json.dumps(request).encode() + b"\n", NO_SIGNAL)
+        while data := await socket.recv(1 << 17):
+            *lines, received = (received + data).split(b"\n")
+            for answer in map(json.loads, lines):
+                if "item" in answer:
+                    on_chunk(base64.b64decode(answer["item"]))
+                elif "error" in answer:
+                    raise TransferError(str(answer["error"]))
+                elif "id" in answer:
+                    return cast("dict[str, Any] | None", answer.get("result"))
+    return None
 
 
 def _status(node_id: str, fields: dict[str, Any]) -> Status:

@@ -9,6 +9,7 @@ from random import Random
 import trio
 
 from replikv.errors import ClusterClosedError
+from replikv.machine.replica import Replica
 from replikv.peer.bootstrap.expect import ExpectBootstrap
 from replikv.peer.bootstrap.joining import Joiner
 from replikv.peer.bootstrap.rejoining import Rejoin
@@ -48,8 +49,8 @@ class Enrollment:
         self.step: Joiner | ExpectBootstrap | None = None
         """The step in progress, which can explain what the peer is waiting for."""
 
-    async def join(self, storage: Storage, joining: Joining) -> None:
-        """Enroll a peer that is starting without an identity."""
+    async def join(self, storage: Storage, joining: Joining) -> Replica | None:
+        """Enroll a peer that is starting without an identity. Return its state if that came by reference."""
         joiner = self._joiner(joining)
         if self._config.expect:
             answered: dict[str, float] = {}
@@ -68,9 +69,10 @@ class Enrollment:
             if storage.identity is None:
                 raise NoClusterError(f"no member of a cluster answers at {', '.join(joining.members)}")
         self.step = None
+        return joiner.loaded
 
-    async def rejoin(self, storage: Storage, joining: Joining, rejoin: Rejoin, previous: Runtime) -> None:
-        """Enroll a peer again under a new incarnation. If no cluster is left, the storage may stay empty."""
+    async def rejoin(self, storage: Storage, joining: Joining, rejoin: Rejoin, previous: Runtime) -> Replica | None:
+        """Like :meth:`join`, but under a new incarnation. If no cluster is left, the storage may stay empty."""
         config = self._config
 
         def members() -> Sequence[str]:
@@ -82,6 +84,7 @@ class Enrollment:
         may_bootstrap = config.may_replace and previous.unused and not storage.blocking
         await joiner.join(storage, members, wait_for_cluster=not may_bootstrap or bool(config.expect))
         self.step = None
+        return joiner.loaded
 
     def _joiner(self, joining: Joining, rejoin: Rejoin | None = None, previous: Runtime | None = None) -> Joiner:
         """Create a Joiner. To rejoin the same cluster as before, pass the peer's old runtime as ``previous``."""
@@ -104,7 +107,7 @@ class Enrollment:
             if previous and outdated and not previous.admission.origin
             else "",
             rejoin_reason=rejoin.reason if rejoin and outdated else "",
-            loader=None if rejoin else self._loader,
+            loader=self._loader,
         )
 
     async def _discover(self, storage: Storage, joining: Joining, answered: dict[str, float]) -> ExpectBootstrap | None:

@@ -13,12 +13,14 @@ The peer keeps the same incarnation throughout the join, so the cluster still re
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final
 
 import trio
 
 from replikv.errors import AuthenticationError, ConfigurationError, UpgradeRequiredError, WrongClusterError
+from replikv.machine.replica import Replica
 from replikv.peer.membership.admission import (
     EMPTY,
     LEARNER,
@@ -45,7 +47,7 @@ from replikv.peer.membership.messages import (
 from replikv.peer.network.protocol import MalformedFrameError
 from replikv.peer.snapshots.channel import TransferError
 from replikv.peer.snapshots.receiving import receive_initial_snapshot
-from replikv.peer.snapshots.references import ReferenceLoader
+from replikv.peer.snapshots.references import ReferenceLoader, is_reference
 from replikv.peer.snapshots.taking import call_storage
 from replikv.process.logs import Logger, get_logger
 from replikv.settings import Settings
@@ -95,9 +97,11 @@ class Joiner:
         This ensures that a rejoining peer returns to its own cluster. ``previous_incarnation`` is given when the local
         data is too old to recognize every member. Unrecognized peers are then contacted too, but the request is valid
         only if their membership records that incarnation. Every peer that knows its cluster's origin (a unique id)
-        enforces this condition. A starting worker passes ``loader``, to get its state from its host's data directory.
+        enforces this condition. A worker passes ``loader``, to get its state from its host's data directory.
         """
         self._loader = loader
+        self.loaded: Replica | None = None
+        """After a successful join, the state of the storage's snapshot if that snapshot came by reference."""
         self._previous_incarnation = previous_incarnation
         self._recognizes = recognizes
         self._reason_suffix = f" ({rejoin_reason})" if rejoin_reason else ""
@@ -160,7 +164,7 @@ class Joiner:
             address=self._address,
             attributes=self._attributes,
         )
-        if self._loader is not None:
+        if self._loader is not None and not self._cluster_id:
             await self._loader.host.wait_listening(self._transport, hello, self._settings)
         retry_id_until = trio.current_time() + ID_IN_USE_TIMEOUTS * self._settings.connect_timeout_s
         straggler_wait_s, full = STRAGGLER_WAIT_S, ""
@@ -307,6 +311,7 @@ class Joiner:
     async def _request_join(self, address: str, storage: Storage, hello: Hello) -> Denied | None:
         """Send one join request. Return the denial, or None if this peer became a member."""
         incarnation, loader = hello.incarnation, self._loader
+        position = 0 if loader is None else loader.replica.position
         if loader is not None and loader.is_usable:
             hello = dataclasses.replace(hello, attributes={**hello.attributes, WORKER_OF: loader.host.node_id})
         try:
@@ -334,7 +339,7 @@ class Joiner:
                 await call_storage(storage, storage.clear)
             snapshot = await receive_initial_snapshot(channel, storage)
             if loader is not None:
-                await loader.load(storage, snapshot.index)
+                self.loaded = await _resolve(loader, storage, snapshot.index, position)
             identity = Identity(answer.cluster_id, self._node_id, incarnation, self._address, self._listen)
             await call_storage(storage, storage.initialize, identity, snapshot)
         except (
@@ -344,9 +349,9 @@ class Joiner:
             MalformedFrameError,
             TransferError,
         ) as exc:
-            self._is_accepted = False
             return Denied(Denial.UNKNOWN, f"joining via {address} was interrupted: {str(exc) or type(exc).__name__}")
         finally:
+            self._is_accepted = False
             await channel.aclose()
         names = {record.attributes.get(NAME) for record in snapshot.membership.members.values()}
         names.add(None if channel.hello is None else channel.hello.attributes.get(NAME))
@@ -356,6 +361,25 @@ class Joiner:
         log = self._log.bind(cluster=answer.cluster_id, index=snapshot.index)
         (log.warning if self._has_warned else log.info)("joined")  # match the level of the "waiting to join" line
         return None
+
+
+async def _resolve(loader: ReferenceLoader, storage: Storage, index: int, position: int) -> Replica | None:
+    """Return the state of the snapshot that a worker has just received, or None if that is not a reference.
+
+    ``position`` is that of the worker's replica when it sent its request. Raises TransferError, and clears the storage,
+    if the worker has to ask again.
+    """
+    try:
+        with storage.open_snapshot(index) as (_, chunks):
+            first = next(chunks, b"")
+            loaded = await loader.load(itertools.chain([first], chunks)) if is_reference(first) else None
+        if loader.replica.position != position:
+            # The snapshot covers everything that was committed before the request, but the copy may be newer.
+            raise TransferError("this worker has begun to serve a copy of its host's state in the meantime")
+    except TransferError:
+        storage.clear()  # otherwise this snapshot would outrank a later one with a lower index
+        raise
+    return loaded
 
 
 def _unreachable(error: Exception, hint: str = "") -> Denied:

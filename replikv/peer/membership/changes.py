@@ -256,7 +256,8 @@ class MembershipChanges:
             return Denied(Denial.VERSION, reason)
         record = driver.node.raft.tracker.membership.members.get(request.node_id)
         if record is not None and self._is_known(record, request):
-            return self._accepted()
+            # Since its first request, a worker may have begun to serve a copy of any committed state.
+            return Accepted(max(1, driver.node.raft.log.committed), self._identity.cluster_id)
         if record is not None and not record.incarnation:
             return Denied(Denial.LATER, f"the identity of {request.node_id!r} is not recorded yet: try again")
         attributes = recorded_attributes(request.attributes)

@@ -136,10 +136,10 @@ class SnapshotCoordinator:
         while True:
             image = self._storage.image
             snapshot = image.snapshot()
-            if snapshot.index >= self._applier.index:
+            if snapshot.index >= index:
                 return snapshot, reference_chunks(snapshot, ())
             following = image.entries(snapshot.index + 1, self._applier.index + 1)
-            if snapshot.index >= index or is_worth_referencing(self._storage.snapshot_bytes, following):
+            if self._replica.custom is None and is_worth_referencing(self._storage.snapshot_bytes, following):
                 return self._applied(), reference_chunks(snapshot, following)
             await self.take(snapshot.index + 1)
 

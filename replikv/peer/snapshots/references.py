@@ -1,8 +1,9 @@
-"""Snapshots by reference, with which a worker loads its first state from its host's data directory.
+"""Snapshots by reference, with which a worker loads its state from its host's data directory.
 
 Instead of the state, the host's peer sends the metadata of a snapshot file that it already has, followed by the
 commands that it has applied since. The worker reads the file itself and applies the commands. All workers of a host
-therefore share one file, and the state never crosses a socket.
+therefore share one file, and the state never crosses a socket. Only the worker's own StateMachine could apply
+that machine's commands, so with a StateMachine the file is recent enough that no commands follow it.
 
 A reference travels as the chunks of an ordinary snapshot transfer (``docs/format.md``). Its first chunk starts with a
 byte that no snapshot starts with.
@@ -19,6 +20,7 @@ import trio
 from replikv.errors import InternalError, StorageError
 from replikv.machine.chunks import pack_chunks
 from replikv.machine.envelope import unpack_commands
+from replikv.machine.opaque import OpaqueMachine
 from replikv.machine.replica import Replica, Restorer
 from replikv.peer.applier import COMMANDS_PER_CLOCK_CHECK
 from replikv.peer.membership.readiness import HostPeer
@@ -27,12 +29,11 @@ from replikv.peer.snapshots.taking import WRITE_BYTES, read_chunks
 from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
 from replikv.raft.entries import Entry, EntryKind, SnapshotMetadata
-from replikv.storage.base import Storage
 from replikv.storage.filesystem import FileSystem
 from replikv.storage.records import pack_snapshot, unpack_snapshot
 from replikv.storage.snapshotter import SnapshotReader, snapshot_path
 
-__all__ = ["ReferenceLoader", "Slices", "is_worth_referencing", "reference_chunks"]
+__all__ = ["ReferenceLoader", "Slices", "is_reference", "is_worth_referencing", "reference_chunks"]
 
 _REFERENCE: Final = b"\x08"
 
@@ -69,58 +70,39 @@ def reference_chunks(snapshot: SnapshotMetadata, following: Sequence[Entry]) -> 
     yield from pack_chunks(entry.data for entry in following if entry.kind != EntryKind.MEMBERSHIP)
 
 
+def is_reference(first_chunk: bytes) -> bool:
+    """Return whether a snapshot that starts with this chunk is a reference."""
+    return first_chunk.startswith(_REFERENCE)
+
+
 class ReferenceLoader:
-    """Loads a worker's replica from a reference into the data directory of its host's peer."""
+    """Resolves references into the data directory of the host's peer, on behalf of a worker's replica."""
 
     def __init__(self, replica: Replica, filesystem: FileSystem, host: HostPeer) -> None:
-        self._replica = replica
-        self._filesystem = filesystem
+        self.replica = replica
         self.host = host
-        self._failed = False
+        self._filesystem = filesystem
+        self.is_usable = True
+        """Whether to ask for references. This is false once one could not be loaded."""
 
-    @property
-    def is_usable(self) -> bool:
-        """Whether to ask for a reference instead of the state.
+    async def load(self, chunks: Iterator[bytes]) -> Replica:
+        """Return the state that a reference describes, for ``Replica.adopt``. Raises TransferError.
 
-        Loading passes through older states, so it is limited to an empty replica, which nothing is reading yet.
+        The state is built separately, because it passes through revisions that readers of the replica have left behind.
         """
-        return not self._failed and not self._replica.position
-
-    async def load(self, storage: Storage, index: int) -> None:
-        """If the snapshot that the empty ``storage`` has just received is a reference, load it into the replica.
-
-        Raises TransferError if that is not possible. The replica is then unchanged and the storage is empty, so the
-        caller can ask for the state itself. After a cancellation, the replica must not be used.
-        """
-        with storage.open_snapshot(index) as (_, chunks):
-            first = next(chunks, b"")
-            if not first.startswith(_REFERENCE):
-                return
-            slices = Slices()
-            try:
-                await self._restore(SnapshotMetadata(*unpack_snapshot(first[len(_REFERENCE) :])), slices)
-            except TransferError:
-                storage.clear()  # otherwise the reference would outrank a snapshot with a lower index
-                raise
-            for commands in map(unpack_commands, chunks):
-                done = 0
-                while done < len(commands):
-                    done += len(self._replica.apply_some(commands[done : done + COMMANDS_PER_CLOCK_CHECK]))
-                    await slices.pause_if_due()
-        storage.drop_snapshot_data()
-
-    async def _restore(self, snapshot: SnapshotMetadata, slices: Slices) -> None:
-        """Give the replica the state of a snapshot file. Index 0 stands for the empty state, which has no file."""
-        restorer = self._replica.restorer()
-        try:
-            if snapshot.index:
-                await self._read(snapshot, restorer, slices)
-            if not self.is_usable:
-                raise TransferError("the worker began to serve a copy of its host's state in the meantime")
-            if snapshot.index:
-                restorer.finish()
-        finally:
-            restorer.abandon()
+        snapshot = SnapshotMetadata(*unpack_snapshot(next(chunks)[len(_REFERENCE) :]))
+        state, slices, current = Replica(OpaqueMachine()), Slices(), self.replica.keyspace
+        state.keyspace.pinned_bytes_max = current.pinned_bytes_max
+        twin = state.keyspace.twin = current if len(current) else current.twin
+        if snapshot.index:  # index 0 stands for the empty state, which has no file
+            await self._read(snapshot, state.restorer(), slices)
+            state.keyspace.twin = twin
+        for commands in map(unpack_commands, chunks):
+            done = 0
+            while done < len(commands):
+                done += len(state.apply_some(commands[done : done + COMMANDS_PER_CLOCK_CHECK]))
+                await slices.pause_if_due()
+        return state
 
     async def _read(self, snapshot: SnapshotMetadata, restorer: Restorer, slices: Slices) -> None:
         path = snapshot_path(self.host.directory, snapshot)
@@ -133,7 +115,8 @@ class ReferenceLoader:
                     for chunk in batch:
                         restorer.feed(chunk)
                         await slices.pause_if_due()
+            restorer.finish()
         except (StorageError, InternalError) as exc:
-            self._failed = True
+            self.is_usable = False
             get_logger("snapshots").warning("snapshot file unreadable", path=str(path), reason=str(exc))
             raise TransferError(f"cannot load {path}: {exc}") from exc

@@ -61,6 +61,7 @@ async def test_the_newest_survivor_wins(autojump_clock, tmp_path, newest):
             await pods["a"].store.put("discount", 30)
             await trio.sleep(0.01)
             await pods.kill("abc")
+        await trio.sleep(NOTICED_S)
         await pods.check(30)
 
 
