@@ -18,7 +18,15 @@ from replikv.control.project import parse_data_dir
 from replikv.errors import ConfigurationError, ReplikvError, cli_message
 from replikv.store.bound.secrets import without_passwords
 
-__all__ = ["hiding_passwords", "read_address", "read_path", "split_pairs", "split_prefixes", "split_words"]
+__all__ = [
+    "hiding_passwords",
+    "read_address",
+    "read_path",
+    "split_members",
+    "split_pairs",
+    "split_prefixes",
+    "split_words",
+]
 
 _QUOTABLE_ADDRESS: Final = re.compile(r"(?:[\w.:%\[\]-]*:)?\d+")
 """Text that ends with a port, and so is safe for later errors to quote. Anything else may be a URL or a password."""
@@ -87,6 +95,11 @@ def split_prefixes(args: Iterable[str]) -> list[str]:
     for arg in args:
         prefixes += [prefix for prefix in re.split(r"\s*,\s*|(?<=/)\s+", arg) if prefix or not arg]
     return prefixes
+
+
+def split_members(text: str) -> list[str]:
+    """Split a list of members at commas, and at whitespace after a port. The members are not stripped."""
+    return [member for member in re.sub(r"(=\s*[^\s,]+:\d+)\s+", r"\1,", text).split(",") if member.strip()]
 
 
 def split_pairs(args: Iterable[str]) -> list[tuple[str, str]]:

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from replikv.cli.arguments import split_members
 from replikv.errors import ConfigurationError
 from replikv.offline.recover import Recovered, Recovery, Survivor
 from replikv.raft.membership import Membership
@@ -73,13 +74,21 @@ def run_recover(options: argparse.Namespace) -> int:
 
 
 def parse_members(args: Iterable[str]) -> dict[str, str | None]:
-    """Parse ``--members`` into a mapping of node ids to addresses (None if omitted), or raise ConfigurationError."""
+    """Parse ``--members`` into a mapping of node ids to addresses (None if omitted), or raise ConfigurationError.
+
+    Spaces around separators are ignored. Those at the start of an argument are kept, so that it can name a node id
+    that begins with one.
+    """
     members: dict[str, str | None] = {}
-    for member in ",".join(args).split(","):
-        node_id, equals, address = member.partition("=")
-        if node_id in members:
-            raise ConfigurationError(f"{node_id!r} appears twice in --members; remove the duplicate")
-        members[node_id] = str(parse_address(address)) if equals else None
+    for arg in args:
+        for position, member in enumerate(split_members(arg)):
+            name, equals, address = member.partition("=")
+            node_id = name.strip() if position else name.rstrip()
+            if "://" in node_id:  # not quoted, because it may contain a password
+                raise ConfigurationError("--members has a URL instead of a node id: write each member as ID=HOST:PORT")
+            if node_id in members:
+                raise ConfigurationError(f"{node_id!r} appears twice in --members; remove the duplicate")
+            members[node_id] = str(parse_address(address.strip())) if equals else None
     return members
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 import re
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from replikv.cli.arguments import read_address
+from replikv.cli.arguments import read_address, split_members
 from replikv.errors import ConfigurationError
 from replikv.peer.membership.admission import cluster_id_of
 from replikv.settings import Settings
@@ -29,7 +29,8 @@ def read_members(given: Sequence[str] | Mapping[str, str], data_dir: Path, setti
         return {name: _address(name, address) for name, address in given.items()}
     members: dict[str, str] = {}
     literal: dict[str, str] = {}
-    for written, address in _split(given):
+    for member in split_members(",".join(given)):
+        written, _, address = member.partition("=")
         name = written.strip()
         if name in members:
             raise ConfigurationError(f"{name!r} appears twice in --members; remove the duplicate")
@@ -42,15 +43,6 @@ def read_members(given: Sequence[str] | Mapping[str, str], data_dir: Path, setti
         file=sys.stderr,
     )
     return literal
-
-
-def _split(args: Sequence[str]) -> Iterator[tuple[str, str]]:
-    """Yield each unstripped node id with its address. Members are separated by commas, or by spaces after a port."""
-    for item in ",".join(args).split(","):
-        for member in re.sub(r"(=\s*\S+:\d+)\s+", r"\1,", item).split(","):
-            if member.strip():
-                name, _, address = member.partition("=")
-                yield name, address
 
 
 def _address(name: str, address: str) -> str:

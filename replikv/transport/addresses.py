@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import re
 from typing import Final, NamedTuple
 
 from replikv.errors import ConfigurationError
@@ -31,9 +32,12 @@ def parse_address(text: str, *, listening: bool = False) -> Address:
 
     Host names are not resolved here, because they may point to a different host later. Raises ConfigurationError.
     """
-    if "://" in text:
-        rest = text.partition("://")[2].partition("/")[0]
-        raise ConfigurationError(f"address {text!r} is a URL, but peers do not use HTTP; write only {rest!r}")
+    if "://" in text:  # a URL is never quoted, because it may contain a password
+        rest = re.split("[/?#]", text.partition("://")[2].rpartition("@")[2])[0]
+        advice = f"write only {rest!r}" if re.fullmatch(r"[\w.:%\[\]-]+:\d+", rest) else EXPECTED
+        raise ConfigurationError(f"the address is a URL, but peers do not use HTTP; {advice}")
+    if "@" in text:
+        raise ConfigurationError(f"the address has a user or password, which is not allowed in a host name: {EXPECTED}")
     host, colon, port_text = text.rpartition(":")
     if not colon or not host:
         raise ConfigurationError(f"address {text!r} lacks a host or a port: {EXPECTED}")
@@ -88,7 +92,7 @@ def _name(text: str, host: str) -> str:
             else "more than one colon"
         )
         raise ConfigurationError(f"address {text!r} has {what}: {EXPECTED}")
-    if not host.isprintable() or any(character in " /@[]?#" for character in host):
+    if not host.isprintable() or any(character in " /[]?#" for character in host):
         raise ConfigurationError(
             f"address {text!r} contains characters that are not allowed in a host name: {EXPECTED}"
         )

@@ -181,12 +181,21 @@ def test_recover_handles_a_custom_machine(tmp_path: Path, capsys: pytest.Capture
     [
         (["a"], {"a": None}),
         (["a,b=h:1"], {"a": None, "b": "h:1"}),
+        (["a, b = h:1, c=h:2 d=h:3, "], {"a": None, "b": "h:1", "c": "h:2", "d": "h:3"}),
+        (["a", " b"], {"a": None, " b": None}),
         (["a", "b=h:1", "c=[::1]:7001"], {"a": None, "b": "h:1", "c": "[::1]:7001"}),
     ],
 )
 def test_members_with_and_without_addresses_are_parsed(given: list[str], expected: dict[str, str | None]) -> None:
     """Members may be separated by commas or by spaces."""
     assert expected == parse_members(given)
+
+
+@pytest.mark.parametrize("member", ["a=http://ann:hunter2@h:1", "http://ann:hunter2@h:1"])
+def test_a_member_with_a_password_is_not_quoted(member: str) -> None:
+    with pytest.raises(ConfigurationError, match="URL") as raised:
+        parse_members([member])
+    assert "hunter2" not in str(raised.value)
 
 
 def test_an_empty_address_is_refused() -> None:

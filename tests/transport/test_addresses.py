@@ -73,6 +73,24 @@ def test_refuses(text: str, words: str) -> None:
         parse_address(text)
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        "http://ann:hunter2@db:7001",
+        "redis://:hunter2/x@db",
+        "http://db:7001?password=hunter2",
+        "http://db/?password=x@hunter2",
+        "http://ann:hunter2",
+        "ann:hunter2@db:7001",
+        "ann:hunter2@db",
+    ],
+)
+def test_errors_do_not_quote_passwords(text: str) -> None:
+    with pytest.raises(ConfigurationError) as raised:
+        parse_address(text)
+    assert "hunter2" not in str(raised.value)
+
+
 def test_port_zero_is_for_listening() -> None:
     """Port 0 is allowed for listening, not for dialing."""
     assert Address("127.0.0.1", 0) == parse_address("127.0.0.1:0", listening=True)
