@@ -261,19 +261,23 @@ async def run_call(
         error = _grpc_error(exc)
         if error is None:
             get_logger("etcd").exception("a call failed", exc_info=exc, method=metadata.get(":path"))
-            error = GrpcError(Status.INTERNAL, f"internal error: {type(exc).__name__}")
-        status, message = error.status, error.message
-        del error
-        _clear_frames(exc)
+            status, message = Status.INTERNAL, f"internal error: {type(exc).__name__}"
+        else:
+            status, message = error.status, error.message
+            del error
+            _clear_frames(exc)
     else:
         status, message = Status.DEADLINE_EXCEEDED, "context deadline exceeded"
+    finally:
+        account.stop_drafting()
     raise GrpcError(status, message)
 
 
 def _clear_frames(exc: BaseException) -> None:
     """Free the locals of a failed handler, which include its request and response.
 
-    A traceback is often part of a reference cycle, which would keep them until the next full garbage collection.
+    A traceback is often part of a reference cycle, which would keep them until the next full garbage collection. The
+    exception must originate in this call, because clearing a frame of another task would close its coroutine.
     """
     traceback.clear_frames(exc.__traceback__)
     for inner in exc.exceptions if isinstance(exc, BaseExceptionGroup) else ():
@@ -321,7 +325,8 @@ class _GrpcCall:
             held += size if chunks is response else 2 * size  # the caller still has the message
             data.append(size.to_bytes(PREFIX_BYTES))  # the first byte is 0: not compressed
             data += chunks
-        self._stream.account.hold_response(held)
+        self._stream.account.finish_draft(held)
+        self._stream.account.stop_drafting()
         try:
             if not self._has_headers:
                 self._has_headers = True

@@ -188,7 +188,7 @@ class _JsonCall:
             sum(map(len, chunks)) * (1 if chunks is response else 2)
             for response, chunks in zip(responses, encoded, strict=True)
         )
-        account.hold_response(held)
+        account.finish_draft(held)
         try:
             for response, chunks in zip(responses, encoded, strict=True):
                 pieces = await to_json(self._method.response, response, chunks, account)

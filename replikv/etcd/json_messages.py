@@ -6,7 +6,6 @@ import functools
 import json
 import math
 import re
-from collections.abc import Callable
 from typing import Any, Final, Self
 
 import trio
@@ -14,11 +13,10 @@ from google.protobuf import json_format
 
 from replikv.etcd.exchange import Exchange
 from replikv.etcd.grpc import MESSAGE_BYTES_MAX, EncodedChunks, GrpcError, Method, Status, request_timed_out
-from replikv.etcd.json_nested import nested_to_text
+from replikv.etcd.json_nested import nested_to_json
 from replikv.etcd.limits import Account
 from replikv.etcd.messages import Message
 from replikv.etcd.rpc import TxnResponse
-from replikv.etcd.time_slices import TimeSlice
 
 __all__ = ["JsonRequests", "dump", "to_json"]
 
@@ -58,27 +56,16 @@ async def to_json(
     ``chunks`` is the encoded response. The pieces are held in the account until the caller releases them. Raises
     NoRoomError if they do not fit.
     """
-    held = 0
-
-    def hold(size: int) -> None:
-        nonlocal held
-        account.hold_response(size)
-        held += size
-
-    try:
-        if isinstance(response, TxnResponse) and len(chunks[0]) > NESTED_BYTES_MIN:
-            pieces = [(await nested_to_text(response, account.client.time_slice, hold)).encode()]
-        else:
-            pieces = await _chunks_to_json(kind, chunks, account.client.time_slice, hold)
-    finally:
-        account.release(held)
-    account.hold_response(sum(map(len, pieces)))
+    if isinstance(response, TxnResponse) and len(chunks[0]) > NESTED_BYTES_MIN:
+        pieces = await nested_to_json(response, account)
+    else:
+        pieces = await _chunks_to_json(kind, chunks, account)
+    account.finish_draft(sum(map(len, pieces)))
+    account.stop_drafting()
     return pieces
 
 
-async def _chunks_to_json(
-    kind: type[Message], chunks: EncodedChunks, time_slice: TimeSlice, hold: Callable[[int], None]
-) -> list[bytes]:
+async def _chunks_to_json(kind: type[Message], chunks: EncodedChunks, account: Account) -> list[bytes]:
     single: dict[str, bytes] = {}
     repeated: dict[str, list[bytes]] = {}
     at = 0
@@ -86,8 +73,10 @@ async def _chunks_to_json(
         start, size = at, 0
         while at < len(chunks) and size < BYTES_PER_SLICE:
             size, at = size + len(chunks[at]), at + 1
-        async with time_slice:
-            hold(_convert(kind.FromString(b"".join(chunks[start:at])), single, repeated))
+        await account.grow_draft(size)  # the text is larger, so this holds most of it before it exists
+        async with account.client.time_slice:
+            converted = _convert(kind.FromString(b"".join(chunks[start:at])), single, repeated)
+        await account.grow_draft(max(converted - size, 0))
     pieces: list[bytes] = []
     for name in (field.json_name for field in kind.DESCRIPTOR.fields):
         label = f'{"," if pieces else ""}"{name}":'.encode()

@@ -6,62 +6,59 @@ A transaction's response cannot be split into ``EncodedChunks``, because its key
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from google.protobuf.json_format import MessageToDict
 
-from replikv.etcd.time_slices import TimeSlice
+from replikv.etcd.limits import Account
 
-__all__ = ["nested_to_text"]
+__all__ = ["nested_to_json"]
 
 KEYS_PER_SLICE: Final = 100
 BYTES_PER_SLICE: Final = 128 * 1024
 """The number of keys, or bytes of keys and values, to convert before yielding. Either takes about a millisecond."""
 
-
-async def nested_to_text(message: Any, time_slice: TimeSlice, hold: Callable[[int], None] = lambda _: None) -> str:
-    """Convert a message to compact JSON, yielding to other tasks between its parts.
-
-    ``hold`` is called with the size of each batch of converted keys, and may raise to abandon the conversion.
-    """
-    return "".join(await _pieces(message, time_slice, hold))
+KEY_TEXT_BYTES: Final = 80
+"""An estimate of the field names and punctuation in the JSON text of one key."""
 
 
-async def _pieces(message: Any, time_slice: TimeSlice, hold: Callable[[int], None]) -> list[str]:
-    pieces = ["{"]
+async def nested_to_json(message: Any, account: Account) -> list[bytes]:
+    """Convert a message to pieces of compact JSON, which are added to the account's draft."""
+    pieces, time_slice = [b"{"], account.client.time_slice
     for field, value in message.ListFields():
-        pieces.append(f'{"," if len(pieces) > 1 else ""}"{field.json_name}":')
+        pieces.append(f'{"," if len(pieces) > 1 else ""}"{field.json_name}":'.encode())
         if field.message_type is None:
+            await account.grow_draft(len(value) * 4 // 3 if isinstance(value, bytes) else 0)
             async with time_slice:
                 pieces.append(_dump(MessageToDict(type(message)(**{field.name: value}))[field.json_name]))
         elif hasattr(value, "ListFields"):
-            pieces += await _pieces(value, time_slice, hold)
+            pieces += await nested_to_json(value, account)
         else:
-            pieces.append("[")
+            pieces.append(b"[")
             if field.message_type.name == "KeyValue":
-                for batch in _batches(value):
+                for batch, size in _batches(value):
+                    await account.grow_draft(size * 4 // 3 + KEY_TEXT_BYTES * len(batch))
                     async with time_slice:
-                        pieces += _dump([MessageToDict(kv) for kv in batch])[1:-1], ","
-                    hold(len(pieces[-2]))
+                        pieces += _dump([MessageToDict(kv) for kv in batch])[1:-1], b","
             else:
                 for item in value:
-                    pieces += *await _pieces(item, time_slice, hold), ","
-            pieces[-1] = "]"  # ListFields omits empty lists, so this replaces a comma
-    return [*pieces, "}"]
+                    pieces += *await nested_to_json(item, account), b","
+            pieces[-1] = b"]"  # ListFields omits empty lists, so this replaces a comma
+    return [*pieces, b"}"]
 
 
-def _batches(kvs: Iterable[Any]) -> Iterator[list[Any]]:
+def _batches(kvs: Iterable[Any]) -> Iterator[tuple[list[Any], int]]:
     batch, size = [], 0
     for kv in kvs:
         batch.append(kv)
         size += kv.ByteSize()
         if len(batch) == KEYS_PER_SLICE or size >= BYTES_PER_SLICE:
-            yield batch
+            yield batch, size
             batch, size = [], 0
     if batch:
-        yield batch
+        yield batch, size
 
 
-def _dump(value: object) -> str:
-    return json.dumps(value, separators=(",", ":"))
+def _dump(value: object) -> bytes:
+    return json.dumps(value, separators=(",", ":")).encode()

@@ -8,7 +8,7 @@ from typing import Final
 
 from replikv import Put, QuotaExceededError
 from replikv.etcd.backend import COMPACTED, FIRST_REVISION_KEY, FUTURE_REVISION, Backend
-from replikv.etcd.grpc import EncodedChunks, GrpcError, Method, Status
+from replikv.etcd.grpc import Context, EncodedChunks, GrpcError, Method, Status
 from replikv.etcd.keys import decode_key, decode_keys, decode_lease, encode_key
 from replikv.etcd.ranges import count_entries, encode_range, is_key_ordered, read_records
 from replikv.etcd.rpc import (
@@ -45,16 +45,16 @@ class KVService:
 
     def methods(self) -> Mapping[str, Method]:
         """Return the service's methods by name."""
-        unary = self._backend.unary
+        unary = self._backend.unary_with_context
         return {
             "Range": unary(RangeRequest, RangeResponse, self._range),
             "Put": unary(PutRequest, PutResponse, self._put),
             "DeleteRange": unary(DeleteRangeRequest, DeleteRangeResponse, self._delete_range),
             "Txn": unary(TxnRequest, TxnResponse, self._txn),
-            "Compact": unary(CompactionRequest, CompactionResponse, self._compact),
+            "Compact": self._backend.unary(CompactionRequest, CompactionResponse, self._compact),
         }
 
-    async def _range(self, request: RangeRequest) -> RangeResponse | EncodedChunks:
+    async def _range(self, request: RangeRequest, context: Context) -> RangeResponse | EncodedChunks:
         keys = decode_keys(request.key, request.range_end)
         if not request.serializable:
             await self._store.barrier()
@@ -64,7 +64,7 @@ class KVService:
         # revision, so a watch that starts from the header's revision misses nothing.
         backend = self._backend
         header, count = RangeResponse(header=backend.header()), count_entries(backend, keys, request)
-        parts = await encode_range(backend, request, count, read_records(backend, keys, request))
+        parts = await encode_range(backend, request, count, read_records(backend, keys, request), context.account)
         return [header.SerializeToString(), *parts]
 
     def _get(self, key: str, *, keys_only: bool) -> RangeResponse:
@@ -75,7 +75,7 @@ class KVService:
         found = backend.key_value(self._store.entry(key), keys_only=keys_only)
         return RangeResponse(header=backend.header(), kvs=[found], count=1)
 
-    async def _put(self, request: PutRequest) -> PutResponse:
+    async def _put(self, request: PutRequest, context: Context) -> PutResponse:
         key = decode_key(request.key)
         self._backend.check_writable(key)
         self._backend.check_lease(request.lease)
@@ -83,10 +83,10 @@ class KVService:
             put, *text = self._backend.values.puts(Put(key, request.value, decode_lease(request.lease) or None))
             if not text:
                 return PutResponse(header=self._backend.header(await self._store.put(key, put.value, lease=put.lease)))
-        done = await self._run(RequestOp(request_put=request))
+        done = await self._run(RequestOp(request_put=request), context)
         return done.response_put
 
-    async def _delete_range(self, request: DeleteRangeRequest) -> EncodedChunks:
+    async def _delete_range(self, request: DeleteRangeRequest, context: Context) -> EncodedChunks:
         """Delete a range atomically, as etcd does, or in batches if it is too large for one transaction."""
         keys = decode_keys(request.key, request.range_end)
         deleted = 0
@@ -101,7 +101,7 @@ class KVService:
                 )
             )
             try:
-                done = (await self._run(part)).response_delete_range
+                done = (await self._run(part, context)).response_delete_range
             except QuotaExceededError:
                 if step == 1:
                     raise
@@ -113,19 +113,19 @@ class KVService:
                 return [DeleteRangeResponse(header=done.header, deleted=deleted).SerializeToString(), *previous]
             keys = dataclasses.replace(keys, start=decode_key(stop))
 
-    async def _run(self, operation: RequestOp) -> ResponseOp:
+    async def _run(self, operation: RequestOp, context: Context) -> ResponseOp:
         """Run one operation as a transaction, and return the operation's response.
 
         A response nested in a transaction lacks a full header, so the transaction's header is copied into it.
         """
-        response = await run_transaction(self._backend, TxnRequest(success=[operation]))
+        response = await run_transaction(self._backend, TxnRequest(success=[operation]), context.account)
         (done,) = response.responses
         inner = done.response_put if done.HasField("response_put") else done.response_delete_range
         inner.header.CopyFrom(response.header)
         return done
 
-    async def _txn(self, request: TxnRequest) -> TxnResponse:
-        return await run_transaction(self._backend, request)
+    async def _txn(self, request: TxnRequest, context: Context) -> TxnResponse:
+        return await run_transaction(self._backend, request, context.account)
 
     async def _compact(self, request: CompactionRequest) -> CompactionResponse:
         self._backend.check_writes()

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Iterable
 
 from replikv.etcd.keys import KeyRange, decode_lease
 from replikv.machine.keyspace import Keyspace
-from replikv.machine.sorted_keys import SortedKeys
 from replikv.store.arguments import range_of
 
 __all__ = ["KeySet"]
@@ -31,14 +29,5 @@ class KeySet:
             self._bounds.append(keys.stop)
 
     def covers(self, keyspace: Keyspace, lease: int) -> bool:
-        """Return whether every key attached to a lease, given by its etcd ID, is in this set.
-
-        A small lease is checked key by key, in at most 0.1 ms. A large one is sorted, and takes one search per range.
-        """
-        bounds, keys = self._bounds, keyspace.attachments._keys.get(decode_lease(lease), ())
-        if not isinstance(keys, SortedKeys):
-            return all(bisect_right(bounds, key) & 1 for key in keys)
-        for stop, start in zip(["", *bounds[1::2]], [*bounds[::2], None], strict=False):  # the gaps between the ranges
-            if next(keys.irange(stop, start, (True, False)), None) is not None:
-                return False
-        return True
+        """Return whether every key attached to a lease, given by its etcd ID, is in this set."""
+        return keyspace.attachments.all_within(decode_lease(lease), self._bounds)

@@ -37,6 +37,9 @@ TTL_MIN_S: Final = 2
 TTL_MAX_S: Final = 4_294_967
 """The longest TTL that the map supports, which is 49 days. etcd allows 9,000,000,000 s."""
 
+REFERENCE_BYTES: Final = 8
+"""The memory that one item takes in a list of keys or leases."""
+
 LEASES_PER_SLICE: Final = 32
 """The number of leases whose keys are checked before other tasks get to run."""
 
@@ -129,10 +132,13 @@ class LeaseService:
             header=backend.header(), id=request.id, ttl=left_ms // 1000 if ttl_ms else -1, granted_ttl=ttl_ms // 1000
         )
         chunks = [response.SerializeToString()]
-        async for part in backend.slices(names):
-            keys = (name.removeprefix(backend.prefix) for name in part if name.startswith(backend.prefix))
-            visible = [encode_key(key) for key in keys if not backend.hides(key)]
-            chunks.append(LeaseTimeToLiveResponse(keys=visible).SerializeToString())
+        await context.account.grow_draft(REFERENCE_BYTES * len(names))
+        async with contextlib.aclosing(backend.slices(names)) as parts:
+            async for part in parts:
+                await context.account.grow_draft(sum(map(len, part)))
+                keys = (name.removeprefix(backend.prefix) for name in part if name.startswith(backend.prefix))
+                visible = [encode_key(key) for key in keys if not backend.hides(key)]
+                chunks.append(LeaseTimeToLiveResponse(keys=visible).SerializeToString())
         return chunks
 
     async def _leases(self, _: LeaseLeasesRequest, context: Context) -> EncodedChunks:
@@ -150,4 +156,5 @@ class LeaseService:
                 for lease in leases:
                     backend.permissions.check_lease(user.reads, lease)
                 chunks.append(LeaseLeasesResponse(leases=[LeaseStatus(id=one) for one in leases]).SerializeToString())
+                await context.account.grow_draft(REFERENCE_BYTES * len(part) + len(chunks[-1]))
         return chunks

@@ -53,6 +53,10 @@ OVERSIZED_BYTES: Final = 64 * 1024 * 1024
 Only one call at a time may do so.
 """
 
+ROOM_TIMEOUT_S: Final = 5.0
+ROOM_POLL_S: Final = 0.01
+"""How long a large response waits for earlier ones to be read before it is refused, and how often it checks."""
+
 GUEST_TIMEOUT_S: Final = 9.0
 """How long a guest may stay connected without starting or finishing a call.
 
@@ -85,13 +89,17 @@ class Limits:
         self, time_slice: TimeSlice | None = None, has_token: Callable[[Mapping[str, str]], bool] | None = None
     ) -> None:
         self.time_slice = time_slice or TimeSlice()
-        self.guest_time_slice = TimeSlice(within=self.time_slice)
-        """The lock through which all guests together get the same share of time as one trusted connection."""
+        self.guest_time_slice = self.time_slice.second_queue()
+        """Guests get every other time slice, so that neither they nor busy users can starve the other group."""
         self.has_token = has_token
         self.held_bytes = 0
         """The sum over all connections. Once it reaches ``POOL_BYTES``, each is confined to its allowance."""
         self.oversized: Account | None = None
         """The call that is holding a response outside the pool, if any."""
+        self.drafting = trio.Semaphore(1)
+        """Held by the one call that may build a large response while more than half of the pool is in use."""
+        self.drained_at = -math.inf
+        """The last time that the gateway finished building or sending a large response."""
         self.guests: dict[Client, None] = {}
         """The guests, oldest first."""
         self.trusted: set[Client] = set()
@@ -229,17 +237,22 @@ class Client:
 class Account:
     """The memory that one call holds, and whether the call is waiting for its client.
 
-    A request is held from its first byte until the handler is done with it, and a response until it has been sent.
+    A request is held from its first byte until the handler is done with it, and a response until it has been sent. A
+    response that is still being built is called a *draft*. A call has at most one at a time.
     """
 
     __slots__ = (
+        "_draft_bytes",
         "_outside_bytes",
         "_receiving_since",
+        "_room_deadline",
         "_sending_since",
+        "_unheld_bytes",
         "client",
         "held_bytes",
         "idle_since",
         "overhead_bytes",
+        "written_revision",
     )
 
     def __init__(self, client: Client, overhead_bytes: int) -> None:
@@ -251,6 +264,14 @@ class Account:
 
         A call is idle until its first request arrives, and a watch stream is idle while it has no watches.
         """
+        self.written_revision = 0
+        """The revision at which the call last changed keys, if its response may be large."""
+        self._draft_bytes = 0
+        """The part of ``held_bytes`` that belongs to the draft."""
+        self._unheld_bytes = 0
+        """Growth of the draft that is still too small to hold."""
+        self._room_deadline: float | None = None
+        """When the draft stops waiting for room, or None if the call does not hold ``Limits.drafting``."""
         self._receiving_since = self._sending_since = math.inf
         self._outside_bytes = 0
         """The part of ``held_bytes`` that is held outside the pool."""
@@ -258,26 +279,87 @@ class Account:
     def hold(self, size: int) -> None:
         """Count bytes as held. Raise NoRoomError if they do not fit."""
         if self.held_bytes + size > SMALL_BYTES and not self.client.fits(size):
-            raise NoRoomError(
-                "replikv: the gateway has no memory left for this call; retry later, or make fewer calls at once"
-                if self.client.is_trusted
-                else "replikv: too much data from a client that has not logged in; authenticate first"
-            )
+            raise NoRoomError(self._refusal())
         self.held_bytes += size
         self.client.charge(size)
 
+    def _refusal(self) -> str:
+        if not self.client.is_trusted:
+            return "replikv: too much data from a client that has not logged in; authenticate first"
+        if self.written_revision:  # the client must not repeat the write
+            return (
+                f"replikv: the request changed keys at revision {self.written_revision}, but the gateway has no memory"
+                " left for its response; read the keys again"
+            )
+        return "replikv: the gateway has no memory left for this call; retry later, or make fewer calls at once"
+
     def hold_response(self, size: int) -> None:
         """Like :meth:`hold`, but always allow a small response, and allow one oversized response at a time."""
-        limits = self.client.limits
         if size <= SMALL_BYTES:
             self.held_bytes += size
             self.client.charge(size)
-        elif self.held_bytes + size > OVERSIZED_BYTES and self.client.is_trusted and limits.oversized in (None, self):
-            limits.oversized = self
+        elif self._may_oversize(size):
+            self.client.limits.oversized = self
             self._outside_bytes += size
             self.held_bytes += size
         else:
             self.hold(size)
+
+    def _may_oversize(self, size: int) -> bool:
+        is_free = self.client.limits.oversized in (None, self)
+        return is_free and self.client.is_trusted and self.held_bytes + size > OVERSIZED_BYTES
+
+    async def grow_draft(self, size: int) -> None:
+        """Hold bytes that are about to be added to the draft. Raise NoRoomError if they do not fit.
+
+        When memory is short, large drafts are completed one by one, as clients read the earlier ones. If they all grew
+        at once, they would fill the pool before any of them could be sent.
+        """
+        self._unheld_bytes += size
+        if self._unheld_bytes <= SMALL_BYTES:
+            return
+        size, self._unheld_bytes = self._unheld_bytes, 0
+        is_large = self._draft_bytes + size > ALLOWANCE_BYTES
+        if self.client.is_trusted and not (self.has_spare_room(size) if is_large else self.client.fits(size)):
+            await self._wait_for_room(size)
+        self.hold_response(size)
+        self._draft_bytes += size
+
+    async def _wait_for_room(self, size: int) -> None:
+        """Wait for this call's turn, and then until ``size`` more bytes leave an eighth of the pool for other calls."""
+        limits = self.client.limits
+        if self._room_deadline is None:
+            await limits.drafting.acquire()
+            # If clients have stopped reading, the whole queue is refused after one timeout, not one for each call.
+            self._room_deadline = limits.drained_at + ROOM_TIMEOUT_S
+        while trio.current_time() < self._room_deadline:
+            if limits.held_bytes + size <= POOL_BYTES * 7 // 8 or self._may_oversize(size):
+                return
+            await trio.sleep(ROOM_POLL_S)
+
+    def move_to_draft(self, size: int, framing_bytes: int) -> None:
+        """Make bytes that are already held part of the draft, and add their framing whether or not it fits."""
+        self._draft_bytes += size + framing_bytes
+        self.held_bytes += framing_bytes
+        self.client.charge(framing_bytes)
+
+    def finish_draft(self, size: int) -> None:
+        """Replace the draft, if any, with a response of ``size`` bytes, which the caller must release."""
+        if size > self._draft_bytes:
+            self.hold_response(size - self._draft_bytes)
+        else:
+            self.release(self._draft_bytes - size)
+        self._draft_bytes = self._unheld_bytes = 0
+        if size > ALLOWANCE_BYTES:
+            self.client.limits.drained_at = trio.current_time()
+
+    def stop_drafting(self) -> None:
+        """Release any unfinished draft, and let the next call build its response."""
+        if self._draft_bytes:
+            self.finish_draft(0)
+        if self._room_deadline is not None:
+            self._room_deadline = None
+            self.client.limits.drafting.release()
 
     def has_spare_room(self, size: int) -> bool:
         """Return whether to hold data that could be read again later. Such data may fill only half of the pool."""
@@ -310,6 +392,8 @@ class Account:
     def end_response(self) -> None:
         """Record that the call has stopped waiting for the client to read."""
         self._sending_since = math.inf
+        if self.held_bytes > ALLOWANCE_BYTES:
+            self.client.limits.drained_at = trio.current_time()
 
     def unused_since(self) -> float:
         """Return the time since which the call has been idle or stalled. It is in the future if the call is neither."""

@@ -66,7 +66,7 @@ class Permissions:
         if allowed.has_all:
             return
         if allowed not in self._key_sets:
-            self._key_sets[allowed] = KeySet(self._prefix, map(prefix_range, allowed._prefixes))
+            self._key_sets[allowed] = KeySet(self._prefix, map(prefix_range, allowed.prefixes))
         if not self._key_sets[allowed].covers(self._peer.replica.keyspace, lease):
             raise _denied()
 

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, TypeAlias
+
+import trio
 
 from replikv import Entry
 from replikv.etcd.backend import Backend
 from replikv.etcd.grpc import EncodedChunks
 from replikv.etcd.keys import KeyRange, encode_key, encode_lease
+from replikv.etcd.limits import Account
 from replikv.etcd.rpc import RangeRequest, RangeResponse, SortOrder, SortTarget
 from replikv.machine.record import RECORD_HEADER, Record
 from replikv.store.entry import entry_of
 
-__all__ = ["Scan", "count_entries", "encode_range", "entries_of", "is_key_ordered", "read_records"]
+__all__ = ["Scan", "count_entries", "encode_range", "encode_records", "entries_of", "is_key_ordered", "read_records"]
 
 Scan: TypeAlias = Callable[[KeyRange, bool], Iterator[tuple[str, Record]]]
 """A function that starts a scan of a range, in reverse if its second argument is true."""
@@ -29,12 +33,14 @@ _STRING_STARTS: Final = {
 This covers both byte strings and text strings (RFC 8949, section 3.1).
 """
 
-_ORDERS: Final[dict[int, Callable[[Entry], Any]]] = {
-    SortTarget.KEY: lambda entry: entry.key,
-    SortTarget.VERSION: lambda entry: entry.version,
-    SortTarget.CREATE: lambda entry: entry.create_revision,
-    SortTarget.MOD: lambda entry: entry.mod_revision,
-}
+_HEADER_FIELDS: Final[dict[int, int]] = {SortTarget.CREATE: 0, SortTarget.MOD: 1, SortTarget.VERSION: 2}
+"""The position in ``RECORD_HEADER`` of each sort target that is stored there."""
+
+SLICE_BYTES: Final = 256 * 1024
+"""The size at which a slice of keys is split further, so that large values are held and encoded a few at a time."""
+
+SORTED_KEY_BYTES: Final = 120
+"""An estimate of the memory that a key takes while it waits to be sorted. Its record is shared with the map."""
 
 
 def count_entries(backend: Backend, keys: KeyRange, request: RangeRequest) -> int:
@@ -71,21 +77,49 @@ def read_records(
 
 
 async def encode_range(
-    backend: Backend, request: RangeRequest, count: int, records: Iterator[tuple[str, Record]]
+    backend: Backend, request: RangeRequest, count: int, records: Iterable[tuple[str, Record]], account: Account
 ) -> EncodedChunks:
-    """Encode a RangeResponse without its header, in time slices. ``count`` is the number of keys in the whole range."""
-    response, keys_only = RangeResponse(count=count), request.keys_only
+    """Encode a RangeResponse without its header. ``count`` is the number of keys in the whole range."""
+    response = RangeResponse(count=count)
     if request.count_only:
-        parts = []
-    elif is_key_ordered(request):
+        return [response.SerializeToString()]
+    if is_key_ordered(request):
         response.more = 0 < request.limit < count
-        parts = [_encode_records(backend, part, keys_only=keys_only) async for part in backend.slices(records)]
     else:
-        found = [entry async for part in backend.slices(entries_of(backend, records)) for entry in part]
-        found, response.more = _pick_entries(backend, request, found)
-        kvs = (backend.key_value(entry, keys_only=keys_only) for entry in found)
-        parts = [RangeResponse(kvs=part).SerializeToString() async for part in backend.slices(kvs)]
-    return [response.SerializeToString(), *parts]
+        found = await _filter_and_sort(backend, request, records, account)
+        response.more = 0 < request.limit < len(found)
+        records = found[: request.limit] if response.more else found
+    return [response.SerializeToString(), *await encode_records(backend, records, account, keys_only=request.keys_only)]
+
+
+async def encode_records(
+    backend: Backend, records: Iterable[tuple[str, Record]], account: Account, *, keys_only: bool = False
+) -> EncodedChunks:
+    """Encode records as the ``kvs`` of a RangeResponse, in time slices, and add them to the account's draft."""
+    chunks = []
+    async with contextlib.aclosing(backend.slices(records)) as parts:
+        async for part in parts:
+            for batch, size in _split(part, keys_only=keys_only):
+                await account.grow_draft(size)
+                if batch is not part:
+                    await trio.lowlevel.checkpoint()
+                chunks.append(_encode_batch(backend, batch, keys_only=keys_only))
+    return chunks
+
+
+def _split(part: list[tuple[str, Record]], *, keys_only: bool) -> Iterator[tuple[list[tuple[str, Record]], int]]:
+    """Yield batches of at most about ``SLICE_BYTES``, each with an estimate of its encoded size."""
+    if keys_only:
+        yield part, sum(len(key) + RECORD_HEADER.size for key, _ in part)
+    elif (size := sum(map(len, itertools.chain.from_iterable(part)))) <= SLICE_BYTES:
+        yield part, size
+    else:
+        start = size = 0
+        for stop, (key, record) in enumerate(part, 1):
+            size += len(key) + len(record)
+            if size >= SLICE_BYTES or stop == len(part):
+                yield part[start:stop], size
+                start, size = stop, 0
 
 
 def entries_of(backend: Backend, records: Iterable[tuple[str, Record]]) -> Iterator[Entry]:
@@ -94,7 +128,7 @@ def entries_of(backend: Backend, records: Iterable[tuple[str, Record]]) -> Itera
     return (entry_of(key[scope:], record) for key, record in records)
 
 
-def _encode_records(backend: Backend, records: Iterable[tuple[str, Record]], *, keys_only: bool) -> bytes:
+def _encode_batch(backend: Backend, records: Iterable[tuple[str, Record]], *, keys_only: bool) -> bytes:
     """Encode stored records directly as a partial RangeResponse.
 
     This is three times faster than building an Entry and a KeyValue for each key.
@@ -114,15 +148,27 @@ def _encode_records(backend: Backend, records: Iterable[tuple[str, Record]], *, 
     return bytes(part.SerializeToString())
 
 
-def _pick_entries(backend: Backend, request: RangeRequest, entries: Iterable[Entry]) -> tuple[list[Entry], bool]:
-    """Filter, sort and limit the entries, in that order. Return the result and whether it was truncated."""
-    found = [entry for entry in entries if _passes(request, entry)] if _has_filters(request) else list(entries)
-    if request.sort_order != SortOrder.NONE or request.sort_target != SortTarget.KEY:
-        order = _ORDERS.get(request.sort_target, backend.values.read)
-        found.sort(key=order, reverse=request.sort_order == SortOrder.DESCEND)
-    if request.limit <= 0:
-        return found, False
-    return found[: request.limit], request.limit < len(found)
+async def _filter_and_sort(
+    backend: Backend, request: RangeRequest, records: Iterable[tuple[str, Record]], account: Account
+) -> list[tuple[str, Record]]:
+    """Return the records that pass the request's filters, in the requested order."""
+    target, scope, has_filters = request.sort_target, len(backend.prefix), _has_filters(request)
+    is_by_value = target != SortTarget.KEY and target not in _HEADER_FIELDS
+    found: list[tuple[str, Record]] = []
+    async with contextlib.aclosing(backend.slices(records)) as parts:
+        async for part in parts:
+            kept = [item for item in part if _passes(request, item[1])] if has_filters else part
+            copied = sum(len(record) for _, record in kept) if is_by_value else 0
+            await account.grow_draft(SORTED_KEY_BYTES * len(kept) + copied)
+            found += kept
+    reverse = request.sort_order == SortOrder.DESCEND
+    if is_by_value:
+        found.sort(key=lambda item: backend.values.read(entry_of(item[0][scope:], item[1])), reverse=reverse)
+    elif target != SortTarget.KEY:
+        found.sort(key=lambda item: RECORD_HEADER.unpack_from(item[1])[_HEADER_FIELDS[target]], reverse=reverse)
+    elif reverse:
+        found.reverse()
+    return found
 
 
 def _revision_of(request: RangeRequest) -> int | None:
@@ -138,10 +184,11 @@ def _has_filters(request: RangeRequest) -> bool:
     )
 
 
-def _passes(request: RangeRequest, entry: Entry) -> bool:
-    return (
-        request.min_mod_revision <= entry.mod_revision
-        and request.min_create_revision <= entry.create_revision
-        and (not request.max_mod_revision or entry.mod_revision <= request.max_mod_revision)
-        and (not request.max_create_revision or entry.create_revision <= request.max_create_revision)
+def _passes(request: RangeRequest, record: Record) -> bool:
+    created, modified, *_ = RECORD_HEADER.unpack_from(record)
+    return bool(
+        request.min_mod_revision <= modified
+        and request.min_create_revision <= created
+        and (not request.max_mod_revision or modified <= request.max_mod_revision)
+        and (not request.max_create_revision or created <= request.max_create_revision)
     )

@@ -37,7 +37,8 @@ from replikv.etcd import rpc
 from replikv.etcd.backend import FIRST_REVISION_KEY, Backend, is_map_full
 from replikv.etcd.grpc import GrpcError, Status
 from replikv.etcd.keys import KeyRange, decode_key, decode_keys, decode_lease, encode_lease
-from replikv.etcd.ranges import encode_range, entries_of, is_key_ordered, read_records
+from replikv.etcd.limits import Account
+from replikv.etcd.ranges import encode_range, encode_records, entries_of, is_key_ordered, read_records
 from replikv.etcd.sizes import check_size
 from replikv.etcd.txn_reads import TxnView
 from replikv.machine.keyspace import Keyspace
@@ -65,6 +66,9 @@ READ_BYTES_MAX: Final = 64 * 1024 * 1024
 
 Without a limit, a small request could ask for thousands of copies of the whole map.
 """
+
+INLINE_COPY_BYTES: Final = 2048
+"""The size up to which keys are copied into a response without yielding to other tasks."""
 
 _OPERATORS: Final[dict[int, Operator]] = {
     rpc.CompareResult.EQUAL: "==",
@@ -94,12 +98,13 @@ class _ReadLimitError(ReplikvError):
     """A transaction's range operations read more than ``READ_BYTES_MAX``."""
 
 
-async def run_transaction(backend: Backend, request: rpc.TxnRequest) -> rpc.TxnResponse:
+async def run_transaction(backend: Backend, request: rpc.TxnRequest, account: Account) -> rpc.TxnResponse:
     """Run an etcd transaction. Raise GrpcError if it is invalid. Errors from ``store.txn`` propagate."""
     check_size(request)
     is_fresh = compares_values_locally = False
     while True:
-        with contextlib.closing(_Lowering(backend, compares_values_locally=compares_values_locally)) as lowering:
+        lowering = _Lowering(backend, account, compares_values_locally=compares_values_locally)
+        with contextlib.closing(lowering):
             try:
                 if (response := await lowering.run(request)) is not None:
                     return response
@@ -117,10 +122,11 @@ async def run_transaction(backend: Backend, request: rpc.TxnRequest) -> rpc.TxnR
 class _Lowering:
     """One attempt to run an etcd transaction as a map transaction. Close it to release the history that it pins."""
 
-    def __init__(self, backend: Backend, *, compares_values_locally: bool) -> None:
+    def __init__(self, backend: Backend, account: Account, *, compares_values_locally: bool) -> None:
         self.has_value_compares = False
         """Whether the map transaction compares values."""
         self._backend = backend
+        self._account = account
         self._store = backend.store
         self._compares_values_locally = compares_values_locally
         self._guards: list[Compare] = []
@@ -151,6 +157,8 @@ class _Lowering:
                 raise _key_not_found() from None
             raise
         has_written = _has_written(result)
+        if has_written:
+            self._account.written_revision = result.revision
         before = result.revision - has_written
         response = rpc.TxnResponse(header=self._backend.header(result.revision))
         # Clients take etcd's errors to mean that nothing was written, so these errors must say otherwise.
@@ -314,12 +322,24 @@ class _Lowering:
             else:
                 async with backend.time_slice:
                     count = sum(map(source.count, backend.visible_ranges(keys)))
-            for number, part in enumerate(await encode_range(backend, request, count, records)):
-                if number > 1:  # the first two parts are the count and a single slice of keys
-                    await trio.lowlevel.checkpoint()
-                found.MergeFromString(part)
+            for chunk in await encode_range(backend, request, count, records, self._account):
+                await self._prepare_copy(chunk)
+                found.MergeFromString(chunk)
 
         return [], respond
+
+    async def _prepare_copy(self, chunk: bytes) -> None:
+        """Hold the memory for copying a chunk into the response, and yield to other tasks unless it is small."""
+        await self._account.grow_draft(len(chunk))
+        if len(chunk) > INLINE_COPY_BYTES:
+            await trio.lowlevel.checkpoint()
+
+    async def _read_previous(self, view: TxnView, keys: KeyRange, add: Callable[[rpc.KeyValue], None]) -> None:
+        """Call ``add`` with each key in the range, as it is before the current operation changes it."""
+        for chunk in await encode_records(self._backend, view.scan(keys), self._account):
+            await self._prepare_copy(chunk)
+            for previous in rpc.RangeResponse.FromString(chunk).kvs:
+                add(previous)
 
     def _metered(
         self, request: rpc.RangeRequest, records: Iterator[tuple[str, Record]]
@@ -361,9 +381,7 @@ class _Lowering:
                 next(results)
             keys = decode_keys(request.key, b"")
             if request.prev_kv:
-                async with self._backend.time_slice:
-                    for previous in entries_of(self._backend, view.scan(keys)):
-                        response.response_put.prev_kv.CopyFrom(self._backend.key_value(previous))
+                await self._read_previous(view, keys, response.response_put.prev_kv.CopyFrom)
             view.advance(keys)
             response.response_put.header.revision = view.revision
 
@@ -378,12 +396,11 @@ class _Lowering:
         ]
 
         async def respond(results: Iterator[Any], view: TxnView, response: rpc.ResponseOp) -> None:
-            done = response.response_delete_range
+            done: Any = response.response_delete_range
             for part in parts:
                 if deleted := int(next(results)):
                     if request.prev_kv:
-                        async for previous in backend.slices(entries_of(backend, view.scan(part))):
-                            done.MergeFrom(rpc.DeleteRangeResponse(prev_kvs=[*map(backend.key_value, previous)]))
+                        await self._read_previous(view, part, done.prev_kvs.append)
                     done.deleted += deleted
                     view.advance(part)
             done.header.revision = view.revision

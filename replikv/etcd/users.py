@@ -18,7 +18,7 @@ from typing import Any, Final
 from replikv import ConfigurationError
 from replikv.etcd.grpc import Context, GrpcError, Status
 
-__all__ = ["User", "Users", "parse_users"]
+__all__ = ["Prefixes", "User", "Users", "parse_users"]
 
 KEY_ROUNDS: Final = 10_000
 """The PBKDF2 iteration count for deriving the token signing key from a password.
@@ -34,15 +34,15 @@ class Prefixes:
     """The set of keys that start with any of the given prefixes."""
 
     def __init__(self, prefixes: Iterable[str]) -> None:
-        self._prefixes = tuple(sorted(prefix.encode() for prefix in prefixes))
-        self.has_all = b"" in self._prefixes
-        self.has_any = bool(self._prefixes)
+        self.prefixes = tuple(sorted(prefix.encode() for prefix in prefixes))
+        self.has_all = b"" in self.prefixes
+        self.has_any = bool(self.prefixes)
 
     def check(self, key: bytes, range_end: bytes = b"") -> None:
         """Raise GrpcError unless the prefixes cover the key, or every key in the range."""
         if self.has_all:
             return
-        for prefix in self._prefixes:
+        for prefix in self.prefixes:
             if key.startswith(prefix) and range_end != b"\0":
                 key = prefix[:-1] + bytes([prefix[-1] + 1])  # the end of the prefix range (UTF-8 has no 0xFF byte)
                 if range_end <= key:

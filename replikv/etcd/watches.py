@@ -180,7 +180,7 @@ class _Outbox:
         self._account.client.charge(-NOTICE_BYTES * self._notices)
 
     def _pop_responses(self) -> list[EncodedChunks]:
-        """Remove the next responses from the queue and from the account, since ``send`` accounts for them itself."""
+        """Remove the next responses from the queue. They become the account's draft, which ``send`` releases."""
         responses: list[EncodedChunks] = []
         size = revision = 0
         header = b""
@@ -203,7 +203,7 @@ class _Outbox:
                 responses += [[header, watch.encoded_id, *parts] for parts in _fragments(first.parts)]
             else:
                 responses.append([header, watch.encoded_id, *first.parts])
-        self._account.release(size)
+        self._account.move_to_draft(size, sum(sum(map(len, parts)) for parts in responses) - size)
         return responses
 
 

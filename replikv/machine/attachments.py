@@ -8,7 +8,8 @@ add milliseconds to each of them.
 from __future__ import annotations
 
 import heapq
-from collections.abc import KeysView
+from bisect import bisect_right
+from collections.abc import KeysView, Sequence
 from itertools import islice
 from typing import Final
 
@@ -53,6 +54,18 @@ class Attachments:
         if isinstance(keys, SortedKeys):
             return list(islice(keys, limit))
         return sorted(keys) if limit is None else heapq.nsmallest(limit, keys)
+
+    def all_within(self, lease: int, bounds: Sequence[str]) -> bool:
+        """Return whether all of a lease's keys lie in the ranges that alternately start and stop at ``bounds``.
+
+        The bounds are ascending. If their number is odd, the last range has no end. A small lease is checked key by
+        key, in at most 0.1 ms, and a large one takes one search per range.
+        """
+        keys = self._keys.get(lease, ())
+        if not isinstance(keys, SortedKeys):
+            return all(bisect_right(bounds, key) & 1 for key in keys)
+        gaps = zip(["", *bounds[1::2]], [*bounds[::2], None], strict=False)
+        return all(next(keys.irange(start, stop, (True, False)), None) is None for start, stop in gaps)
 
 
 def _in_order(keys: set[str]) -> SortedKeys:

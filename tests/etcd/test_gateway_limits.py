@@ -17,9 +17,10 @@ import trio.testing
 from gateways import Client, connected
 from grpc_client import GrpcClient, serving
 from json_client import HttpClient, body_of
+from support.tiers import slow
 
 from replikv import Cluster
-from replikv.etcd import limits, rpc
+from replikv.etcd import limits, ranges, rpc
 from replikv.etcd.grpc import GrpcError, Status
 
 USERS = {"ann": {"password": "secret", "write": ["a"]}}
@@ -28,12 +29,16 @@ KIB = 1024
 PATHS = {
     "put": ("/etcdserverpb.KV/Put", "/v3/kv/put", rpc.PutRequest),
     "range": ("/etcdserverpb.KV/Range", "/v3/kv/range", rpc.RangeRequest),
+    "txn": ("/etcdserverpb.KV/Txn", "/v3/kv/txn", rpc.TxnRequest),
+    "delete": ("/etcdserverpb.KV/DeleteRange", "/v3/kv/deleterange", rpc.DeleteRangeRequest),
     "watch": ("/etcdserverpb.Watch/Watch", "/v3/watch", rpc.WatchRequest),
     "keepalive": ("/etcdserverpb.Lease/LeaseKeepAlive", "/v3/lease/keepalive", rpc.LeaseKeepAliveRequest),
     "observe": ("/v3electionpb.Election/Observe", "/v3/election/observe", rpc.LeaderRequest),
 }
 
-each_transport = pytest.mark.parametrize("transport", ["grpc", "json over http/2", "json over http/1.1"])
+each_transport = pytest.mark.parametrize("transport", ["grpc", slow("json over http/2"), "json over http/1.1"])
+
+RANGE = {"key": b"a", "range_end": b"b"}
 
 
 class Caller:
@@ -216,6 +221,7 @@ async def test_unread_responses_stay_within_the_pool_and_time_out(transport, aut
         assert 600 * KIB < gateway.limits.held_bytes <= limits.POOL_BYTES
         refused = await gateway.connect(transport, gateway.token)
         await refused.call("range", key=b"a")
+        await trio.sleep(limits.ROOM_TIMEOUT_S)
         assert b"no memory left" in refused.received
         await gateway.check_serves_a_user()
         await trio.sleep(limits.READ_TIMEOUT_S + 1)
@@ -234,8 +240,84 @@ async def test_one_oversized_response_is_served_at_a_time(transport, autojump_cl
         first, stalled, last = [await gateway.connect(transport, gateway.token, reads=r) for r in (True, False, True)]
         for caller in first, stalled, last:
             await caller.call("range", key=b"a")
+        await trio.sleep(limits.ROOM_TIMEOUT_S)
         assert len(first.received) > 300 * KIB
         assert b"no memory left" in last.received
+
+
+@pytest.mark.parametrize(
+    ("method", "request_", "keys"),
+    [
+        ("KV/Range", rpc.RangeRequest(**RANGE), 300),
+        ("KV/Range", rpc.RangeRequest(**RANGE), 3),
+        ("KV/Range", rpc.RangeRequest(**RANGE, sort_target="VALUE"), 3),
+        ("KV/Txn", rpc.TxnRequest(success=[{"request_range": RANGE}]), 3),
+    ],
+    ids=["many keys", "large values", "sorted", "transaction"],
+)
+async def test_concurrent_reads_are_built_within_the_pool(method, request_, keys, autojump_clock, monkeypatch):
+    """They do not fit all at once, so they wait for the client to read the earlier ones."""
+    monkeypatch.setattr(limits, "POOL_BYTES", 1500 * KIB)
+    monkeypatch.setattr(ranges, "SLICE_BYTES", 32 * KIB)
+
+    async def read():
+        assert (await gateway.client.call(method, request_)).ByteSize() > 150 * KIB
+
+    async with running_gateway(users=None) as gateway:
+        await gateway.store.update({f"a{number}": bytes(150 * KIB // keys) for number in range(keys)})
+        gateway.client.client.reads = False
+        async with trio.open_nursery() as nursery:
+            for _ in range(12):
+                nursery.start_soon(read)
+            await trio.sleep(1)
+            assert limits.POOL_BYTES // 2 < gateway.limits.held_bytes <= limits.POOL_BYTES
+            connection = gateway.client.client
+            connection.reads = True
+            for stream_id in None, *connection.calls:
+                connection.h2.increment_flow_control_window(10_000 * KIB, stream_id)
+            await connection.flush()
+
+
+@pytest.mark.parametrize("transport", ["grpc", "json over http/1.1"])
+@pytest.mark.parametrize(
+    ("name", "fields", "error"),
+    [
+        ("range", RANGE, b"retry later"),
+        ("txn", {"success": [{"request_range": RANGE}]}, b"retry later"),
+        ("txn", {"success": [{"request_put": {"key": b"c"}}, {"request_range": RANGE}]}, b"changed keys at revision 4"),
+        ("delete", RANGE | {"prev_kv": True}, b"changed keys at revision 4"),
+    ],
+)
+async def test_a_response_that_does_not_fit_is_never_built(transport, name, fields, error, autojump_clock, monkeypatch):
+    """If the request wrote something, the error says so instead of suggesting a retry."""
+    monkeypatch.setattr(limits, "POOL_BYTES", 200 * KIB)
+    async with running_gateway(users=None) as gateway:
+        for number in range(3):
+            await gateway.store.put(f"a{number}", bytes(900 * KIB))
+        caller = await gateway.connect(transport)
+        tracemalloc.start()
+        try:
+            await caller.call(name, **fields)
+            assert tracemalloc.get_traced_memory()[1] < 1800 * KIB
+        finally:
+            tracemalloc.stop()
+        assert error in caller.received
+
+
+async def test_cancelled_reads_leave_the_queue_for_memory(autojump_clock, monkeypatch):
+    monkeypatch.setattr(limits, "POOL_BYTES", 500 * KIB)
+    async with running_gateway(users=None) as gateway:
+        await gateway.store.put("a", bytes(300 * KIB))
+        async with GrpcClient.connected(gateway.listener.connect(), reads=False) as stalled:
+            calls = [await stalled.start(PATHS["range"][0]) for _ in range(3)]
+            for call in calls:
+                await call.send(rpc.RangeRequest(**RANGE), end=True)
+            await trio.sleep(1)
+            for call in reversed(calls):
+                await call.cancel()
+            await trio.sleep(1)
+            assert 0 == gateway.limits.held_bytes
+        assert 1 == (await gateway.client.get(**RANGE)).count
 
 
 async def test_a_large_transaction_response_is_converted_within_the_pool(autojump_clock, monkeypatch):
@@ -269,6 +351,21 @@ async def test_watches_whose_events_do_not_fit_catch_up_later(autojump_clock, mo
         assert [revisions] * 10 == list(seen.values())
 
 
+async def test_queued_events_are_sent_even_if_the_pool_has_filled_up_since(autojump_clock, monkeypatch):
+    async with running_gateway(users=None) as gateway:
+        stream = await gateway.client.watch()
+        await stream.create(b"a")
+        gateway.client.client.reads = False
+        for _ in range(2):
+            await gateway.store.put("a", bytes(150 * KIB))
+            await trio.sleep(1)
+        monkeypatch.setattr(limits, "POOL_BYTES", 0)
+        for stream_id in None, stream.call.id:
+            gateway.client.client.h2.increment_flow_control_window(10_000 * KIB, stream_id)
+        await gateway.client.client.flush()
+        assert 2 == len(await stream.events(2))
+
+
 async def test_the_keys_of_watches_count(autojump_clock, monkeypatch):
     monkeypatch.setattr(limits, "POOL_BYTES", 400 * KIB)
     async with running_gateway(users=None) as gateway:
@@ -292,7 +389,7 @@ async def test_a_lease_is_renewed_while_the_pool_is_full(autojump_clock, monkeyp
 
 
 @each_transport
-@pytest.mark.parametrize("name", ["put", "watch"])
+@pytest.mark.parametrize("name", ["put", slow("watch")])
 @pytest.mark.parametrize("is_user", [False, True])
 async def test_a_trickled_request_times_out(transport, name, is_user, autojump_clock):
     async with running_gateway() as gateway:
@@ -374,7 +471,7 @@ def few_connections(monkeypatch):
 
 @each_transport
 @pytest.mark.parametrize(
-    ("users", "has_token"), [(USERS, False), (USERS, True), (None, False)], ids=["guests", "users", "no users"]
+    ("users", "has_token"), [(USERS, False), slow(USERS, True), slow(None, False)], ids=["guests", "users", "no users"]
 )
 @pytest.mark.parametrize("behavior", ["silent", "unfinished", "refused watch", "unread"])
 async def test_stalled_connections_give_way_to_users(
@@ -438,7 +535,8 @@ async def test_a_connection_is_refused_if_all_others_are_in_use(transport, few_c
         assert "connection refused: too many clients" in caplog.text
 
 
-async def test_all_guests_together_wait_in_one_queue_position():
+async def test_guests_and_users_take_turns():
+    """Otherwise new connections would time out behind busy users, or users would wait behind a flood of guests."""
     shared, order = limits.Limits(), []
 
     async def work(name, time_slice):
@@ -446,7 +544,8 @@ async def test_all_guests_together_wait_in_one_queue_position():
             order.append(name)
 
     async with trio.open_nursery() as nursery, shared.time_slice:
-        for name, time_slice in [("guest", shared.guest_time_slice)] * 3 + [("user", shared.time_slice)]:
+        for name, time_slice in [("user", shared.time_slice)] * 3 + [("guest", shared.guest_time_slice)] * 4:
             nursery.start_soon(work, name, time_slice)
-            await trio.testing.wait_all_tasks_blocked()
-    assert ["guest", "user", "guest", "guest"] == order
+        await trio.testing.wait_all_tasks_blocked()
+    assert [*["guest", "user"] * 3, "guest"] == order
+    assert not shared.time_slice.locked()

@@ -45,6 +45,26 @@ async def test_a_call_returns_the_result_of_its_handler():
     assert RangeResponse(kvs=(KeyValue(key=b"a"),), count=3) == found
 
 
+async def test_failing_with_another_tasks_exception_does_not_disturb_that_task():
+    """The traceback includes a frame of that task, which is still running."""
+
+    async def worker(task_status):
+        try:
+            int("shared")
+        except ValueError as exc:
+            task_status.started(exc)
+        await finished.wait()
+
+    async def fail(request, context):
+        raise shared
+
+    finished = trio.Event()
+    async with trio.open_nursery() as nursery:
+        shared = await nursery.start(worker)
+        assert Status.INTERNAL == (await call(ranging(fail), RangeRequest(key=b"a"))).status
+        finished.set()
+
+
 async def test_a_message_may_be_larger_than_the_windows():
     """Both sides grant more while it arrives."""
     key = bytes(range(250)) * 8000

@@ -15,8 +15,8 @@ from support.clusters import running
 from replikv import Cluster, Settings
 from replikv.etcd import rpc, transactions
 from replikv.etcd.grpc import GrpcError, Status
-from replikv.etcd.json_nested import nested_to_text
-from replikv.etcd.time_slices import TimeSlice
+from replikv.etcd.json_nested import nested_to_json
+from replikv.etcd.limits import Account, Client, Limits
 
 LARGE = {f"a/{number}": str(number) * 1_000_000 for number in range(3)}
 VALUES = [value.encode() for value in LARGE.values()]
@@ -87,7 +87,8 @@ async def test_a_transaction_reads_more_keys_than_a_command_may_touch():
         whole, limited = done.responses[0].response_range, done.responses[2].response_range
         assert (600, 600) == (whole.count, len(whole.kvs))
         assert (601, True, [b"a/z"]) == (limited.count, limited.more, [kv.key for kv in limited.kvs])
-        assert json.dumps(MessageToDict(done), separators=(",", ":")) == await nested_to_text(done, TimeSlice())
+        pieces = await nested_to_json(done, Account(Client(Limits(), ""), 0))
+        assert json.dumps(MessageToDict(done), separators=(",", ":")).encode() == b"".join(pieces)
 
 
 async def test_reads_are_of_the_transactions_revision_despite_writes_and_compaction(autojump_clock):
@@ -163,6 +164,13 @@ async def test_only_a_full_map_is_reported_as_out_of_space(limit):
 async def test_a_replica_that_skips_the_transaction_by_installing_a_snapshot(writes, compacts, autojump_clock):
     """It reads from the snapshot's history. If that is compacted, it repeats a read, and says that a write happened."""
     put = [{"request_put": {"key": b"b"}}] * writes
+    finished = trio.Event()
+
+    async def overwrite(leader):
+        revision = await leader.store.put("a/0", "later")
+        if compacts:
+            await leader.store.compact(revision)
+        return leader.status().applied_index
 
     async def call(client):
         if writes and compacts:
@@ -171,6 +179,7 @@ async def test_a_replica_that_skips_the_transaction_by_installing_a_snapshot(wri
         else:
             done = await client.txn([], [READ, *put])
             assert [b"later" if compacts else b"first"] == values_of(done.responses[0].response_range.kvs)
+        finished.set()
 
     async with running(snapshot_log_entries=5, trailing_entries=1) as peers:
         leader = await peers.leader()
@@ -181,14 +190,14 @@ async def test_a_replica_that_skips_the_transaction_by_installing_a_snapshot(wri
             replaced = client.backend.peer.replica.keyspace
             peers.network.cut(leader.status().node_id, follower.status().node_id)
             await leader.store.put("missed", "")
+            missed = leader.status().applied_index
             nursery.start_soon(call, client)
-            await trio.sleep(0.05)
-            for _ in range(20):
-                revision = await leader.store.put("a/0", "later")
-                if compacts:
-                    await leader.store.compact(revision)
-            await trio.sleep(0.05)
+            while leader.status().applied_index == missed:  # noqa: ASYNC110  # nothing signals a read-only command
+                await trio.sleep(0.001)
+            later = await overwrite(leader)
+            while leader.status().first_index <= later:  # until the follower can only catch up from a later snapshot
+                await overwrite(leader)
+                await trio.sleep(0.001)
             peers.network.heal()
-            while nursery.child_tasks:  # noqa: ASYNC110  # the connection must outlive the call
-                await trio.sleep(0.1)
+            await finished.wait()
             assert replaced is not client.backend.peer.replica.keyspace
