@@ -40,6 +40,18 @@ async def test_the_prefix_of_the_gateway_may_be_a_bound_one():
         assert 15 == settings.discount
 
 
+async def test_a_transaction_reads_a_setting_before_and_after_changing_it(autojump_clock):
+    """The revisions in which the history is recorded do not shift what it reads."""
+    read = {"request_range": {"key": b"s/discount"}}
+    async with Cluster("a") as cluster, connected(cluster) as client:
+        cluster.bind("s/", Shop())
+        await client.put(b"s/discount", b"1")
+        for old, new in (b"1", b"2"), (b"2", b"3"):
+            done = await client.txn([], [read, {"request_put": {"key": b"s/discount", "value": new}}, read])
+            before, after = (one.response_range.kvs[0] for one in done.responses[::2])
+            assert (old, new, done.header.revision) == (before.value, after.value, after.mod_revision)
+
+
 async def history(cluster, data_dir, count):
     """Wait for this many changes to the discount to be recorded. Return their origins and values, oldest first."""
 
