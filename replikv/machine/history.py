@@ -17,7 +17,7 @@ from typing import Final
 
 from replikv.errors import InternalError
 from replikv.machine.batches import is_batch, pack_batches, unpack_batch
-from replikv.machine.chunks import CHUNK_ITEMS, pack_chunks
+from replikv.machine.chunks import pack_chunks
 from replikv.machine.keyspace import Keyspace, KeyWrite, Pin
 from replikv.machine.record import Record, Records, columns_of, pack_record, unpack_record
 
@@ -38,6 +38,7 @@ It is also set on every record in the snapshot's first part, which holds the map
 _ORIGINALS_SHARDS: Final = 61
 """The number of dicts that hold the original records of changed keys, so that none takes long to resize or free. It is
 a prime, because keys that agreed in the low bits of their hash would collide within a dict."""
+_CHANGES_PER_PAUSE: Final = 512
 _FREED_AT_ONCE: Final = 4096
 """The number of original records that can be freed without a pause."""
 
@@ -54,7 +55,7 @@ def keyspace_chunks(keyspace: Keyspace, *, batched: bool = False) -> Iterator[by
 
 def _chunks(keyspace: Keyspace, pin: Pin, revision: int, batched: bool) -> Iterator[bytes]:
     yield _HEADER.pack(_BATCHED_VERSION if batched else _VERSION, revision, pin.revision)
-    runs, changes = _pinned_runs(keyspace, pin, revision), _change_items(keyspace, pin, revision)
+    runs, changes = _pinned_runs(keyspace, pin), _change_items(keyspace, pin, revision)
     if batched:
         yield from pack_batches(runs)
         yield from pack_chunks(changes)
@@ -63,35 +64,60 @@ def _chunks(keyspace: Keyspace, pin: Pin, revision: int, batched: bool) -> Itera
     pin.release()
 
 
-def _pinned_runs(keyspace: Keyspace, pin: Pin, revision: int) -> Iterator[Records]:
+def _pinned_runs(keyspace: Keyspace, pin: Pin) -> Iterator[Records]:
     """Yield the map at the pinned revision in runs, each of which takes under a millisecond and may be empty."""
-    # One pass over the history finds the pinned record of every key that changed up to ``revision``. Looking the keys
-    # up one by one would search a revision's changes for each of them.
-    originals: list[dict[str, Record | None]] = [{} for _ in range(_ORIGINALS_SHARDS)]
-    changes = itertools.chain.from_iterable(changes for _, changes in keyspace.changes_pinned(pin, revision))
-    count = 0
-    for count, (key, _, previous) in enumerate(changes, start=1):
-        originals[hash(key) % _ORIGINALS_SHARDS].setdefault(key, previous)
-        if not count % CHUNK_ITEMS:
-            yield [], []
-
-    def original(key: str) -> Record | None:
-        known = originals[hash(key) % _ORIGINALS_SHARDS]
-        return known[key] if key in known else keyspace.version_at(key, pin.revision)
-
+    originals = _Originals(keyspace, pin)
     for keys, records in keyspace.scan_latest(pin):
         revisions, _, live = columns_of(records)
         if max(revisions) <= pin.revision and all(live):
             yield keys, records
             continue
+        for _ in originals.catch_up():
+            yield [], []
         found = [
-            original(key) if changed > pin.revision else record if is_live else None
+            originals.get(key) if changed > pin.revision else record if is_live else None
             for key, record, changed, is_live in zip(keys, records, revisions, live, strict=True)
         ]
         yield list(itertools.compress(keys, found)), list(filter(None, found))
-    for known in originals if count > _FREED_AT_ONCE else ():
-        known.clear()
+    for _ in originals.free():
         yield [], []
+
+
+class _Originals:
+    """The records that keys had at a pinned revision, for the keys that have changed since.
+
+    One pass over the history finds them all. ``Keyspace.version_at`` would search a revision's changes for each key,
+    which is slower than a bulk load adds keys. The generator methods yield whenever the caller should pause.
+    """
+
+    def __init__(self, keyspace: Keyspace, pin: Pin) -> None:
+        self._keyspace = keyspace
+        self._pin = pin
+        self._revision = pin.revision
+        """The revision up to which changes have been examined."""
+        self._changes = 0
+        self._shards: list[dict[str, Record | None]] = [{} for _ in range(_ORIGINALS_SHARDS)]
+
+    def catch_up(self) -> Iterator[None]:
+        """Examine the changes up to the revision that is current when iteration starts."""
+        examined, self._revision = self._revision, self._keyspace.revision
+        for _, changes in self._keyspace.changes_pinned(self._pin, self._revision, after=examined):
+            for key, _, previous in changes:
+                self._shards[hash(key) % _ORIGINALS_SHARDS].setdefault(key, previous)
+                self._changes += 1
+                if not self._changes % _CHANGES_PER_PAUSE:
+                    yield
+
+    def get(self, key: str) -> Record | None:
+        """Return the original record of a key whose change has been examined, or None if the key did not exist."""
+        return self._shards[hash(key) % _ORIGINALS_SHARDS][key]
+
+    def free(self) -> Iterator[None]:
+        """Free the records, if there are too many to free at once."""
+        if self._changes > _FREED_AT_ONCE:
+            for shard in self._shards:
+                shard.clear()
+                yield
 
 
 def _record_items(runs: Iterable[Records]) -> Iterator[bytes]:

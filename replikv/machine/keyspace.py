@@ -365,10 +365,13 @@ class Keyspace:
 
         Each key comes with its *latest* record, which may be a tombstone or newer than the pin. No run is empty.
         """
+        # Stop at the current last key, so that the scan does not chase keys that are being appended.
+        last = max(KeyRange().select(names, 1, reverse=True) for names in (self._live, self._dead))
+        existing = KeyRange(stop=last[0] + "\0" if last else "")
         after: str | None = None
         more = True
         while more:
-            keys, more = self._select(KeyRange(), pin.revision, after, False, SCAN_KEYS_MAX)
+            keys, more = self._select(existing, pin.revision, after, False, SCAN_KEYS_MAX)
             if keys:
                 shards, after = self._records, keys[-1]
                 yield keys, [shards[hash(key) >> _SHARD_SHIFT][key] for key in keys]
@@ -439,9 +442,9 @@ class Keyspace:
         self._require(revision)
         return self._changes(revision, sys.maxsize)
 
-    def changes_pinned(self, pin: Pin, revision: int) -> Iterator[tuple[int, Changes]]:
-        """Like :meth:`changes_since`, starting at the pinned revision and stopping at ``revision``."""
-        return self._changes(pin.revision, revision)
+    def changes_pinned(self, pin: Pin, revision: int, after: int = 0) -> Iterator[tuple[int, Changes]]:
+        """Like :meth:`changes_since`, from the pinned revision (or ``after``, if that is later) up to ``revision``."""
+        return self._changes(max(pin.revision, after), revision)
 
     def _changes(self, revision: int, last: int) -> Iterator[tuple[int, Changes]]:
         log = self._log

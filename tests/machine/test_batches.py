@@ -74,6 +74,19 @@ def test_a_snapshot_has_the_state_of_its_start_and_depends_on_nothing_else(seed,
     assert any(map(is_batch, chunks)) == batched
 
 
+def test_a_snapshot_finishes_while_keys_are_appended_faster_than_it_scans():
+    keyspace, numbers = Keyspace(), itertools.count()
+
+    def append():
+        keyspace.commit([(f"{next(numbers):08}", b"v", 0) for _ in range(300)])
+
+    append()
+    keyspace.compact(1)
+    for steps, _ in enumerate(keyspace_chunks(keyspace, batched=True)):
+        assert steps < 20
+        append()
+
+
 @pytest.mark.parametrize("value_bytes", [1, 1000, 2 * CHUNK_BYTES])
 def test_batches_are_bounded_and_do_not_depend_on_the_runs(value_bytes):
     keys = sorted(KEYS)[: 600 if value_bytes < CHUNK_BYTES else 5]

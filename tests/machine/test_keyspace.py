@@ -155,7 +155,7 @@ class KeyspaceComparison(RuleBasedStateMachine):
         """Every retained or pinned revision equals the model, and others are rejected."""
         for pin in self.pins:
             assert not pin.broken
-            runs = _pinned_runs(self.keyspace, pin, (pin.revision + self.keyspace.revision) // 2)
+            runs = _pinned_runs(self.keyspace, pin)
             found = [item for keys, records in runs for item in zip(keys, records, strict=True)]
             assert in_range(self.maps[pin.revision], KeyRange()) == found
         for revision in range(self.floor, len(self.maps)):
