@@ -18,15 +18,12 @@ from replikv.errors import InternalError
 from replikv.machine.chunks import CHUNK_BYTES
 from replikv.machine.record import Record, Records
 
-__all__ = ["is_batch", "pack_batches", "unpack_batch"]
+__all__ = ["BATCH_KEYS", "pack_batches", "unpack_batch"]
 
 BATCH_KEYS: Final = 256
 """The maximum number of keys per batch. Restoring a full batch takes about half a millisecond."""
 
-_MARKER: Final = 4
-"""The first byte of a batch. A chunk of individual records starts with a record's flags, which are below 4."""
-_HEADER: Final = struct.Struct(">BH")
-"""The layout of the header: marker and number of keys."""
+_COUNT: Final = struct.Struct(">H")
 
 
 def pack_batches(runs: Iterable[Records]) -> Iterator[bytes]:
@@ -59,20 +56,15 @@ def _full_batch(names: list[bytes], records: list[Record]) -> int:
 
 def _pack(names: list[bytes], records: list[Record]) -> bytes:
     parts = [*names, *records]
-    return b"".join([_HEADER.pack(_MARKER, len(names)), struct.pack(f">{len(parts)}I", *map(len, parts)), *parts])
-
-
-def is_batch(chunk: bytes) -> bool:
-    """Return whether a chunk of the map's section is a batch, as opposed to individual records."""
-    return bool(chunk) and chunk[0] == _MARKER
+    return b"".join([_COUNT.pack(len(names)), struct.pack(f">{len(parts)}I", *map(len, parts)), *parts])
 
 
 def unpack_batch(chunk: bytes) -> Records:
     """Decode a batch. Raises InternalError, struct.error or UnicodeDecodeError if it is malformed."""
-    _, count = _HEADER.unpack_from(chunk)
-    sizes = struct.unpack_from(f">{2 * count}I", chunk, _HEADER.size)
+    (count,) = _COUNT.unpack_from(chunk)
+    sizes = struct.unpack_from(f">{2 * count}I", chunk, _COUNT.size)
     data = io.BytesIO(chunk)
-    if not count or data.seek(_HEADER.size + 4 * len(sizes)) + sum(sizes) != len(chunk):
+    if not count or data.seek(_COUNT.size + 4 * len(sizes)) + sum(sizes) != len(chunk):
         raise InternalError("a batch of records in the snapshot is not as long as its chunk")
     keys = list(map(bytes.decode, map(data.read, sizes[:count])))
     return keys, cast("list[Record]", list(map(data.read, sizes[count:])))

@@ -3,7 +3,7 @@
 A snapshot therefore contains both the current state and the retained history, with each record stored once. Restoring
 loads the first part and replays the second, so watches and historical reads still work after a snapshot is installed.
 
-Version 1 of the format encodes each record separately. Version 2 stores the first part as batches (``batches.py``).
+Version 1 of the format encodes each record separately. Version 2 stores them in batches (``batches.py``).
 
 The bytes depend only on the replicated state, not on compacted history that a replica still holds in memory.
 """
@@ -16,10 +16,18 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from replikv.errors import InternalError
-from replikv.machine.batches import is_batch, pack_batches, unpack_batch
+from replikv.machine.batches import BATCH_KEYS, pack_batches, unpack_batch
 from replikv.machine.chunks import pack_chunks
-from replikv.machine.keyspace import Keyspace, KeyWrite, Pin
-from replikv.machine.record import Record, Records, columns_of, pack_record, unpack_record
+from replikv.machine.keyspace import Changes, Keyspace, KeyWrite, Pin
+from replikv.machine.record import (
+    RECORD_HEADER,
+    Record,
+    Records,
+    columns_of,
+    mod_revision_of,
+    pack_record,
+    unpack_record,
+)
 
 __all__ = ["KeyspaceRestorer", "keyspace_chunks"]
 
@@ -29,6 +37,7 @@ _VERSION: Final = 1
 _BATCHED_VERSION: Final = 2
 _RECORD: Final = struct.Struct(">BIIQQQQ")
 """A record's layout: flags, key length, value length, create_revision, mod_revision, version, lease, key and value."""
+_VALUE: Final = RECORD_HEADER.size
 _TOMBSTONE: Final = 1
 _LAST: Final = 2
 """The flag that marks the last change in a revision.
@@ -55,12 +64,12 @@ def keyspace_chunks(keyspace: Keyspace, *, batched: bool = False) -> Iterator[by
 
 def _chunks(keyspace: Keyspace, pin: Pin, revision: int, batched: bool) -> Iterator[bytes]:
     yield _HEADER.pack(_BATCHED_VERSION if batched else _VERSION, revision, pin.revision)
-    runs, changes = _pinned_runs(keyspace, pin), _change_items(keyspace, pin, revision)
+    runs, changes = _pinned_runs(keyspace, pin), keyspace.changes_pinned(pin, revision)
     if batched:
         yield from pack_batches(runs)
-        yield from pack_chunks(changes)
+        yield from pack_batches(_change_runs(changes))
     else:
-        yield from pack_chunks(itertools.chain(_record_items(runs), changes))
+        yield from pack_chunks(itertools.chain(_record_items(runs), _change_items(changes)))
     pin.release()
 
 
@@ -127,8 +136,14 @@ def _record_items(runs: Iterable[Records]) -> Iterator[bytes]:
         yield from map(_item, keys, records, itertools.repeat(_LAST))
 
 
-def _change_items(keyspace: Keyspace, pin: Pin, revision: int) -> Iterator[bytes]:
-    for _, changes in keyspace.changes_pinned(pin, revision):
+def _change_runs(revisions: Iterable[tuple[int, Changes]]) -> Iterator[Records]:
+    remaining = itertools.chain.from_iterable(changes for _, changes in revisions)
+    while run := list(itertools.islice(remaining, BATCH_KEYS)):
+        yield [key for key, _, _ in run], [record for _, record, _ in run]
+
+
+def _change_items(revisions: Iterable[tuple[int, Changes]]) -> Iterator[bytes]:
+    for _, changes in revisions:
         for count, (key, record, _) in enumerate(changes, start=1):
             yield _item(key, record, _LAST if count == len(changes) else 0)
 
@@ -164,8 +179,8 @@ class KeyspaceRestorer:
                     raise InternalError(f"the snapshot's map is in unsupported format {self._version}; upgrade replikv")
                 self._keyspace = Keyspace(revision=floor, pinned_bytes_max=self._pinned_bytes_max)
                 self._keyspace.twin = self._twin
-            elif self._version == _BATCHED_VERSION and is_batch(chunk):
-                self._keyspace.load(*unpack_batch(chunk))
+            elif self._version == _BATCHED_VERSION:
+                self._read_batch(self._keyspace, *unpack_batch(chunk))
             else:
                 self._read(self._keyspace, chunk)
         except (struct.error, UnicodeDecodeError) as exc:
@@ -173,6 +188,8 @@ class KeyspaceRestorer:
 
     def finish(self) -> Keyspace:
         """Return the finished keyspace. Raises InternalError if chunks are missing."""
+        if self._keyspace is not None and self._version == _BATCHED_VERSION:
+            self._commit(self._keyspace)
         if self._keyspace is None or self._keyspace.revision != self._revision or self._writes:
             raise InternalError(f"the map in the snapshot ends before revision {self._revision}")
         keyspace, self._keyspace = self._keyspace, None
@@ -182,6 +199,22 @@ class KeyspaceRestorer:
         """Return the partial keyspace so that the caller can free it incrementally, or None after :meth:`finish`."""
         keyspace, self._keyspace = self._keyspace, None
         return keyspace
+
+    def _read_batch(self, keyspace: Keyspace, keys: list[str], records: list[Record]) -> None:
+        if mod_revision_of(records[0]) <= keyspace.floor:
+            keyspace.load(keys, records)
+            return
+        revisions, leases, live = columns_of(records)
+        for key, record, revision, lease, is_live in zip(keys, records, revisions, leases, live, strict=True):
+            if revision != keyspace.revision + 1:  # a revision is complete when the next one begins
+                self._commit(keyspace)
+                if revision != keyspace.revision + 1:
+                    raise InternalError(f"the snapshot jumps from revision {keyspace.revision} to {revision}")
+            self._writes.append((key, record[_VALUE:] if is_live else None, lease))
+
+    def _commit(self, keyspace: Keyspace) -> None:
+        keyspace.commit(self._writes)
+        self._writes.clear()
 
     def _read(self, keyspace: Keyspace, chunk: bytes) -> None:
         unpack, header_size, end = _RECORD.unpack_from, _RECORD.size, len(chunk)
@@ -209,7 +242,6 @@ class KeyspaceRestorer:
             if mod != keyspace.revision + 1:
                 raise InternalError(f"the snapshot jumps from revision {keyspace.revision} to {mod}")
             if flags & _LAST:
-                keyspace.commit(self._writes)
-                self._writes.clear()
+                self._commit(keyspace)
         if keys:
             keyspace.load(keys, records)

@@ -37,11 +37,8 @@ from replikv.machine.record import (
     RECORD_HEADER,
     Record,
     Records,
-    checksum_of,
     columns_of,
-    digest_of,
     digest_of_all,
-    lease_of,
     mod_revision_of,
     pack_record,
 )
@@ -118,6 +115,7 @@ _pack_skip: Final = struct.Struct("=Q").pack
 _unpack_skip: Final = struct.Struct("=Q").unpack_from
 _SKIP_BYTES: Final = 8
 _CHANGE_BYTES: Final = CHANGE_BYTES - RECORD_HEADER.size
+_KEY_BYTES: Final = KEY_BYTES - RECORD_HEADER.size
 
 _pin_numbers: Final = itertools.count()
 
@@ -534,53 +532,54 @@ class Keyspace:
         revision = self.revision + 1
         changes: list[Any] = [0]
         self._log[revision] = changes
-        twin = self.twin
+        twin, shards, cached = self.twin, self._records, self.value_cache
+        added: list[str] = []
+        digest = state_bytes = changed_bytes = 0
         for key, value, lease in writes:
-            records = self._records[hash(key) >> _SHARD_SHIFT]
+            records = shards[hash(key) >> _SHARD_SHIFT]
             replaced = records.get(key)
-            previous = replaced if replaced is not None and replaced[LIVE] else None
-            if twin is not None and replaced is None and key in twin:
-                key = twin._live.find(key) or key  # noqa: PLW2901  # an equal object
-            if value is not None:
-                if previous is not None:
-                    created, _, version, attached, _ = _unpack_header(previous)
-                    self.state_bytes += len(value) + _HEADER_BYTES - len(previous)
-                    if attached != lease:
-                        self.attachments.move(key, attached, lease)
-                    record = pack_record(value, created, revision, version + 1, lease)
-                else:
-                    record = pack_record(value, revision, revision, 1, lease)
-                    self.state_bytes += KEY_BYTES + len(key) + len(value)
-                    if lease:
-                        self.attachments.move(key, 0, lease)
-                    self._live.add(key)
-                    self.key_count += 1
-                    if replaced is not None:
-                        self._dead.remove(key)
-            elif previous is None:
+            seed = _crc32(key.encode())
+            if replaced is not None and replaced[LIVE]:
+                created, _, version, attached, _ = _unpack_header(replaced)
+                size = len(key) + len(replaced)
+                state_bytes -= _KEY_BYTES + size
+                changed_bytes += _CHANGE_BYTES + size
+                checksum = _crc32(replaced, seed)
+                digest -= checksum * checksum
+            elif value is None:
                 continue
             else:
-                record = pack_record(None, 0, revision, 0, lease)
-                self.state_bytes -= KEY_BYTES + len(key) + len(previous) - _HEADER_BYTES
-                if attached := lease_of(previous):
-                    self.attachments.move(key, attached, 0)
+                created, version, attached = revision, 0, 0
+                changed_bytes += CHANGE_BYTES + len(key)
+                if replaced is not None:
+                    self._dead.remove(key)
+                elif twin is not None and key in twin:
+                    key = twin._live.find(key) or key  # noqa: PLW2901  # an equal object
+                added.append(key)
+            if value is None:
+                record, checksum, attaching = pack_record(None, 0, revision, 0, lease), 0, 0
                 self._live.remove(key)
-                self.key_count -= 1
                 self._dead.add(key)
+            else:
+                record = _pack_header(created, revision, version + 1, lease, 1) + value  # type: ignore[assignment]  # inlined
+                checksum, attaching = _crc32(record, seed), lease
+                digest += checksum * checksum
+                state_bytes += _KEY_BYTES + len(key) + len(record)
+            if attached != attaching:
+                self.attachments.move(key, attached, attaching)
             if twin is not None:
                 record = twin._own_record(key, record)
             changes += (key, record, replaced)
             records[key] = record
-            self.value_cache.pop(key, None)
-            checksum = checksum_of(key, record) if value is not None else 0
-            self._digest += checksum * checksum
+            if key in cached:
+                cached.pop(key, None)  # another thread may have removed it
             if not checksum & _SKIP_MASK:
                 self._add_skip(key, revision)
-            if previous is not None:
-                self._digest -= digest_of(key, previous)
-            self.changed_bytes += (
-                CHANGE_BYTES + len(key) + (len(previous) - _HEADER_BYTES if previous is not None else 0)
-            )
+        self._live.update(added)
+        self.key_count = len(self._live)
+        self._digest += digest
+        self.state_bytes += state_bytes
+        self.changed_bytes += changed_bytes
         if len(changes) == 1:
             del self._log[revision]
             self.sequence += 1
@@ -619,9 +618,9 @@ class Keyspace:
         shards = self._records
         for key, record in zip(keys, records, strict=True):
             shards[hash(key) >> _SHARD_SHIFT][key] = record
-        self._live.extend(keys)
+        self._live.update(keys)
         self.key_count += len(keys)
-        self.state_bytes += (KEY_BYTES - _HEADER_BYTES) * len(keys) + sum(map(len, keys)) + sum(map(len, records))
+        self.state_bytes += _KEY_BYTES * len(keys) + sum(map(len, keys)) + sum(map(len, records))
         for key, lease in itertools.compress(zip(keys, leases, strict=True), leases) if any(leases) else ():
             self.attachments.move(key, 0, lease)
 

@@ -33,7 +33,7 @@ __all__ = [
 
 Record = NewType("Record", bytes)
 Records: TypeAlias = tuple[list[str], list[Record]]
-"""Keys in ascending order, and the record of each one."""
+"""Keys, and a record for each of them."""
 
 RECORD_HEADER: Final = struct.Struct("<QQQQB")
 """The header layout: create_revision, mod_revision, version, lease, and a flag that is set if there is a value."""

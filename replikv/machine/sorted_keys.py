@@ -35,6 +35,9 @@ PAGE_BLOCKS: Final = 256
 """The maximum number of blocks per page. A million keys need about 20,000 blocks and 100 pages. The garbage collector
 traverses these, and ``bisect_left`` sums their lengths."""
 
+_MERGED_KEYS_MIN: Final = 8
+"""The number of keys from which sorting them into a block is cheaper than inserting them one by one."""
+
 
 class _Page:
     __slots__ = ("blocks", "count", "fences")
@@ -73,22 +76,27 @@ class SortedKeys:
         at = bisect_left(block, key)
         return block[at] if at < len(block) and block[at] == key else None
 
-    def extend(self, keys: Sequence[str]) -> None:
-        """Add ascending keys that sort after every key in the set. No key may have been removed. O(1) per key."""
-        page = self._pages[-1]
-        room = BLOCK_KEYS - len(page.blocks[-1])
-        page.blocks[-1] += tuple(keys[:room])
-        page.count += min(room, len(keys))
-        for start in range(room, len(keys), BLOCK_KEYS):
-            block = tuple(keys[start : start + BLOCK_KEYS])
-            if len(page.blocks) == PAGE_BLOCKS:
-                page = _Page([], [])
-                self._fences.append(block[0])
-                self._pages.append(page)
-            page.fences.append(block[0])
-            page.blocks.append(block)
-            page.count += len(block)
+    def update(self, keys: Sequence[str]) -> None:
+        """Add keys, none of which may be in the set.
+
+        This is O(1) per key if they are nearly sorted and belong in one block, as in a restore or a bulk load.
+        """
+        ends = (min(keys), max(keys)) if len(keys) >= _MERGED_KEYS_MIN else ()
+        places = {self._locate(key, after=True)[:2] for key in ends}
+        if len(places) != 1:
+            for key in keys:
+                self.add(key)
+            return
+        page_index, number = places.pop()
+        page = self._pages[page_index]
+        merged = tuple(sorted([*page.blocks[number], *keys]))
+        page.blocks[number : number + 1] = [merged[at : at + BLOCK_KEYS] for at in range(0, len(merged), BLOCK_KEYS)]
+        page.fences[number + 1 : number + 1] = merged[BLOCK_KEYS::BLOCK_KEYS]
+        page.count += len(keys)
         self._count += len(keys)
+        while len(self._pages[page_index].blocks) > PAGE_BLOCKS:
+            self._split(page_index, PAGE_BLOCKS * 3 // 4)
+            page_index += 1
 
     def add(self, key: str) -> None:
         """Add a key, which must not already be in the set. O(log n), plus copying one block."""
@@ -109,12 +117,16 @@ class SortedKeys:
         page.blocks[number : number + 1] = [block[:middle], block[middle:]]
         page.fences.insert(number + 1, block[middle])
         if len(page.blocks) > PAGE_BLOCKS:
-            middle = PAGE_BLOCKS if number + 1 == PAGE_BLOCKS else PAGE_BLOCKS // 2
-            new = _Page(page.fences[middle:], page.blocks[middle:])
-            del page.fences[middle:], page.blocks[middle:]
-            page.count -= new.count
-            self._fences.insert(page_index, new.fences[0])
-            self._pages.insert(page_index, new)
+            self._split(page_index - 1, PAGE_BLOCKS if number + 1 == PAGE_BLOCKS else PAGE_BLOCKS // 2)
+
+    def _split(self, page_index: int, blocks: int) -> None:
+        """Move everything after a page's first ``blocks`` blocks to a new page."""
+        page = self._pages[page_index]
+        new = _Page(page.fences[blocks:], page.blocks[blocks:])
+        del page.fences[blocks:], page.blocks[blocks:]
+        page.count -= new.count
+        self._fences.insert(page_index + 1, new.fences[0])
+        self._pages.insert(page_index + 1, new)
 
     def remove(self, key: str) -> None:
         """Remove a key, or raise KeyError if it is missing. O(log n), plus copying one block."""

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from replikv.errors import InternalError
-from replikv.machine.batches import BATCH_KEYS, is_batch, pack_batches, unpack_batch
+from replikv.machine.batches import BATCH_KEYS, pack_batches, unpack_batch
 from replikv.machine.chunks import CHUNK_BYTES
 from replikv.machine.history import KeyspaceRestorer, keyspace_chunks
 from replikv.machine.keyspace import Keyspace
@@ -71,7 +71,7 @@ def test_a_snapshot_has_the_state_of_its_start_and_depends_on_nothing_else(seed,
     copy = restored(chunks)
     assert contents(copy) == expected
     assert chunks_of(copy, batched=batched) == chunks
-    assert any(map(is_batch, chunks)) == batched
+    assert chunks[0][0] == (2 if batched else 1)
 
 
 def test_a_snapshot_finishes_while_keys_are_appended_faster_than_it_scans():
@@ -107,7 +107,7 @@ def test_a_damaged_batch_is_rejected_or_changes_the_digest():
     keyspace.commit([(key, b"v", 0) for key in ("a", "b", "é")])
     keyspace.compact(1)
     header, batch = chunks_of(keyspace)
-    for damaged in [batch[:size] for size in range(1, len(batch))] + [batch + b"\0", b"\4\0\0"]:
+    for damaged in [batch[:size] for size in range(1, len(batch))] + [batch + b"\0", b"\0\0"]:
         with pytest.raises(InternalError):
             restored([header, damaged])
     for chunks in ([header, batch, batch], [b"\1" + header[1:], batch], [b"\3" + header[1:], batch]):

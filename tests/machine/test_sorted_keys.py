@@ -56,17 +56,18 @@ def small() -> Iterator[None]:
 
 
 @settings(max_examples=examples(50))
-@given(st.lists(st.integers(0, 40), max_size=8))
-def test_extending_equals_adding_in_ascending_order(counts: list[int]) -> None:
-    extended, added = SortedKeys(), SortedKeys()
-    names = (f"{number:04}" for number in itertools.count())
-    for count in counts:
-        run = list(itertools.islice(names, count))
-        extended.extend(run)
-        for key in run:
-            added.add(key)
-        check(extended)
-        assert [page.blocks for page in added._pages] == [page.blocks for page in extended._pages]
+@given(st.lists(st.tuples(few, st.integers(0, 60), st.booleans()), max_size=8))
+def test_keys_can_be_added_in_bulk(runs: list[tuple[str, int, bool]]) -> None:
+    keys, expected = SortedKeys(), set()
+    for prefix, count, removes in runs:
+        run = [key for number in range(count) if (key := f"{prefix}{number}") not in expected]
+        keys.update(run)
+        expected.update(run)
+        for key in run[::3] if removes else ():
+            keys.remove(key)
+            expected.remove(key)
+        check(keys)
+        assert sorted(expected) == list(keys)
 
 
 class SortedKeysComparison(RuleBasedStateMachine):

@@ -58,6 +58,9 @@ class SnapshotCoordinator:
         self.write_lock = trio.Lock()
         """The lock held while a snapshot is being written, whether it was taken locally or received."""
         self.taker = make_taker(storage, settings, self.write_lock, self._compact, self._notify_finished)
+        # A worker that is waiting for a snapshot may hurry it, but only until that would delay commands.
+        self._commands_when_awaited = -1
+        self.taker.is_urgent = lambda: applier.commands == self._commands_when_awaited
         self.requested = False
         """Whether to take a snapshot as soon as possible, even if none is due."""
         self.inbox: list[ReceivedSnapshot] = []
@@ -78,6 +81,7 @@ class SnapshotCoordinator:
         self._finished.set()
 
     def _notify_finished(self) -> None:
+        self._commands_when_awaited = -1
         finished, self._finished = self._finished, trio.Event()
         finished.set()
 
@@ -141,6 +145,7 @@ class SnapshotCoordinator:
             following = image.entries(snapshot.index + 1, self._applier.index + 1)
             if self._replica.custom is None and is_worth_referencing(self._storage.snapshot_bytes, following):
                 return self._applied(), reference_chunks(snapshot, following)
+            self._commands_when_awaited = self._applier.commands
             await self.take(snapshot.index + 1)
 
     def _compact(self, metadata: SnapshotMetadata) -> None:

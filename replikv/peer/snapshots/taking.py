@@ -39,8 +39,11 @@ WRITE_BYTES = 1024 * 1024
 """The number of bytes passed to the worker thread per write call."""
 
 
-async def chunks_in_slices(chunks: Iterator[bytes]) -> list[bytes]:
-    """Encode about ``WRITE_BYTES`` of chunks without blocking the event loop. Return an empty list when none remain."""
+async def chunks_in_slices(chunks: Iterator[bytes], is_urgent: Callable[[], bool] = lambda: False) -> list[bytes]:
+    """Encode about ``WRITE_BYTES`` of chunks without blocking the event loop. Return an empty list when none remain.
+
+    While ``is_urgent`` returns true, the task yields between slices instead of sleeping.
+    """
     taken: list[bytes] = []
     size = 0
     slice_end = trio.current_time() + SLICE_S
@@ -51,7 +54,7 @@ async def chunks_in_slices(chunks: Iterator[bytes]) -> list[bytes]:
             if size >= WRITE_BYTES:
                 break
         if trio.current_time() >= slice_end:
-            await trio.sleep(SLICE_S)
+            await trio.sleep(0 if is_urgent() else SLICE_S)
             slice_end = trio.current_time() + SLICE_S
     return taken
 
@@ -81,6 +84,8 @@ class SnapshotTaker:
         self._begin, self._begun = trio.open_memory_channel(1)
         self.busy = False
         """Whether a snapshot is in progress."""
+        self.is_urgent: Callable[[], bool] = lambda: False
+        """Returns whether to use all of the event loop's spare time, instead of half of it."""
         self.last_bytes = 0
         """The size of the last snapshot. The log's size does not trigger a new snapshot until the log is at least this
         large."""
@@ -138,7 +143,7 @@ class SnapshotTaker:
 
     async def _write(self, writer: SnapshotWriter, chunks: Iterator[bytes]) -> int:
         written = 0
-        while batch := await chunks_in_slices(chunks):
+        while batch := await chunks_in_slices(chunks, self.is_urgent):
             await call_storage(self._storage, write_all, writer, batch)
             written += sum(len(chunk) for chunk in batch)
         return written

@@ -12,7 +12,7 @@ from replikv.machine.envelope import ResultStatus
 from replikv.machine.keyspace import Changes, Keyspace, Pin
 from replikv.machine.keyvalue import KeyValueMachine
 from replikv.machine.ranges import KeyRange
-from replikv.machine.record import Record, mod_revision_of
+from replikv.machine.record import mod_revision_of
 from replikv.machine.replica import Replica, Restorer
 from replikv.machine.sessions import Sessions
 from replikv.peer.applier import Applier
@@ -156,12 +156,10 @@ def tell_no_previous_value(
 
 
 @bug()
-@replaces(keyspace, "pack_record")
-def keep_the_mark_of_a_creation(
-    original: Original, value: bytes | None, create: int, mod: int, version: int, lease: int
-) -> Record:
+@replaces(keyspace, "_pack_header")
+def keep_the_mark_of_a_creation(original: Original, create: int, mod: int, *more: int) -> bytes:
     """Bug: a new key's create revision is too low, as if the key had already existed."""
-    return original(value, create - 1 if create == mod else create, mod, version, lease)
+    return original(create - 1 if create == mod else create, mod, *more)
 
 
 @bug()
