@@ -53,12 +53,14 @@ def measure_startup(
 ) -> Section:
     """Measure in an empty directory. ``keys`` needs at least two values. Raise ChildFailedError if a process fails.
 
-    ``baseline`` is a directory that contains another version of the ``replikv`` package to compare with.
+    ``baseline`` is a directory that contains another version of the ``replikv`` package to compare with, at the
+    largest size.
     """
     sources = [Path(replikv.__file__).parents[1], *([baseline.absolute()] if baseline else [])]
     programs = [_Programs(source, directory / str(number)) for number, source in enumerate(sources)]
     imports = [program.import_ratio(4 * rounds + 1) for program in programs]
-    runs = {count: [[one.measure(count) for one in programs] for _ in range(rounds)] for count in keys}
+    runs = {count: [[programs[0].measure(count)] for _ in range(rounds)] for count in keys[:-1]}
+    runs[keys[-1]] = [[one.measure(keys[-1]) for one in programs] for _ in range(rounds)]
 
     def median(count: int, source: int, figure: int) -> float | None:
         values = [value for run in runs[count] if (value := run[source][figure]) is not None]

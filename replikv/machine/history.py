@@ -81,7 +81,7 @@ def _pinned_runs(keyspace: Keyspace, pin: Pin) -> Iterator[Records]:
         if max(revisions) <= pin.revision and all(live):
             yield keys, records
             continue
-        for _ in originals.catch_up():
+        for _ in originals.catch_up(max(revisions)):
             yield [], []
         found = [
             originals.get(key) if changed > pin.revision else record if is_live else None
@@ -107,9 +107,9 @@ class _Originals:
         self._changes = 0
         self._shards: list[dict[str, Record | None]] = [{} for _ in range(_ORIGINALS_SHARDS)]
 
-    def catch_up(self) -> Iterator[None]:
-        """Examine the changes up to the revision that is current when iteration starts."""
-        examined, self._revision = self._revision, self._keyspace.revision
+    def catch_up(self, revision: int) -> Iterator[None]:
+        """Examine the changes up to this revision."""
+        examined, self._revision = self._revision, max(self._revision, revision)
         for _, changes in self._keyspace.changes_pinned(self._pin, self._revision, after=examined):
             for key, _, previous in changes:
                 self._shards[hash(key) % _ORIGINALS_SHARDS].setdefault(key, previous)

@@ -532,7 +532,7 @@ class Keyspace:
         revision = self.revision + 1
         changes: list[Any] = [0]
         self._log[revision] = changes
-        twin, shards, cached = self.twin, self._records, self.value_cache
+        twin, shards, cached = self.twin or None, self._records, self.value_cache  # an empty twin has nothing to share
         added: list[str] = []
         digest = state_bytes = changed_bytes = 0
         for key, value, lease in writes:
@@ -613,7 +613,7 @@ class Keyspace:
                 f"the snapshot has a record near {keys[0]!r} that is invalid at revision {self.revision}"
             )
         self._digest += digest_of_all(keys, records)
-        if self.twin is not None:
+        if self.twin:
             keys, records = self.twin._own_records(keys, records)
         shards = self._records
         for key, record in zip(keys, records, strict=True):
@@ -634,7 +634,9 @@ class Keyspace:
         own = KeyRange(keys[0]).select(self._live, len(keys))
         if own != keys:
             own = [self._live.find(key) or key for key in keys]
-        return own, list(map(self._own_record, own, records))
+        shards = self._records
+        found = [shards[hash(key) >> _SHARD_SHIFT].get(key, b"") for key in own]
+        return own, cast("list[Record]", found) if found == records else list(map(self._own_record, own, records))
 
     # -- the floors ----------------------------------------------------------------------------------------------------
 

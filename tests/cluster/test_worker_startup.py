@@ -140,25 +140,26 @@ async def test_reads_do_not_go_back_if_the_quorum_is_lost_during_a_slow_join(
     autojump_clock, start, network, nursery, tmp_path
 ):
     """The worker starts on a copy that is newer than the snapshot that it is receiving."""
-    settings = Settings(snapshot_send_bytes_per_s=LOG_BYTES_MIN // 10)
+    settings = Settings(snapshot_send_bytes_per_s=LOG_BYTES_MIN // 20)
     workers = await start_together(start, "abc", settings=settings)
     store = workers["a.1"].store
     await store.update(ITEMS | {"count": 0})
     await trio.sleep(2)
     await workers["c.1"]._host_runner.snapshot()
-    snapshot_files(tmp_path / "c")[-1].write_bytes(b"damaged")
+    snapshot_files(tmp_path / "c")[-1].write_bytes(b"damaged")  # so that the worker needs a transfer
+    network.partition(["c.2"], OTHER_HOSTS)  # and gets it from its own host
 
     async def lose_quorum():
         await trio.sleep(2)
         await store.put("count", 1)
         await trio.sleep(1)
         network.partition(HOST_C, OTHER_HOSTS)
-        await trio.sleep(20)
+        await trio.sleep(25)
         network.heal()
 
     nursery.start_soon(lose_quorum)
     worker, seen = await start("c", settings=settings), set()
-    for _ in range(1000):
+    for _ in range(1500):
         seen.add(worker.store["count"])
         await trio.sleep(0.05)
     assert seen == {1}

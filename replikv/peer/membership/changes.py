@@ -256,6 +256,8 @@ class MembershipChanges:
             return Denied(Denial.VERSION, reason)
         record = driver.node.raft.tracker.membership.members.get(request.node_id)
         if record is not None and self._is_known(record, request):
+            if is_durable(record.attributes):
+                return self._accepted()
             # Since its first request, a worker may have begun to serve a copy of any committed state.
             return Accepted(max(1, driver.node.raft.log.committed), self._identity.cluster_id)
         if record is not None and not record.incarnation:
