@@ -31,8 +31,8 @@ from replikv.peer.network.protocol import SnapshotHeader
 from replikv.peer.network.sizes import entry_bytes_max
 from replikv.peer.requests.pending import PendingRequests
 from replikv.peer.snapshots.receiving import SnapshotReceiver
-from replikv.peer.snapshots.references import Slices
 from replikv.peer.snapshots.sending import SnapshotSender
+from replikv.peer.snapshots.slices import Slices
 from replikv.peer.snapshots.taking import call_storage
 from replikv.peer.system import System
 from replikv.process.logs import get_logger

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import socket
+
 import pytest
 import trio
 from structlog.testing import capture_logs
 from support.workers import Total, starter
 
-from replikv import Cluster, MemoryNetwork, MemoryTransport, Settings
-from replikv.peer.membership.readiness import STARTING_TIMEOUTS
+from replikv import Cluster, Hello, MemoryNetwork, MemoryTransport, Settings, TcpTransport
+from replikv.peer.membership.readiness import STARTING_TIMEOUTS, HostPeer
 from replikv.peer.snapshots.references import LOG_BYTES_MIN
 from replikv.storage.filesystem import OsFileSystem
 
@@ -214,6 +216,15 @@ async def test_a_worker_asks_other_hosts_if_its_own_does_not_come_up(autojump_cl
     assert trio.current_time() < STARTING_TIMEOUTS * Settings().connect_timeout_s + 10
     assert dict(worker.store.items()) == ITEMS
     assert sent_bytes(logs, "c.1") > LOG_BYTES_MIN
+
+
+async def test_a_worker_does_not_wait_for_a_host_peer_that_is_stalled(tmp_path):
+    """The kernel accepts connections for a stalled process, which then does not answer."""
+    settings = Settings(heartbeat_interval_s=0.01, election_timeout_s=0.05, connect_timeout_s=60)
+    with socket.create_server(("127.0.0.1", 0)) as stalled, trio.fail_after(30):
+        host = HostPeer("a", f"127.0.0.1:{stalled.getsockname()[1]}", tmp_path)
+        hello = Hello(cluster_id="", node_id="a.1", incarnation="1", address="127.0.0.1:1")
+        await host.wait_listening(TcpTransport(), hello, settings)
 
 
 async def test_a_worker_stores_no_snapshot_but_can_send_one(autojump_clock, start, network, nursery):

@@ -39,7 +39,8 @@ from replikv.peer.membership.admission import (
 )
 from replikv.peer.runtime import Runtime
 from replikv.peer.snapshots.continuous import ContinuousBackup
-from replikv.peer.snapshots.taking import call_storage, chunks_in_slices, write_all
+from replikv.peer.snapshots.slices import chunks_in_slices
+from replikv.peer.snapshots.taking import call_storage, write_all
 from replikv.process.logs import get_logger
 from replikv.raft.entries import NO_NODE, EntryKind, HardState, SnapshotMetadata
 from replikv.raft.membership import MemberRecord, Membership

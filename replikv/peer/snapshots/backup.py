@@ -11,7 +11,7 @@ from typing import Any
 import trio
 
 from replikv.machine.replica import Replica
-from replikv.peer.snapshots.taking import chunks_in_slices
+from replikv.peer.snapshots.slices import chunks_in_slices
 from replikv.process.threads import run_in_thread
 from replikv.storage.backups import Backup, BackupWriter
 from replikv.storage.base import Identity

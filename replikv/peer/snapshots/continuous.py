@@ -27,7 +27,7 @@ from replikv.machine.replica import NUMBERS_LEFT_OUT, Replica
 from replikv.peer.membership.announcements import BACKUP_FAILED, Announcements
 from replikv.peer.runtime import Runtime
 from replikv.peer.snapshots.backup import back_up
-from replikv.peer.snapshots.taking import SLICE_S
+from replikv.peer.snapshots.slices import SLICE_S, Slices
 from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
 from replikv.raft.entries import NO_NODE
@@ -245,12 +245,10 @@ class ContinuousBackup:
         try:
             chunks = reader.chunks()
             while batch := await self._call(_next_batch, chunks):
-                slice_end = trio.current_time() + SLICE_S
+                slices = Slices(SLICE_S)
                 for chunk in batch:
                     restorer.feed(chunk)
-                    if trio.current_time() >= slice_end:
-                        await trio.lowlevel.checkpoint()
-                        slice_end = trio.current_time() + SLICE_S
+                    await slices.pause_if_due()
             restorer.finish()
         except InternalError as exc:
             raise StorageError(f"cannot read the backup {reader.path}: {exc}") from exc

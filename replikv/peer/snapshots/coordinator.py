@@ -13,7 +13,8 @@ from replikv.peer.membership.admission import Admission
 from replikv.peer.persister import Persister
 from replikv.peer.snapshots.receiving import ReceivedSnapshot
 from replikv.peer.snapshots.references import is_worth_referencing, reference_chunks
-from replikv.peer.snapshots.taking import SLICE_S, SnapshotTaker, compactable_index, keepable_index
+from replikv.peer.snapshots.slices import SLICE_S
+from replikv.peer.snapshots.taking import SnapshotTaker, compactable_index, keepable_index
 from replikv.process.logs import get_logger
 from replikv.raft.entries import Entry, SnapshotMetadata
 from replikv.raft.messages import InstallSnapshot

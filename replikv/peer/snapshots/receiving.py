@@ -34,7 +34,8 @@ from replikv.peer.snapshots.channel import (
     receive_frame,
     send_frame,
 )
-from replikv.peer.snapshots.taking import WRITE_BYTES, call_storage
+from replikv.peer.snapshots.slices import WRITE_BYTES
+from replikv.peer.snapshots.taking import call_storage
 from replikv.process.logs import get_logger
 from replikv.raft.entries import SnapshotMetadata
 from replikv.settings import Settings

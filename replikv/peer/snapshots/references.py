@@ -15,8 +15,6 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-import trio
-
 from replikv.errors import InternalError, StorageError
 from replikv.machine.chunks import pack_chunks
 from replikv.machine.envelope import unpack_commands
@@ -25,7 +23,7 @@ from replikv.machine.replica import Replica, Restorer
 from replikv.peer.applier import COMMANDS_PER_CLOCK_CHECK
 from replikv.peer.membership.readiness import HostPeer
 from replikv.peer.snapshots.channel import TransferError
-from replikv.peer.snapshots.taking import WRITE_BYTES, read_chunks
+from replikv.peer.snapshots.slices import WRITE_BYTES, Slices, read_chunks
 from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
 from replikv.raft.entries import Entry, EntryKind, SnapshotMetadata
@@ -33,7 +31,7 @@ from replikv.storage.filesystem import FileSystem
 from replikv.storage.records import pack_snapshot, unpack_snapshot
 from replikv.storage.snapshotter import SnapshotReader, snapshot_path
 
-__all__ = ["ReferenceLoader", "Slices", "is_reference", "is_worth_referencing", "reference_chunks"]
+__all__ = ["ReferenceLoader", "is_reference", "is_worth_referencing", "reference_chunks"]
 
 _REFERENCE: Final = b"\x08"
 
@@ -41,22 +39,6 @@ LOG_BYTES_MIN: Final = 1024 * 1024
 LOG_SHARE: Final = 1 / 16
 """How large the log after a snapshot may be, in bytes and relative to the snapshot, before a new snapshot is quicker
 than having the worker apply that log. Per byte, applying commands costs several times more than loading a snapshot."""
-
-SLICE_S: Final = 0.005
-"""How long loading a replica may run before yielding to other tasks."""
-
-
-class Slices:
-    """Divides the work of loading a replica into time slices."""
-
-    def __init__(self) -> None:
-        self._end = trio.current_time() + SLICE_S
-
-    async def pause_if_due(self) -> None:
-        """Let other tasks run if the current slice is used up."""
-        if trio.current_time() >= self._end:
-            await trio.lowlevel.checkpoint()
-            self._end = trio.current_time() + SLICE_S
 
 
 def is_worth_referencing(snapshot_bytes: int, following: Sequence[Entry]) -> bool:

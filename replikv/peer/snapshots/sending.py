@@ -32,7 +32,8 @@ from replikv.peer.snapshots.channel import (
     receive_frame,
     send_frame,
 )
-from replikv.peer.snapshots.taking import call_storage, chunks_in_slices, read_chunks
+from replikv.peer.snapshots.slices import chunks_in_slices, read_chunks
+from replikv.peer.snapshots.taking import call_storage
 from replikv.process.logs import get_logger
 from replikv.raft.entries import SnapshotMetadata
 from replikv.settings import Settings

@@ -9,6 +9,7 @@ from typing import TypeVar
 import trio
 
 from replikv.errors import ClusterClosedError, StorageError
+from replikv.peer.snapshots.slices import chunks_in_slices
 from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
 from replikv.raft.entries import SnapshotMetadata
@@ -21,42 +22,13 @@ T = TypeVar("T")
 __all__ = [
     "SnapshotTaker",
     "call_storage",
-    "chunks_in_slices",
     "compactable_index",
     "keepable_index",
-    "read_chunks",
     "write_all",
 ]
 
-SLICE_S = 0.001
-"""How long to encode chunks without a break. The task then sleeps for equally long so that other tasks can run. Merely
-yielding is not enough, because a put takes about ten event loop iterations and would be delayed in every one."""
-
 FULL_RETRY_S = 10.0
 """The delay before retrying a snapshot that failed because the disk was full."""
-
-WRITE_BYTES = 1024 * 1024
-"""The number of bytes passed to the worker thread per write call."""
-
-
-async def chunks_in_slices(chunks: Iterator[bytes], is_urgent: Callable[[], bool] = lambda: False) -> list[bytes]:
-    """Encode about ``WRITE_BYTES`` of chunks without blocking the event loop. Return an empty list when none remain.
-
-    While ``is_urgent`` returns true, the task yields between slices instead of sleeping.
-    """
-    taken: list[bytes] = []
-    size = 0
-    slice_end = trio.current_time() + SLICE_S
-    for chunk in chunks:
-        if chunk:  # an empty chunk only gives other tasks a chance to run
-            taken.append(chunk)
-            size += len(chunk)
-            if size >= WRITE_BYTES:
-                break
-        if trio.current_time() >= slice_end:
-            await trio.sleep(0 if is_urgent() else SLICE_S)
-            slice_end = trio.current_time() + SLICE_S
-    return taken
 
 
 class SnapshotTaker:
@@ -152,15 +124,6 @@ class SnapshotTaker:
 async def call_storage(storage: Storage, call: Callable[..., T], *args: object) -> T:
     """Call a storage function, in a thread if it may block. Cancellation waits for the call to finish."""
     return await run_in_thread(call, *args) if storage.blocking else call(*args)
-
-
-def read_chunks(chunks: Iterator[bytes], size: int) -> list[bytes]:
-    """Read chunks until they add up to at least ``size`` bytes. Return an empty list when none remain."""
-    batch: list[bytes] = []
-    while size > 0 and (chunk := next(chunks, None)) is not None:
-        batch.append(chunk)
-        size -= len(chunk)
-    return batch
 
 
 def write_all(writer: SnapshotWriter, chunks: list[bytes]) -> None:

@@ -8,7 +8,8 @@ import pytest
 import trio
 import trio.testing
 
-from replikv.peer.snapshots.taking import FULL_RETRY_S, WRITE_BYTES, SnapshotTaker, chunks_in_slices, compactable_index
+from replikv.peer.snapshots.slices import WRITE_BYTES, chunks_in_slices
+from replikv.peer.snapshots.taking import FULL_RETRY_S, SnapshotTaker, compactable_index
 from replikv.raft.entries import ENTRY_OVERHEAD_BYTES, Entry, SnapshotMetadata
 from replikv.raft.membership import Membership
 from replikv.raft.stable import MemoryStorage
