@@ -67,11 +67,14 @@ async def test_many_keys_block_no_event_loop(tmp_path: Path, keys: int, pause_ma
         own_s = {"fill": (await group[away].call("pauses"))["own_s"]}
         await group.kill(away)
 
-        await group[leader].call("load", clients=64, prefix="load")
-        for _ in range(10):  # more entries than the log keeps behind a snapshot
-            await group.wait_acknowledged("load", 64)
-        await group[leader].call("snapshot")
         status = await group[leader].call("status")
+        missed = status["last_index"] + 1
+        await group[leader].call("load", clients=64, prefix="load")
+        while status["first_index"] <= missed:  # the leader keeps entries for a follower that was seen recently
+            for _ in range(10):  # more entries than the log keeps behind a snapshot
+                await group.wait_acknowledged("load", 64)
+            await group[leader].call("snapshot")
+            status = await group[leader].call("status")
         group.measured = True
         await group.start(away)  # it restores its own snapshot, and receives a newer one
         with trio.fail_after(120.0):
@@ -79,7 +82,7 @@ async def test_many_keys_block_no_event_loop(tmp_path: Path, keys: int, pause_ma
                 if (await group[away].call("status"))["applied_index"] >= status["last_index"]:
                     break
                 await trio.sleep(0.1)
-        assert (await group[away].call("status"))["first_index"] > status["first_index"] - 5
+        assert (await group[away].call("status"))["first_index"] >= status["first_index"]
         await trio.sleep(min(10.0, keys / 10_000))  # its former state is freed meanwhile
         for process in group.running.values():
             await process.call("collect_garbage")
