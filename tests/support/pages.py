@@ -1,0 +1,122 @@
+"""The Python blocks of the manual, and the rules that decide how each one is run.
+
+- A block that starts with a file name, such as ``# shop/cluster.py``, is a file of the reader's project. The tests of
+  the feature run it.
+- A block that runs an event loop or imports ``replikv.blocking`` is a complete program.
+- Any other block is a fragment. It uses trio unless its first line is ``# asyncio`` or ``# threads``. A page's fragments
+  for one API run in order, in one namespace, on a single-peer cluster.
+- A block below a ``<!-- not run: reason -->`` comment is only compiled.
+
+``tests/docs/setup/<page>.py`` defines the placeholders that a page's fragments use. It may also define
+``async def set_up(names, nursery)``, which runs before the trio fragments.
+"""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import dataclasses
+import importlib
+import inspect
+import re
+import runpy
+import tempfile
+import textwrap
+from pathlib import Path
+
+import trio
+
+ROOT = Path(__file__).parents[2]
+PACKAGES = {"trio": "replikv", "asyncio": "replikv.aio", "threads": "replikv.blocking"}
+
+ENDLESS_S = 30.0
+"""How long an ``async for`` loop in a trio fragment runs, by the mock clock."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Block:
+    page: str
+    line: int
+    code: str
+    skipped: bool
+
+    def __str__(self):
+        return f"{self.page}:{self.line}"
+
+    @property
+    def kind(self):
+        """One of "skipped", "file" and "program", or the API of a fragment."""
+        if self.skipped:
+            return "skipped"
+        if re.match(r"# [\w/.]+\.py\b", self.code):
+            return "file"
+        if any(text in self.code for text in ("trio.run(", "asyncio.run(", "from replikv.blocking import")):
+            return "program"
+        return found[1] if (found := re.match(r"# (asyncio|threads)\n", self.code)) else "trio"
+
+    def compiled(self):
+        """Compile the block with top-level ``await``, and with the line numbers of its page."""
+        source = "\n" * self.line + self.code
+        return compile(source, str(ROOT / self.page), "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
+
+
+def blocks_of(page):
+    text = (ROOT / page).read_text("utf-8")
+    return [
+        Block(page, text[: found.start(2)].count("\n") + 1, textwrap.dedent(found[3]), skipped=bool(found[1]))
+        for found in re.finditer(r"^( *<!-- not run: .+ -->\n)?( *)```python\n((?s:.*?))^\2```$", text, re.MULTILINE)
+    ]
+
+
+def _namespace(page, api):
+    package = importlib.import_module(PACKAGES[api])
+    setup = ROOT / "tests/docs/setup" / f"{Path(page).stem.replace('-', '_')}.py"
+    defined = runpy.run_path(str(setup)) if setup.exists() else {}
+    return {
+        "__name__": __name__,
+        "asyncio": asyncio,
+        "trio": trio,
+        **{name: getattr(package, name) for name in package.__all__},
+        **{name: value for name, value in defined.items() if not name.startswith("_")},
+    }
+
+
+def _fragments(page, api, directory):
+    for block in blocks_of(page):
+        if block.kind == api:
+            yield dataclasses.replace(block, code=re.sub(r'"(/backups|state)/', f'"{directory}/', block.code))
+
+
+async def _run(block, names):
+    if inspect.iscoroutine(result := eval(block.compiled(), names)):
+        await result
+
+
+async def run_on_trio(page, directory):
+    names = _namespace(page, "trio")
+    async with names["Cluster"]("a") as cluster, trio.open_nursery() as nursery:
+        names.update(cluster=cluster, store=cluster.store)
+        if set_up := names.get("set_up"):
+            await set_up(names, nursery)
+        for block in _fragments(page, "trio", directory):
+            with trio.move_on_after(ENDLESS_S) as scope:
+                await _run(block, names)
+            assert not scope.cancelled_caught or "async for" in block.code, f"{block} waits forever"
+        nursery.cancel_scope.cancel()
+
+
+async def run_on_asyncio(page):
+    names = _namespace(page, "asyncio")
+    with tempfile.TemporaryDirectory() as directory:
+        async with names["Cluster"]("a") as cluster:
+            names.update(cluster=cluster, store=cluster.store)
+            for block in _fragments(page, "asyncio", directory):
+                await _run(block, names)
+
+
+def run_on_threads(page):
+    names = _namespace(page, "threads")
+    with tempfile.TemporaryDirectory() as directory, names["Cluster"]("a") as cluster:
+        names.update(cluster=cluster, store=cluster.store)
+        for block in _fragments(page, "threads", directory):
+            assert eval(block.compiled(), names) is None, f"{block} uses await"
