@@ -27,9 +27,10 @@ class Change:
     previous: Any
     """The previous value, or None if the key did not exist or the watch has ``previous=False``."""
     revision: int
-    """The revision of the change. All changes made by one ``update`` have the same revision. Pass it as ``since=`` to
-    resume watching after this change. For the initial state of a ``snapshot=True`` watch, this is the revision of that
-    state. In a progress notification, the watch has delivered all changes up to and including this revision."""
+    """The revision of the change. All changes made by one ``update`` have the same revision. If :attr:`last` is
+    true, you can pass it as ``since=`` to resume watching after this change. For the initial state of a
+    ``snapshot=True`` watch, this is the revision of that state. In a progress notification, the watch has delivered all
+    changes up to and including this revision."""
     kind: Kind
     """The kind of change. ``"expire"`` means that the key was deleted because its lease expired or was revoked.
     ``"progress"`` is a progress notification: nothing changed, the key is "", and there are no values."""

@@ -92,6 +92,9 @@ class Contenders:
             await contenders.wait_turn(claim)
             ...  # exclusive access
 
+    Each contender's key consists of the prefix, an optional label, and its lease ID as 16 hex digits. The keys'
+    ``create_revision`` values give the order of the queue. Waiting costs nothing beyond the lease renewals.
+
     Args:
         store: The map, or a scope of it.
         prefix: The prefix of the contenders' keys, which no other keys may share. End it with a separator.

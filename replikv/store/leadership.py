@@ -44,7 +44,11 @@ class Leadership:
     For writes to the map, use :attr:`fence`.
     """
     key: str
-    """The key in ``cluster.store`` that exists as long as this process is the leader. Its value is the node ID."""
+    """The key in ``cluster.store`` that exists as long as this process is the leader. Its value is the node ID.
+
+    Every candidate has a key named ``_replikv/leading/NAME/LEASE``, where ``%`` and ``/`` in the name are written as
+    ``%25`` and ``%2F``, and the lease ID has 16 hex digits. The leader's key has the lowest ``create_revision``.
+    """
     lease: Lease
     """The lease behind this leadership. Keys attached to it are deleted before another process can take over."""
 

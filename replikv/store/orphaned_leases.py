@@ -1,4 +1,7 @@
-"""Cleanup of orphaned leases: those that this peer still held when it last exited."""
+"""Cleanup of orphaned leases: those that this peer still held when it last exited.
+
+Leases that were recorded in the data directory by a member of an earlier cluster are never revoked.
+"""
 
 from __future__ import annotations
 

@@ -112,7 +112,10 @@ class LocalReads(Hints, ProcessLocal):
 
         The iterator reads the map as of this call, so later changes do not affect it. Starting the scan and fetching
         each batch take O(log n) time, and each key takes O(1). A scan pins its revision in memory until it finishes,
-        and raises CompactedError if that would take too much memory.
+        even if the history is compacted, and raises CompactedError if that would take more than 64 MiB.
+
+        A scan does not yield to an event loop, so iterating over a very large range in one go blocks that loop. So
+        does a long-lived scan that has to skip over a very large number of keys added since it started.
 
         >>> list(store.keys("feature/", limit=2))
         ['feature/dark-mode', 'feature/search']

@@ -207,8 +207,8 @@ class Store(LocalReads):
     async def increment(self, key: str, by: int = 1) -> int:
         """Atomically add ``by`` to an integer value, and return the new value. A missing key counts as 0.
 
-        Raises EncodingError, without changing any replica, if the stored value is not an int. A bool is not accepted as
-        an int.
+        The key keeps its lease, if it has one. Raises EncodingError, without changing any replica, if the stored value
+        is not an int. A bool is not accepted as an int.
         """
         if type(by) is not int:
             raise EncodingError(f"increment requires an int, not {type(by).__qualname__}: {short_repr(by)}")
@@ -346,7 +346,8 @@ class Store(LocalReads):
 
         The comparisons, the operations and the keys in their ranges together must not exceed
         ``settings.operations_per_command_max``. A transaction can read at most 2 MiB, unless it reads only a single
-        record. Transactions can be nested up to 16 levels deep.
+        record. Transactions can be nested up to 16 levels deep. A Put with ``lease=KEEP`` adds comparisons, which count
+        towards the limit.
 
         Like any write, a transaction can raise the errors listed under :class:`Store`. A transaction that is rejected
         as invalid, too large or over quota, or because of a missing lease, changes nothing on any replica.
@@ -354,9 +355,11 @@ class Store(LocalReads):
         Raises:
             DuplicateKeyError: A key would be written twice.
             ConfigurationError: The transaction is invalid in some other way.
-            RangeTooLargeError: The transaction's ranges contain too many keys.
+            RangeTooLargeError: The transaction's ranges contain too many keys. While a member runs an earlier release,
+                its base class QuotaExceededError is raised instead.
             QuotaExceededError: The map has reached one of its limits.
-            LeaseExpiredError: A Put refers to a lease that no longer exists.
+            LeaseExpiredError: A Put refers to a lease that no longer exists, or a Put with ``lease=KEEP`` runs for a
+                key that does not exist.
         """
         txn = Txn(compares, then, otherwise)
         while True:
@@ -433,7 +436,8 @@ class Store(LocalReads):
         """Discard the history before ``revision`` on every peer, and return the oldest revision that is still readable.
 
         This is rarely needed, because the leader compacts the history automatically according to
-        ``settings.history_revisions``, ``history_bytes_max`` and ``history_age_s``.
+        ``settings.history_revisions``, ``history_bytes_max`` and ``history_age_s``. It does so in batches, so the
+        history can exceed the revision limit by 10% and the age limit by 1%.
 
         You can still read or watch from ``revision`` itself, but earlier revisions raise CompactedError. The current
         state is unaffected, as are open iterators and watches that are keeping up. Compaction always applies to the
@@ -501,7 +505,9 @@ class Store(LocalReads):
             coalesce: Whether to keep only the latest pending change for each key, so that frequent changes to a few
                 keys never make the reader lag. A coalesced change has its own revision, but takes ``previous`` and
                 ``created`` from the oldest change it replaces. Revisions still increase, but the reader may see only
-                part of an ``update`` if its other keys have changed again.
+                part of an ``update`` if its other keys have changed again. A key that was created and then deleted is
+                reported as a deletion with no previous value. The watch lags only if more than ``buffer`` distinct keys
+                are pending.
             since: Start after this revision, replaying changes from the retained history. If this replica has not
                 reached the revision yet, starting the watch waits until it has. By default, only new changes are
                 reported.
@@ -567,6 +573,10 @@ class Store(LocalReads):
         received earlier.
 
         The subscription lasts until you call its ``cancel()`` method or the cluster shuts down.
+
+        SystemExit or KeyboardInterrupt in either function is logged, and stops the program if the function runs in your
+        event loop. If such an exception cannot stop the program, as in a separate thread, it aborts only that call, and
+        is reported as a RuntimeError.
 
         This call does not wait to check that the revision ``since`` exists. If it does not exist, a FutureRevisionError
         is logged and passed to ``on_error``, and the subscription stops.
@@ -694,7 +704,8 @@ class Store(LocalReads):
             ttl_s: The time to live. The lease expires no sooner than this many seconds after the call.
             id: An explicit lease ID from 1 to 2**63 - 1, so that several processes can agree on the ID in advance. The
                 2**40 IDs starting at 2**48 are reserved for the cluster. The ID of an expired or revoked lease can be
-                reused. By default, the cluster assigns a new ID.
+                reused, so a process that was paused may find that its ID now belongs to a different lease. Prefer the
+                default, which is a new ID that the cluster never assigns again.
 
         Raises:
             QuotaExceededError: There are too many leases.

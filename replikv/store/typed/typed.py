@@ -63,7 +63,39 @@ class TypedStore(LocalReads, Generic[T]):
     names the key, the field, the expected type and the value. Use :attr:`untyped` to inspect or repair the stored data.
 
     :meth:`items`, :meth:`values`, :meth:`entries`, :meth:`watch` and :meth:`subscribe` accept an ``on_error`` callback.
-    Each invalid value is then skipped, and its SchemaError is passed to the callback.
+    Each invalid value is then skipped, and its SchemaError is passed to the callback. Except in :meth:`subscribe`, the
+    callback must be a regular function, and an exception that it raises propagates to the reader. :meth:`keys` and
+    ``in`` do not validate values.
+
+    Every read builds a new object, which is slower than reading the plain dict. On a hot path, keep the object, and
+    replace it when :meth:`subscribe` reports a change.
+
+    The fields of a dataclass or attrs class can have the following annotations. Any other annotation makes
+    :meth:`Store.typed` raise ConfigurationError.
+
+    - None, bool, int, float, str, bytes, datetime, date, Decimal and UUID are stored unchanged, and the value must have
+      exactly that type. As an exception, a float field accepts an int that a float can represent exactly.
+    - An enum or ``Literal`` is stored as its value.
+    - ``list[T]`` and ``dict[K, V]`` are stored as a list and a dict, and tuples are stored as lists.
+    - ``set[T]`` and ``frozenset[T]`` are stored as a set, or as a sorted list if ``T`` is a class with fields.
+    - A nested dataclass or attrs class is stored as a dict of its fields, and has no schema version of its own. A class
+      may refer to itself.
+    - A union is stored according to the type of the value. Its members must have different stored types, so a union of
+      two classes, or of str and a string enum, is not allowed.
+    - ``Any``, and ``list`` or ``dict`` without parameters, accept any plain data without validation.
+
+    A field with a default may be missing from the stored data. Fields with ``init=False`` are not stored. An instance
+    of a subclass raises SchemaError, because it would be read back as the base class.
+
+    A datetime is stored with its UTC offset but without its time zone, so arithmetic on the value that you read back
+    ignores daylight saving time. To restore the zone, annotate the field as
+    ``Annotated[datetime, ZoneInfo("Europe/Berlin")]``. If each object has its own zone, store the zone's name in
+    another field, and call ``astimezone()``.
+
+    Pydantic 2 models and msgspec Structs are converted by their own libraries. To keep validation strict, each value is
+    also converted back and compared with the original, which doubles the cost. A write therefore raises SchemaError if
+    a validator would change the value, for example by stripping whitespace, so normalise it first. Sets in a Struct are
+    stored as sorted lists.
     """
 
     __slots__ = ("_schema", "_store")

@@ -1,4 +1,10 @@
-"""Change callbacks. Each subscription is a separate task that reads from a watch."""
+"""Change callbacks. Each subscription is a separate task that reads from a watch.
+
+What happens when a callback raises a BaseException that is not an Exception depends on the API. On trio, the peer shuts
+down gracefully, and the cluster's ``async with`` block raises the exception. On asyncio, SystemExit and
+KeyboardInterrupt propagate from ``asyncio.run``, and any other such exception aborts only the current call. With
+threads, all of them abort only the current call.
+"""
 
 from __future__ import annotations
 
