@@ -1,4 +1,34 @@
-"""Listing and controlling scheduled jobs through their keys in the map, which ``job_state.py`` describes."""
+"""Listing and controlling scheduled jobs through their keys in the map, which ``job_state.py`` describes.
+
+The ``jobs`` and ``job`` calls describe a job with the fields below, which are part of the control protocol. Times are
+Unix timestamps in seconds.
+
+- ``name``, ``when``: the job's name and a description of its schedule.
+- ``next``: when the next scheduled run is due, or null if the job is paused.
+- ``retry_at``: when the pending retry may start, or null. Scheduled runs wait for it.
+- ``paused``: whether the job is paused.
+- ``asked``: whether a run was requested with ``steer_job`` and has not started yet.
+- ``busy``: whether a run is in progress, so that no other run can start. This can remain true for a while after a run
+  has timed out.
+- ``processes``: the number of processes that can run the job.
+- ``last``: the most recent run, which may be in progress, or null before the first run.
+- ``problems``: an object that maps each kind of problem to a message. The kinds are ``failed``, ``timed out``,
+  ``aborted``, ``overdue``, ``running long``, ``clock skew`` and ``name conflict``.
+- ``runs`` (only in ``job``): the run in progress, if any, and up to 20 past runs, newest first.
+
+A run has these fields:
+
+- ``due``, ``started``: when the run was due, and when it started.
+- ``node``: the ID of the peer whose process ran it.
+- ``outcome``: ``running``, ``done``, ``failed``, ``timed out``, ``cut off`` (aborted because its process stopped, died
+  or lost its lease) or ``not begun`` (claimed, but the function was never called; only in ``last``).
+- ``duration_s``: how long the run took, or null while it is running or if the duration is unknown.
+- ``error``: the error message, or null. It is truncated to 500 characters in ``last``, and to 200 in past runs.
+- ``attempt``: 1 for the first attempt at a ``due`` time, and higher for retries and repeats.
+
+A peer running a release before 0.2.0 omits ``retry_at``, ``busy``, ``problems`` and ``attempt``, and rejects ``job``
+with ConfigurationError, as it does any unknown call.
+"""
 
 from __future__ import annotations
 

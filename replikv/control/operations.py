@@ -2,6 +2,9 @@
 
 Values are encoded as JSON in the same way as in an export (``machine/jsonlines.py``). Types that JSON lacks, such as
 bytes, are represented as an object with a single key that starts with a dollar sign.
+
+The names, arguments and results below are part of the control protocol (``docs/format.md``). Calls that read the local
+replica work without a leader.
 """
 
 from __future__ import annotations
@@ -65,7 +68,8 @@ class Operations:
     async def get(self, key: str, revision: int | None = None, local: bool = False) -> dict[str, Any] | None:
         """Return a key's entry, or None if it does not exist. The read is linearizable unless ``revision`` is given.
 
-        With ``local``, read from this peer's replica, which works even without a leader.
+        An entry has ``key``, ``value``, ``create_revision``, ``mod_revision``, ``version`` and ``lease``. With
+        ``local``, read from this peer's replica, which works even without a leader.
         """
         store = self._cluster.store
         if revision is not None:
@@ -124,7 +128,8 @@ class Operations:
     ) -> int:
         """Stream the entries in a range as ordered pages, after a read barrier, and return the map's revision.
 
-        With ``local``, the barrier is skipped, so the call works even without a leader.
+        Each page is a list of entries, which contain only ``key`` if ``values`` is false. With ``local``, the barrier
+        is skipped, so the call works even without a leader.
         """
         store = self._cluster.store
         if not local:
@@ -151,7 +156,11 @@ class Operations:
         since: int | None = None,
         snapshot: bool = False,
     ) -> None:
-        """Stream changes until the call is cancelled."""
+        """Stream changes until the call is cancelled.
+
+        The first item is null, and signals that the watch has started. Each further item is a change, with ``kind``,
+        ``key``, ``value``, ``previous``, ``revision`` and ``created``.
+        """
         watching = self._cluster.store.watch(prefix, key=key, kinds=kinds, since=since, snapshot=snapshot)
         async with watching as changes:
             await self._send(None)  # signals that the watch has started, so no later change is missed
@@ -165,7 +174,9 @@ class Operations:
 
         In the result, ``found`` lists the matches, and ``next`` is the ``start`` for the next call, or null when the
         search is complete. Searching a large map takes several calls, so there may be more matches even if fewer than
-        ``limit`` were returned. Without ``internal``, replikv's own keys are left out.
+        ``limit`` were returned. Without ``internal``, replikv's own keys (``_replikv/``) are left out.
+
+        Like ``changes``, ``history`` and ``holders``, this omits values larger than 1,000 bytes; use ``get`` for those.
         """
         result = await search(self._cluster.store, text, start, limit, internal=internal)
         return result | {"found": [self._masked(each) for each in result["found"]]}
@@ -182,7 +193,8 @@ class Operations:
     async def holders(self) -> Sequence[dict[str, Any]]:
         """List the locks, semaphores, elections and leader roles that are currently held, and who holds them.
 
-        The result comes from the local replica. It omits anything created in a scoped store (``store.scoped``).
+        Each description has ``kind``, ``name``, ``holders`` and the number ``waiting``. The result comes from the local
+        replica. It omits anything created in a scoped store (``store.scoped``).
         """
         return await holders(self._cluster.store)
 
@@ -191,8 +203,8 @@ class Operations:
     async def bindings(self) -> Sequence[dict[str, Any]]:
         """Describe the settings objects that this process has passed to ``Cluster.bind``.
 
-        Each description has the object's prefix, its keys, the keys whose values are secret, and alternative spellings
-        of the keys.
+        Each description has the object's ``prefix``, its ``keys``, the keys whose values are ``secrets``, and the
+        ``spellings`` of the keys as environment variables.
         """
         return self._cluster._bindings.describe()
 
@@ -209,15 +221,29 @@ class Operations:
         return await self._settings().describe()
 
     async def setting_history(self, key: str) -> dict[str, Any]:
-        """Return the recorded changes to a setting, newest first, from the local replica."""
+        """Return the recorded changes to a setting from the local replica.
+
+        In the result, ``records`` lists them newest first, and ``undo`` is the revision of the one that an undo would
+        revert, or null.
+        """
         return self._settings().history(key)
 
     async def change_settings(self, changes: dict[str, Any], revisions: dict[str, int] | None = None) -> dict[str, Any]:
-        """Set or reset settings atomically, unless one is invalid or has changed since the given revision."""
+        """Set or reset settings atomically, unless one is invalid or has changed since the given revision.
+
+        ``changes`` maps each key to ``{"value": ...}``, ``{"reset": true}`` or ``{"text": ...}``. Text is parsed as
+        JSON unless the field takes text. ``revisions`` maps keys to the ``revision`` that the user last saw.
+
+        On success, the result has the new ``revision``. Otherwise nothing is written, and it has either ``conflicts``,
+        the keys that have changed since, or ``errors``, a message for each rejected key.
+        """
         return await self._settings().change(changes, {} if revisions is None else revisions)
 
     async def undo_settings(self, keys: Any, revisions: dict[str, int] | None = None) -> dict[str, Any]:
-        """Revert the latest change to each setting atomically, under the same conditions as ``change_settings``."""
+        """Revert the latest change to each setting atomically, under the same conditions as ``change_settings``.
+
+        The result is also the same, except that on success, ``undone`` lists the reverted records.
+        """
         return await self._settings().undo(keys, {} if revisions is None else revisions)
 
     def _settings(self) -> LiveSettings:
@@ -241,7 +267,10 @@ class Operations:
         return await describe_jobs(self._cluster.store)
 
     async def job(self, name: str) -> dict[str, Any]:
-        """Return one scheduled job along with its recent runs, from the local replica."""
+        """Return one scheduled job along with its recent runs, from the local replica.
+
+        Raise ConfigurationError if there is no such job.
+        """
         return describe_job(self._cluster.store, name)
 
     async def steer_job(self, name: str, action: str) -> None:
@@ -255,8 +284,9 @@ class Operations:
     ) -> None:
         """Acquire the ``replikv.recipes.Lock`` with this name and hold it until the call is cancelled.
 
-        With ``heartbeat_s``, an item is sent at that interval, stating how much longer the lock is guaranteed to be
-        held. If the heartbeats stop, the client can tell that this peer is unresponsive, and when another process might
+        Once the lock is held, an item with its fencing ``token`` and its ``key`` is sent. With ``heartbeat_s``, further
+        items follow at that interval, whose ``remaining_s`` states how much longer the lock is guaranteed to be held.
+        If the heartbeats stop, the client can tell that this peer is unresponsive, and when another process might
         acquire the lock.
         """
         if not name or "/" in name:
@@ -318,7 +348,10 @@ class Operations:
         }
 
     async def doctor(self, jobs: bool = True) -> Sequence[str]:
-        """Return a message for each problem that the peer has detected, optionally without those about jobs."""
+        """Return a message for each problem that the peer has detected, optionally without those about jobs.
+
+        At most 10 job problems are listed individually.
+        """
         found = self._cluster._peer_findings()
         if jobs:
             with contextlib.suppress(ClusterClosedError):

@@ -1,4 +1,4 @@
-"""The control socket protocol: JSON lines over a Unix socket, as described in ``docs/control.md``.
+"""The control socket protocol: JSON lines over a Unix socket, as described in ``docs/format.md``.
 
 The peer first sends a line with the protocol version. Each request is a line with an ``id``, the name of a ``call`` and
 its ``arguments``. Each response carries its request's ``id`` and one of the following:

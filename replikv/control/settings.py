@@ -1,4 +1,25 @@
-"""Listing, changing and undoing bound settings. ``docs/control.md`` describes the results."""
+"""Listing, changing and undoing bound settings through the control socket.
+
+The ``settings`` call describes each setting with the fields below, which are part of the control protocol. A nested
+object has a row for each of its fields, and a row for itself only if its own key exists or it can be set to null.
+
+- ``key``, ``prefix``, ``name``: the key and its two parts.
+- ``type``, ``nullable``, ``description``: the type as text, whether it accepts null, and the description or null.
+- ``kind``, ``choices``: the kind of input, which is ``bool``, ``int``, ``float``, ``text``, ``json`` or ``enum``, and
+  the values of an ``enum``.
+- ``bounds``: an object with any of ``ge``, ``gt``, ``le``, ``lt``, ``multiple_of``, ``min_length``, ``max_length`` and
+  ``pattern``.
+- ``value``, ``default``, ``initial``: the value in effect, the class's default, and the value at the time of ``bind``,
+  which a reset restores.
+- ``secret``: whether those values are replaced with asterisks.
+- ``source``, ``source_key``: ``default``, ``environment``, ``application``, ``derived`` or ``cluster``, and for
+  ``cluster``, the key that holds the value.
+- ``stored``: whether the key exists.
+- ``rejected``: null, or the ``value`` and ``reason`` if the stored value is not in effect.
+- ``revision``: a number that changes whenever the key or a parent's key does.
+- ``last_change``: the newest history record, or null. A record has ``key``, ``revision`` and the stored fields that
+  ``docs/format.md`` lists.
+"""
 
 from __future__ import annotations
 

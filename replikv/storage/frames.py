@@ -8,13 +8,26 @@ but has since changed, which is an error. Telling them apart relies on three rul
    after the last frame is zeroed. A sector is therefore all zeros if and only if it was never written.
 3. Each frame contains a sequence number and the previous frame's checksum.
 
-:func:`classify_tail` applies these rules at the first offset with no valid frame. If only zeros follow, the log ends
-there. Otherwise, an invalid frame starts there. If a later frame exists, the invalid frame was synced (rule 1), so it
-is damaged. If it is the last frame, it is torn if any of its sectors was never written, and damaged otherwise.
+At the first offset with no valid frame, the first matching case below decides (see :func:`classify_tail`):
+
+a. Only zeros follow, so the segment's frames end here. If the next segment's header has a different frame sequence
+   number or checksum than expected, frames are missing and the log is damaged.
+b. A later segment exists. The log is damaged.
+c. A later sector is not all zeros, and its marker is not ``5a``. The log is damaged, because a later frame proves that
+   this one was synced (rule 1).
+d. The first sector is all zeros. The frame is torn.
+e. The header is invalid, belongs to another frame, or gives a length beyond the end of the file. The log is damaged,
+   because a sector is written either completely or not at all.
+f. One of the frame's sectors is all zeros, and only zeros follow the frame. The frame is torn.
+g. In any other case, the log is damaged.
+
+A torn frame is overwritten with zeros and synced before the next write. When the log is opened, its last frame is also
+written and synced again.
 
 The markers overwrite bytes of the frame, and the displaced bytes are stored after the payload, much like the NTFS
 update sequence array. This costs two strided copies, whereas laying out each sector individually would cost more than
-checksumming the whole frame. See ``docs/format.md`` for the layout.
+checksumming the whole frame. A reader puts the displaced bytes back in place of the markers. See ``docs/format.md`` for
+the layout.
 """
 
 from __future__ import annotations

@@ -73,38 +73,27 @@ def test_the_term_never_goes_back() -> None:
 
 
 PAGE = Path(__file__).parents[2] / "docs" / "architecture.md"
-HEADING = "## Roles of a peer"
+MARKER = "<!-- The table is generated: REPLIKV_REWRITE=1 pytest tests/raft/test_roles.py -->"
 
 
-def drawn() -> str:
-    """The last section of the page, from the table."""
-    lines = [
-        HEADING,
-        "",
-        "Drawn from the table in `replikv/raft/roles.py` by a test. After a change of the table have it drawn again:",
-        "`REPLIKV_REWRITE=1 pytest tests/raft/test_roles.py`. The rules behind it stand in the module, in prose.",
-        "",
-        "```mermaid",
-        "stateDiagram-v2",
-        f"    [*] --> {FOLLOWER.replace('-', '_')}",
+def rendered() -> str:
+    """The end of the page, rendered from the table of transitions."""
+    rows = [
+        f"| {before} | {after} | {when} |"
+        for before, afters in TRANSITIONS.items()
+        for after, when in afters.items()
+        if "by hand" not in when
     ]
-    rows = ["", "| from | to | when |", "|---|---|---|"]
-    for before, afters in TRANSITIONS.items():
-        for after, when in afters.items():
-            if "by hand" in when:
-                continue
-            lines.append(f"    {before.replace('-', '_')} --> {after.replace('-', '_')}")
-            rows.append(f"| {before} | {after} | {when} |")
-    return "\n".join([*lines, "```", *rows, ""])
+    return "\n".join([MARKER, "", "| From | To | When |", "|---|---|---|", *rows, ""])
 
 
 def test_the_docs_show_the_table() -> None:
-    """The diagram is what the core does, because both come from one table."""
-    rest, heading, section = PAGE.read_text("utf-8").partition(HEADING)
+    """The page shows what the core does, because both come from one table."""
     if os.environ.get("REPLIKV_REWRITE"):
-        PAGE.write_text(rest + drawn(), "utf-8")
+        PAGE.write_text(PAGE.read_text("utf-8").partition(MARKER)[0] + rendered(), "utf-8")
 
-    assert drawn() == heading + section
+    _, marker, table = PAGE.read_text("utf-8").partition(MARKER)
+    assert rendered() == marker + table
 
 
 def test_each_role_can_be_left_and_reached() -> None:
