@@ -5,14 +5,13 @@ once every member runs that version. All replicas switch to the new version at t
 all peers run in one process.
 """
 
+import asyncio
 import logging
 import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-import trio
-
-from replikv import Cluster, EncodingError, MemoryNetwork, MemoryTransport, Settings, StateMachine
+from replikv.aio import Cluster, EncodingError, MemoryNetwork, MemoryTransport, Settings, StateMachine
 from replikv.testing.machine_suite import MachineSuite
 
 MEMBERS = {"a": "a", "b": "b", "c": "c"}  # on a MemoryNetwork, any string is a valid address
@@ -94,16 +93,16 @@ async def main(directory: Path) -> None:
         clusters[name] = Cluster(
             name,
             members=MEMBERS,
+            join=True,
             data_dir=directory / name,
             transport=MemoryTransport(network),
             machine=machine,
             settings=SETTINGS,
         )
-        await nursery.start(clusters[name].run)
+        await clusters[name].start()
 
-    async with trio.open_nursery() as nursery:
-        for name in MEMBERS:
-            await start(name, Bank())
+    try:
+        await asyncio.gather(*(start(name, Bank()) for name in MEMBERS))
         a = clusters["a"]
         print("ann has", (await a.propose(b"ann +5")).decode())
         try:
@@ -119,14 +118,15 @@ async def main(directory: Path) -> None:
 
         a = clusters["a"]
         while a.machine_version < 2:  # noqa: ASYNC110  # until the leader sees that every member is upgraded
-            await trio.sleep(SETTINGS.heartbeat_interval_s)
+            await asyncio.sleep(SETTINGS.heartbeat_interval_s)
         await a.propose(b"ann > bob 2")
         print("version 2 is in use: ann has", (await a.propose(b"ann +0")).decode())
-        nursery.cancel_scope.cancel()
+    finally:
+        await asyncio.gather(*(cluster.shutdown() for cluster in clusters.values()))
 
 
 if __name__ == "__main__":
     # replikv logs through the standard library. Show only errors.
     logging.getLogger("replikv").setLevel(logging.ERROR)
     with tempfile.TemporaryDirectory() as temporary:
-        trio.run(main, Path(temporary))
+        asyncio.run(main(Path(temporary)))

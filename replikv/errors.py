@@ -239,7 +239,7 @@ class RangeTooLargeError(QuotaExceededError):
 
 
 class RemovedError(ReplikvError):
-    """This peer was removed from the cluster. It can rejoin with an empty data directory."""
+    """This peer was removed from the cluster. To add it again, restart it with ``join=``."""
 
 
 class UpgradeRequiredError(ReplikvError):

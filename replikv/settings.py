@@ -27,6 +27,12 @@ ZONE_BYTES_MAX = 128
 class Settings:
     """The settings for one peer. The defaults suit 3 to 5 voters in one data centre.
 
+    A peer reads its settings at startup. Give all peers the same values, and change them with a rolling restart. Names
+    that end in ``_s`` are in seconds, and those that contain ``bytes`` are in bytes.
+
+    The limits on the whole map (``state_bytes_max`` to ``operations_per_command_max``) and on its history are taken
+    from the leader. Each limit on the whole map must be below ``2**62``.
+
     Raises:
         ConfigurationError: a value is out of range, or two values conflict. The message names the settings involved.
     """
@@ -34,10 +40,11 @@ class Settings:
     # -- identity ------------------------------------------------------------------------------------------------------
     cluster_name: str = ""
     """A name that becomes part of the cluster id. Two clusters on the same network need different names if they have
-    the same member ids."""
+    the same member ids. A new peer with a different name cannot join, so it must be the same on all peers from the
+    first start."""
 
     zone: str = ""
-    """This peer's rack or availability zone. Voters are spread across zones."""
+    """This peer's rack or availability zone. Voters are spread across zones. The name can be up to 128 bytes long."""
 
     control_socket: str = "control.sock"
     """The path of the Unix socket that the CLI connects to, relative to ``data_dir``. An empty string disables the
@@ -51,19 +58,23 @@ class Settings:
     # -- time (Raft paper, section 5.6: broadcast time << election timeout << time between failures) ------------------
     heartbeat_interval_s: float = 0.1
     """The interval between leader heartbeats, which is also the length of a tick. An idle cluster may skip every other
-    heartbeat. etcd also uses 0.1."""
+    heartbeat. It should be at least one network round trip. etcd also defaults to 0.1."""
     election_timeout_s: float = 1.0
     """The election timeout. A follower starts an election if it has not heard from a leader for a random period of one
-    to two times this value. etcd also uses 1.0, which is ten heartbeats."""
+    to two times this value. It must be at least two heartbeats, and should be about ten round trips. Raise it if
+    process pauses come close to it. etcd also defaults to 1.0, which is ten heartbeats."""
     request_timeout_s: float = 10.0
-    """How long an operation waits for the cluster before it raises UnavailableError or OutcomeUnknownError."""
+    """How long an operation waits for the cluster before it raises UnavailableError or OutcomeUnknownError. Keep it at
+    several election timeouts or more, or calls will fail during an election."""
     founding_timeout_s: float = 9.0
     """How long to wait for unresponsive initial members when bootstrapping a cluster. After this time, a majority
     bootstraps the cluster without them, unless ``join=`` is also given. The wait is halved if the first member in name
-    order has responded."""
+    order has responded. Raise it if hosts start at very different times, or if DNS answers can be stale for more than
+    four times this long."""
     shutdown_timeout_s: float = 2.0
-    """The time limit for a graceful shutdown, which revokes leases, transfers leadership and flushes to disk.
-    Before that, a job that is running gets the same amount of time to finish, unless it has its own ``grace_s``."""
+    """The time limit for a graceful shutdown, which revokes leases, transfers leadership and flushes to disk. Before
+    that, a job that is running gets the same amount of time to finish, unless it has its own ``grace_s``. Raise it if
+    code that holds a lease needs longer to clean up."""
 
     lease_reads: bool = False
     """Whether the leader serves linearizable reads without a round trip while a majority has promised not to vote for
@@ -78,21 +89,22 @@ class Settings:
     each put waits for more disks. dqlite defaults to 3 voters."""
     move_busy_leader: bool = True
     """Whether a leader whose application is CPU-bound transfers leadership to a less busy voter. This does not apply to
-    a leader that was chosen with ``transfer_leadership``."""
+    a leader that was chosen with ``transfer_leadership``. Turn it off on all peers if only failures and your own
+    transfers should change the leader."""
     voter_replace_after_s: float = 30.0
     """How long a voter can be unreachable before a caught-up learner is promoted to replace it. The default allows
     enough time for a restart or a deployment."""
     ephemeral_voter_replace_after_s: float = 3.0
     """Like ``voter_replace_after_s``, but for ephemeral voters. An unreachable ephemeral voter is more likely to be
-    gone for good than to be restarting. The default is shorter than the time between pod deletions in a rolling
-    update."""
+    gone for good than to be restarting. The default is shorter than the time between pod deletions in a rolling update.
+    Keep it below that time, and above the election timeout."""
     recover_quorum: bool = True
     """Whether an ephemeral cluster with ``expect=`` recovers from the newest surviving replica once a majority of its
     voters is permanently lost. Recovery may lose recent writes, and does not happen if any surviving peer has this set
     to False."""
     memory_member_remove_after_s: float = 45.0
     """How long an ephemeral or in-memory member can be silent before the leader removes it. A removed member that is
-    still running rejoins."""
+    still running rejoins. Raise it if processes can pause for longer and the map is large."""
     member_remove_after_s: float | None = None
     """How long a durable member can be silent before the leader removes it. A voter is removed only if three voters
     remain. With None, members stay until you remove them. Consul uses 72 hours."""
@@ -108,7 +120,8 @@ class Settings:
     entry_bytes_max: int = 4 * MIB
     """The maximum size of a log entry, which batches all commands from one driver iteration."""
     frame_bytes_max: int = 16 * MIB
-    """The maximum size of a frame sent between peers. Larger frames are rejected before any memory is allocated."""
+    """The maximum size of a frame sent between peers. Larger frames are rejected before any memory is allocated. A
+    message that does not fit is split into fragments."""
 
     # -- limits on the whole map: the leader's values apply to all replicas (docs/settings.md) -------------------------
     state_bytes_max: int = 1024 * MIB
@@ -124,16 +137,19 @@ class Settings:
     above the number of peers."""
     operations_per_command_max: int = 1024
     """The maximum number of changes in one command. A command is applied without yielding, so this bounds how long it
-    can block the event loop. etcd allows 128 operations per transaction."""
+    can block the event loop. A larger update raises ValueTooLargeError, whereas ``delete_prefix`` uses several
+    commands. etcd allows 128 operations per transaction."""
 
     # -- flow control --------------------------------------------------------------------------------------------------
     message_bytes_max: int = 1 * MIB
-    """The maximum total size of the entries in one AppendEntries message, unless a single entry is larger. etcd uses
-    0.5 MiB."""
+    """The maximum total size of the entries in one AppendEntries message, unless a single entry is larger. Lower it on
+    a slow network, so that heartbeats do not wait behind large messages. etcd uses 0.5 MiB."""
     inflight_messages_max: int = 256
-    """The maximum number of unacknowledged AppendEntries messages per follower. etcd uses 512."""
+    """The maximum number of unacknowledged AppendEntries messages per follower. Raise it if round trips are long and
+    messages are small. etcd uses 512."""
     inflight_bytes_max: int = 32 * MIB
-    """The maximum total size of the unacknowledged entries per follower."""
+    """The maximum total size of the unacknowledged entries per follower. Raise it if the network's bandwidth-delay
+    product is larger."""
     uncommitted_bytes_max: int = 64 * MIB
     """The maximum total size of a leader's uncommitted entries, beyond which proposals wait. This bounds the log of a
     partitioned leader."""
@@ -142,14 +158,18 @@ class Settings:
     above 2,048 have no effect, because the cluster retains the results of 4,096 commands per peer, and half of those
     are reserved for commands whose outcome is unknown."""
     outbox_bytes_max: int = 64 * MIB
-    """The maximum number of bytes queued per connection. Further frames are dropped, and Raft retransmits them."""
+    """The maximum number of bytes queued per connection. Further frames are dropped, and Raft retransmits them. Lower
+    it to save memory when peers are slow. It also limits the size of commands throughout the cluster: an entry must fit
+    in half of every member's outbox, or in that member's ``entry_bytes_max`` if that is larger."""
     apply_slice_s: float = 0.001
     """How long to apply committed commands before yielding to other tasks. The default is long enough to be efficient,
-    and short enough that callers who have their result can submit more while the remaining commands are applied."""
+    and short enough that callers who have their result can submit more while the remaining commands are applied. Lower
+    it for a more responsive event loop, or raise it for more throughput."""
 
     # -- the log on disk -----------------------------------------------------------------------------------------------
     wal_segment_bytes: int = 16 * MIB
-    """The size of a write-ahead log segment, which is zero-filled and synced before use. etcd uses 64 MB."""
+    """The size of a write-ahead log segment, which is zero-filled and synced before use. Lower it on a very small disk.
+    etcd uses 64 MB."""
     snapshot_log_bytes: int = 64 * MIB
     """How many bytes the log must grow by to trigger a snapshot. If the last snapshot was larger than this, its size is
     used as the threshold instead."""
@@ -158,12 +178,13 @@ class Settings:
     a replikv entry can hold hundreds of commands."""
     trailing_entries: int = 5_000
     """The number of entries to keep in the log even though a snapshot covers them. They let a follower that was briefly
-    offline catch up without being sent a snapshot. etcd also uses 5,000."""
+    offline catch up without being sent a snapshot. Raise it if followers need a snapshot after every restart. etcd also
+    uses 5,000."""
     trailing_bytes: int = 16 * MIB
     """The maximum total size of the entries retained by ``trailing_entries``."""
     snapshot_chunk_bytes: int = 64 * KIB
     """Controls the read size when sending a snapshot: the sender reads 16 times this many bytes at a time. The actual
-    size of each chunk is determined by the state machine."""
+    size of each chunk is determined by the state machine. Larger values use more memory."""
     snapshots_kept: int = 2
     """The number of snapshot files to keep on disk."""
     bulk_snapshot_keys: int = 100_000
@@ -173,20 +194,22 @@ class Settings:
 
     # -- sending snapshots ---------------------------------------------------------------------------------------------
     snapshot_sends_max: int = 2
-    """The maximum number of snapshots that this peer sends concurrently. Further transfers are queued."""
+    """The maximum number of snapshots that this peer sends concurrently. Further transfers are queued. Raise it if many
+    peers join at once over a fast network."""
     snapshot_send_bytes_per_s: int = 64 * MIB
-    """The combined bandwidth limit for outgoing snapshots, which leaves capacity for log replication. TiKV uses 100
-    MiB/s."""
+    """The combined bandwidth limit for outgoing snapshots, which leaves capacity for log replication. Lower it if
+    transfers slow down writes or your application. TiKV uses 100 MiB/s."""
     snapshot_resume_s: float = 30.0
     """How long to keep a partially received snapshot after its connection breaks, so that a sender can resume it."""
     catch_up_log_bytes: int = 128 * MIB
     """The maximum total size of the log entries retained during a snapshot transfer, so that the follower can catch up
-    from the log afterwards. This bounds the cost of a slow follower."""
+    from the log afterwards. This bounds the cost of a slow follower. Raise it if joining peers need a second snapshot
+    because the log was truncated while they received the first."""
 
     # -- continuous backup (``backup=``) -------------------------------------------------------------------------------
     backup_interval_s: float = 3.0
     """How long the leader accumulates changes before writing a backup. If no backup has been written after twice this
-    time, another voter writes one."""
+    time, another voter writes one. Raise it to make fewer requests to the backup location."""
     backup_bytes_per_s: int = 1 * MIB
     """The average bandwidth limit for backups. To stay within it, a large map is backed up less often than every
     ``backup_interval_s``."""
@@ -206,7 +229,8 @@ class Settings:
     # -- watches -------------------------------------------------------------------------------------------------------
     watches_max: int = 50_000
     """The maximum number of open watches and subscriptions in this process. Each uses about 5 KB, including its tasks,
-    plus any changes that have not been read yet."""
+    plus any changes that have not been read yet. Before you raise it, consider sharing one prefix watch among several
+    readers."""
     watch_progress_interval_s: float = 10.0
     """How long a watch with ``progress=True`` can be idle before it reports its current revision. etcd uses 600, but
     replikv can afford a shorter interval because its progress reports are generated locally."""

@@ -1,6 +1,6 @@
 """Runs of real processes under faults: the records of clients, watchers and lock holders are correct.
 
-``python -m replikv.testing chaos`` makes other runs; docs/reliability.md describes the faults and the files.
+``python -m replikv.testing chaos`` makes other runs; tests/README.md explains how to read the results.
 REPLIKV_CHAOS_SECONDS and REPLIKV_CHAOS_SEED change the duration and the seed of these.
 """
 

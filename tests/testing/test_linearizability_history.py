@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import io
 import json
 import re
@@ -13,6 +14,7 @@ import pytest
 import trio
 
 from replikv import ABSENT, EncodingError, OutcomeUnknownError, UnavailableError
+from replikv.testing import linearizability
 from replikv.testing.linearizability import Operation, Recorder, check, read_history, write_history
 
 FULL = Operation(
@@ -45,7 +47,7 @@ def test_a_history_round_trips(operation: Operation, tmp_path: Path) -> None:
 
 
 def test_the_format_is_one_object_a_line() -> None:
-    """Each operation is one JSON object, as in docs/histories.md."""
+    """Each operation is one JSON object, as the package's docstring describes."""
     stream = io.StringIO()
     write_history([FULL], stream)
     assert {
@@ -63,14 +65,12 @@ def test_the_format_is_one_object_a_line() -> None:
 
 
 def test_the_lines_in_the_docs_are_a_history() -> None:
-    """The example in docs/histories.md has every operation and is linearizable."""
-    page = Path(__file__).parents[2] / "docs" / "histories.md"
-    lines = page.read_text("utf-8").partition("```json\n")[2].partition("```")[0].splitlines()
-    history = read_history(lines)
+    """The example in the package's docstring has every operation and is linearizable."""
+    history = read_history(re.findall(r"^ +(\{.*)$", linearizability.__doc__ or "", re.MULTILINE))
     assert "ok" == check(history).outcome
     assert {"ok", "fail", "unknown"} == {each.status for each in history}
-    table = page.read_text("utf-8").partition("| op | value, expect | result |")[2].partition("\n\n")[0]
-    assert set(re.findall(r"^\| `(\w+)`", table, re.MULTILINE)) == {each.op for each in history}
+    table = re.split(r"^=[= ]+$", inspect.getdoc(linearizability.register_map) or "", flags=re.MULTILINE)[2]
+    assert set(re.findall(r"^(\w+) ", table, re.MULTILINE)) == {each.op for each in history}
 
 
 def test_unknown_fields_and_empty_lines_are_ignored() -> None:

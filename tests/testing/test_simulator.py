@@ -476,14 +476,15 @@ def test_traces_are_written(tmp_path: Path) -> None:
 
 
 def test_the_page_has_every_invariant() -> None:
-    """docs/reliability.md lists every invariant by the name that failures begin with."""
+    """tests/README.md lists every invariant by the name that failures begin with, and the manual counts them."""
     root = Path(__file__).parents[2]
     sources = [root / "replikv" / "raft" / "invariants.py", *(root / "replikv" / "testing" / "simulator").rglob("*.py")]
     begins = re.compile(
         r'(?:broken|_expect_majority|_expect_rejected|violated|InvariantViolationError)\(\s*f?"([a-z -]+)[":]'
     )
     names = {found[1] for path in sources for found in begins.finditer(path.read_text("utf-8"))}
-    table = (root / "docs" / "reliability.md").read_text("utf-8").partition("| invariant | |\n|---|---|")[2]
+    table = (root / "tests" / "README.md").read_text("utf-8").partition("| Invariant | Meaning |\n|---|---|")[2]
     told = re.findall(r"^\| ([a-z -]+) \|", table.partition("\n\n")[0], re.MULTILINE)
 
     assert sorted(told) == sorted(names)
+    assert f"{len(names)} named invariants" in (root / "docs" / "reliability.md").read_text("utf-8")

@@ -56,7 +56,7 @@ def test_each_planted_bug_is_detected(name: str) -> None:
 
 def test_the_catalogue_describes_each_bug() -> None:
     """Each entry has a description and a number of seeds, and the page has the number of entries."""
-    page = (Path(__file__).parents[2] / "docs" / "reliability.md").read_text("utf-8")
+    page = " ".join((Path(__file__).parents[2] / "docs" / "reliability.md").read_text("utf-8").split())
     assert f"a catalogue of {len(CATALOGUE)} bugs" in page
     assert f"detect {sum(not bug.options for bug in CATALOGUE.values())} of them" in page
     assert [] == [

@@ -1,4 +1,15 @@
-"""Checks a chaos run using only the files in its directory, so the checks can be repeated at any time."""
+"""Checks a chaos run using only the files in its directory, so the checks can be repeated at any time.
+
+- Liveness: the cluster recovered, and no process exited unless it was killed, removed or started on a full disk.
+- Linearizability: the clients' history is linearizable, and consistent with its revisions.
+- Equal replicas: all peers have the same digest at the same position, and the same map at the same revision.
+- Watches: every stream has the nine watch properties, and all unfiltered watchers received the same changes.
+- Effects: each value was put at most once, at the revision that its client saw, and never by a failed write.
+- Counters: each change adds one. The final value is at least the number of successful increments, and exceeds it by no
+  more than the number of unknown ones.
+- Holders: a lock has one holder at a time, in token order. No key is deleted while its holder relies on it, and the
+  tokens of fenced writes never decrease.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,12 @@
 """Fault injection for chaos runs. Four fault categories run independently, so that all kinds of faults overlap.
 
+- Network: partitions, one-way failures, bridges, an isolated leader and flapping links; latency, low bandwidth and
+  stalls; and reset, refused and half-open connections.
+- Processes: ``kill -9`` of one process, the leader, several or all of them, and SIGSTOP followed by SIGCONT.
+- Disks: full disks and blocked writes, for a few seconds each.
+- Members: leadership transfers, snapshots, and nodes that join, are removed, are replaced, or return with an empty disk
+  or a new address.
+
 Each category has its own random number generator, seeded from the run's seed and the category name. The generator picks
 the next fault, its duration and the pause that follows. Which nodes are affected also depends on which nodes are
 running and which is the leader at the time.

@@ -14,6 +14,7 @@ NODE.START.watches         watch streams (``replikv.testing.watch_validation``)
 final.json                 the final state of the peers
 history.jsonl              all operations, one line each (``replikv.testing.linearizability``)
 report.json                counts and verdicts
+disks/NODE/data            a node's data directory, for ``replikv verify``
 =========================  =============================================================================================
 """
 

@@ -6,7 +6,7 @@ A run is fully determined by its options, which are drawn from a seed::
     assert report.failure is None, report.failure
 
 ``python -m replikv.testing simulate --seeds 1..1000`` runs many seeds. docs/reliability.md describes the simulation,
-the invariants, and how to interpret a failure.
+and tests/README.md lists its faults and invariants.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Cluster-wide invariants for Raft cores, disks, state machines and clients, checked on every event.
 
-docs/reliability.md lists them all. The Raft core's invariants are in ``replikv/raft/invariants.py``, election
+tests/README.md lists them all. The Raft core's invariants are in ``replikv/raft/invariants.py``, election
 invariants in ``election_invariants.py``, lease invariants in ``lease_invariants.py`` and ``read_leases.py``, and the
 remaining checks in ``rules/``.
 """
