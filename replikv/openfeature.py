@@ -44,10 +44,24 @@ class ReplikvProvider(AbstractProvider):
     """An OpenFeature provider that reads each flag from a key, such as ``flags/dark-mode`` for ``dark-mode``.
 
     Install it with ``api.set_provider(ReplikvProvider(cluster))``. Each evaluation reads this process's replica, and
-    works from any thread. The evaluation context is ignored.
+    works from any thread. If you ask for a type other than a string, stored text is parsed as JSON. The evaluation
+    context is ignored. The provider requires openfeature-sdk 0.8 or later.
 
-    The provider's status is READY while flags can be evaluated, and ERROR while the cluster is not running in this
-    process. See docs/openfeature.md.
+    You can set the provider at import time, because it neither starts the cluster nor waits for it. Its status is READY
+    while the cluster is running in this process, even without a quorum. A cluster that starts on first use also counts
+    as READY, unless it fails to start. At all other times, including after a fork that leaves the cluster behind, the
+    status is ERROR with the code ``PROVIDER_NOT_READY``. Each change of status emits ``PROVIDER_READY`` or
+    ``PROVIDER_ERROR``, and the provider recovers when the cluster starts again.
+
+    ``set_provider_and_wait`` also returns immediately, and does not raise if the cluster is not running. The status is
+    then ERROR, but the SDK still sends its own ``PROVIDER_READY`` event to existing handlers. If you have such
+    handlers, use ``set_provider``.
+
+    Each revision that changes flags emits ``PROVIDER_CONFIGURATION_CHANGED`` with their names. At startup, and whenever
+    changes may have been missed, a single event names all flags.
+
+    When the provider is replaced or ``api.shutdown()`` is called, it closes its watch and leaves the cluster running.
+    You can set the same provider again later.
 
     Args:
         cluster: a cluster from the trio, asyncio or threads API. It does not have to be running yet.

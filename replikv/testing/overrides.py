@@ -27,7 +27,8 @@ class override(Generic[T]):  # noqa: N801  # used like a function, as contextlib
     Values are converted and validated like those in the map. Pass a dict to change some fields of a nested object.
 
     It makes no difference whether the cluster is running, and nothing is written to the map. Inside the block, the
-    overridden fields ignore the map and the other fields keep following it. Blocks can be nested.
+    overridden fields ignore the map and the other fields keep following it. Blocks can be nested. An override does
+    not trigger ``on_change`` callbacks.
 
     Raises:
         SchemaError: The class has no such field, or rejects a value. Nothing is changed.

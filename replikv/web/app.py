@@ -63,7 +63,8 @@ def status_page(
         token: a secret of at least 16 characters. Users who open the dashboard with ``#token=...`` at the end of the
             URL can make changes. The token never admits a user whom ``authorize`` denies.
         hosts: the host names, without ports, that browsers use to reach the dashboard. Requests for any other host are
-            rejected. ``"*.example.com"`` matches subdomains, and ``"*"`` matches every host.
+            rejected. ``"*.example.com"`` matches subdomains, and ``"*"`` matches every host, which is only safe if your
+            application validates the ``Host`` header itself.
         private: whether reading also requires the token.
         read_only: whether to reject all changes, regardless of ``authorize`` and the token.
         data_dir: an alternative to passing a path as ``cluster``.

@@ -6,6 +6,7 @@ import datetime
 import enum
 import os
 import re
+import shutil
 import statistics
 import threading
 import time
@@ -353,7 +354,7 @@ def test_unittest_never_touches_the_development_cluster():
 
 def examples_from_the_manual():
     page = (ROOT / "docs" / "testing.md").read_text("utf-8")
-    return re.findall(r"^```python\n# (\w+\.py)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    return dict(re.findall(r"^```python\n# ([\w/]+\.py)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL))
 
 
 @pytest.mark.slow
@@ -362,7 +363,49 @@ def test_the_manuals_tests_pass_and_a_failure_on_trio_names_the_remedy():
     anyio_test = "import asyncio, pytest\n@pytest.mark.anyio\nasync def test_sleep():\n    await asyncio.sleep(0.01)\n"
     Path("test_anyio.py").write_text(anyio_test, "utf-8")
     assert "def anyio_backend():" in python("-m", "pytest", "-p", "no:trio").stdout
-    for name, code in examples_from_the_manual():
+    examples = examples_from_the_manual()
+    del examples["shop/tests.py"], examples["test_failover.py"]  # these need Django and pytest-trio
+    for name, code in examples.items():
         Path(name).write_text(code, "utf-8")
     done = python("-m", "pytest", "-p", "no:trio")
-    assert (0, "5 passed") == (done.returncode, re.findall(r"\d+ passed", done.stdout)[0]), done.stdout
+    assert (0, "6 passed") == (done.returncode, re.findall(r"\d+ passed", done.stdout)[0]), done.stdout
+
+
+@pytest.mark.slow
+def test_the_manuals_django_tests_pass():
+    pytest.importorskip("django")
+    ignored = shutil.ignore_patterns(".*", "*.sqlite3", "__pycache__")
+    shutil.copytree(ROOT / "examples" / "django_shop", ".", ignore=ignored, dirs_exist_ok=True)
+    Path("shop/tests.py").write_text(examples_from_the_manual()["shop/tests.py"], "utf-8")
+    done = python("manage.py", "test")
+    assert (0, True) == (done.returncode, "Ran 2 tests" in done.stderr), done.stderr
+
+
+FIXTURE_TESTS = """
+import pytest
+from shop import cluster, price, schedule, settings
+from replikv.testing import override
+
+pytestmark = pytest.mark.usefixtures("replikv_isolated")
+
+def test_stored():
+    cluster.store["shop/discount"] = 15
+    assert price() == 85
+
+def test_overridden():
+    assert price() == 100
+    with override(settings, discount=50):
+        assert price() == 50
+
+def test_job():
+    schedule.run_now("send_invoices")
+    assert cluster.store["invoices"] == 1
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("server")
+def test_the_fixture_isolates_a_blocking_cluster_that_started_at_import():
+    Path("test_shop.py").write_text(FIXTURE_TESTS, "utf-8")
+    done = python("-m", "pytest")
+    assert (0, True) == (done.returncode, "3 passed" in done.stdout), done.stdout

@@ -1,0 +1,5 @@
+"""Placeholders for docs/dashboard.md."""
+
+from fastapi import FastAPI
+
+app = FastAPI()

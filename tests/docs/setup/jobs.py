@@ -1,0 +1,23 @@
+"""Placeholders for docs/jobs.md."""
+
+import contextlib
+
+from replikv.recipes import Run, Schedule  # noqa: F401  # the page imports these in its asyncio fragment
+
+open_database_pool = contextlib.nullcontext
+
+
+def rebuild_shard(shard):
+    pass
+
+
+async def make_report(due):
+    return "report"
+
+
+async def send_reminder(to):
+    pass
+
+
+async def set_up(names, nursery):
+    names["schedule"] = Schedule(names["cluster"])
