@@ -4,15 +4,13 @@ A new process joins through any member and waits until it is ready. It then remo
 whether or not that process is still running. A removed process stops with RemovedError.
 """
 
-import functools
+import asyncio
 import logging
-import subprocess
 import sys
 import tempfile
+from asyncio.subprocess import PIPE, Process
 
-import trio
-
-from replikv import Cluster, RemovedError, stop_on_signal
+from replikv.aio import Cluster, RemovedError, stop_on_signal
 
 OLD = {"a": "127.0.0.1:7011", "b": "127.0.0.1:7012", "c": "127.0.0.1:7013"}
 NEW = {"d": "127.0.0.1:7014", "e": "127.0.0.1:7015", "f": "127.0.0.1:7016"}
@@ -23,13 +21,13 @@ NEW = {"d": "127.0.0.1:7014", "e": "127.0.0.1:7015", "f": "127.0.0.1:7016"}
 
 async def run_process(name: str, directory: str, replaces: str) -> None:
     if name in OLD:
-        cluster = Cluster(name, members=OLD, data_dir=directory)
+        cluster = Cluster(name, members=OLD, join=True, data_dir=directory)
     else:
         cluster = Cluster(name, address=NEW[name], join=[*OLD.values(), *NEW.values()], data_dir=directory)
     try:
         with stop_on_signal():
-            async with cluster, trio.open_nursery() as nursery:
-                nursery.start_soon(count, cluster)
+            async with cluster, asyncio.TaskGroup() as tasks:
+                tasks.create_task(count(cluster))
                 await cluster.wait_ready()
                 if replaces in cluster.status().members:  # after a restart, the old member has already been removed
                     await cluster.remove_member(replaces)
@@ -45,43 +43,51 @@ async def count(cluster: Cluster) -> None:
     """Run the application's workload. Old and new processes both run this, and any error would crash them."""
     while True:
         await cluster.store.increment("work")
-        await trio.sleep(0.02)
+        await asyncio.sleep(0.02)
 
 
 # -- the deployment ----------------------------------------------------------------------------------------------------
 
 
 async def replace_three(directory: str) -> None:
-    async def start(name: str, replaces: str = "") -> trio.Process:
+    running: dict[str, Process] = {}
+
+    async def start(name: str, replaces: str = "") -> None:
         command = [sys.executable, __file__, name, f"{directory}/{name}", replaces]
-        process: trio.Process = await nursery.start(
-            functools.partial(trio.run_process, command, stdout=subprocess.PIPE)
-        )
-        return process
+        running[name] = await asyncio.create_subprocess_exec(*command, stdout=PIPE)
 
-    with trio.fail_after(50):
-        async with trio.open_nursery() as nursery:
-            running = {name: await start(name) for name in OLD}
-            for process in running.values():
-                await wait_for(process, "is ready")
+    async def wait_for_exit(name: str, text: str) -> None:
+        await wait_for(running[name], text)
+        assert await running[name].wait() == 0, f"{name} failed"
+
+    try:
+        async with asyncio.timeout(50):
+            for name in OLD:
+                await start(name)
+            for name in OLD:
+                await wait_for(running[name], "is ready")
             for old, new in zip(OLD, NEW, strict=True):
-                running[new] = await start(new, replaces=old)
+                await start(new, replaces=old)
                 await wait_for(running[new], "is ready")
-                await wait_for(running.pop(old), "was replaced")
-            for process in running.values():
-                process.terminate()
-                await wait_for(process, "was stopped")
+                await wait_for_exit(old, "was replaced")
+            for name in NEW:
+                running[name].terminate()
+                await wait_for_exit(name, "was stopped")
+    finally:
+        for process in running.values():
+            if process.returncode is None:
+                process.kill()
+                await process.wait()
 
 
-async def wait_for(process: trio.Process, text: str) -> None:
+async def wait_for(process: Process, text: str) -> None:
     """Print a process's output until a line that contains ``text`` appears."""
     assert process.stdout is not None
-    printed = ""
-    while text not in printed or not printed.endswith("\n"):
-        received = await process.stdout.receive_some()
-        assert received, f"the process exited before printing that it {text}"
-        printed += received.decode()
-    print(printed, end="")
+    async for line in process.stdout:
+        print(line.decode(), end="")
+        if text in line.decode():
+            return
+    raise RuntimeError(f"the process exited before printing that it {text}")
 
 
 if __name__ == "__main__":
@@ -90,8 +96,8 @@ if __name__ == "__main__":
     match sys.argv[1:]:
         case []:
             with tempfile.TemporaryDirectory() as directory:
-                trio.run(replace_three, directory)
+                asyncio.run(replace_three(directory))
         case [name, directory, replaces]:
-            trio.run(run_process, name, directory, replaces)
+            asyncio.run(run_process(name, directory, replaces))
         case _:
             sys.exit(__doc__)

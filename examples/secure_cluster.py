@@ -4,6 +4,7 @@ In this example, all peers run in one process, and the openssl command generates
 installed, only the secret is used. In a real application, your own certificate authority issues the certificates.
 """
 
+import asyncio
 import logging
 import secrets
 import shutil
@@ -12,9 +13,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-import trio
-
-from replikv import AuthenticationError, Cluster, TcpTransport
+from replikv.aio import AuthenticationError, Cluster, TcpTransport
 
 MEMBERS = {"a": "127.0.0.1:7031", "b": "127.0.0.1:7032", "c": "127.0.0.1:7033"}
 
@@ -53,7 +52,7 @@ async def main(directory: Path) -> None:
     secret = secrets.token_urlsafe(32)  # in production, generate it once and read it from a file or the environment
     with_tls = shutil.which("openssl") is not None
     if with_tls:
-        await trio.to_thread.run_sync(make_certificates, directory)
+        await asyncio.to_thread(make_certificates, directory)
 
     def transport(node_id: str, secret: str = secret) -> TcpTransport:
         if not with_tls:
@@ -61,9 +60,9 @@ async def main(directory: Path) -> None:
         return TcpTransport(secret=secret, tls=contexts(directory, node_id), tls_names=True)
 
     async with (
-        Cluster("a", members=MEMBERS, transport=transport("a")) as a,
-        Cluster("b", members=MEMBERS, transport=transport("b")) as b,
-        Cluster("c", members=MEMBERS, transport=transport("c")),
+        Cluster("a", members=MEMBERS, join=True, transport=transport("a")) as a,
+        Cluster("b", members=MEMBERS, join=True, transport=transport("b")) as b,
+        Cluster("c", members=MEMBERS, join=True, transport=transport("c")),
     ):
         await a.store.put("flags/dark-mode", True)
         print("b reads", await b.store.get("flags/dark-mode"), "over", "TLS" if with_tls else "sealed frames")
@@ -82,4 +81,4 @@ if __name__ == "__main__":
     # replikv logs through the standard library. Show only errors.
     logging.getLogger("replikv").setLevel(logging.ERROR)
     with tempfile.TemporaryDirectory() as temporary:
-        trio.run(main, Path(temporary))
+        asyncio.run(main(Path(temporary)))

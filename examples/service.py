@@ -1,32 +1,30 @@
-"""One process of a service, as run by a container or systemd. It serves until SIGTERM or Ctrl-C.
+"""One process of a service, as run by Kubernetes, Docker Compose or systemd. It serves until SIGTERM or Ctrl-C.
 
-NODE=a MEMBERS=a=127.0.0.1:7001,b=127.0.0.1:7002,c=127.0.0.1:7003 DATA_DIR=state/a python examples/service.py
+export REPLIKV_MEMBERS=a=127.0.0.1:7001,b=127.0.0.1:7002,c=127.0.0.1:7003
+REPLIKV_NODE=a REPLIKV_DATA_DIR=state/a python examples/service.py
 
-Start one process per member, each with the same MEMBERS and its own NODE and DATA_DIR. When a process shuts down, its
-address, locks and leaderships are released immediately. To restart all the processes, restart them one at a time,
-waiting for each to become ready.
+Start one process per member, each with its own REPLIKV_NODE and REPLIKV_DATA_DIR. When a process shuts down, its
+address, locks and leaderships are released immediately. The files in examples/deploy set these variables for you.
 
-Three more variables let you use the same configuration for every start. The files in examples/deploy set them:
+If PROBE_ADDRESS is set, for example to :8000, the process serves /ready and /healthy there for Kubernetes.
 
-JOIN     comma-separated addresses of members of a running cluster
-ADDRESS  the address that other members connect to, for a process that is not in MEMBERS
-LISTEN   the address to bind, if it is different
+In a rolling restart without Kubernetes, wait until each process reports that the next one may be restarted. It prints a
+line, notifies systemd, and creates the file READY_FILE if that variable is set.
 
-When the process is ready, it notifies systemd and creates the file READY_FILE for a readiness probe.
-
-To scale down, first remove members from the cluster, then stop their processes. A removed process waits to be stopped
-instead of exiting, because it would rejoin the cluster if it were restarted.
+A process that is removed from the cluster waits to be stopped instead of exiting, because it would rejoin the cluster
+if its supervisor restarted it.
 """
 
+import asyncio
+import contextlib
 import os
 import socket
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
-import trio
-
-from replikv import Change, Cluster, RemovedError, stop_on_signal
-from replikv.recipes import ServiceRegistry
+from replikv.aio import Change, Cluster, RemovedError, stop_on_signal
+from replikv.aio.recipes import ServiceRegistry
 
 
 def changed(change: Change) -> None:
@@ -35,7 +33,7 @@ def changed(change: Change) -> None:
 
 
 def notify_ready() -> None:
-    """Report that this process is ready, so that the next one can be restarted."""
+    """Tell the supervisor that the next process can be restarted."""
     if "READY_FILE" in os.environ:
         Path(os.environ["READY_FILE"]).touch()
     if "NOTIFY_SOCKET" in os.environ:  # systemd sets it for Type=notify
@@ -45,43 +43,59 @@ def notify_ready() -> None:
 
 
 def notify_unready() -> None:
-    """Remove the readiness probe's file, which may have been left behind by an earlier process."""
+    """Remove READY_FILE, which an earlier process may have left behind."""
     if "READY_FILE" in os.environ:
         Path(os.environ["READY_FILE"]).unlink(missing_ok=True)
 
 
-async def serve(node: str, members: dict[str, str], directory: str) -> None:
-    address = os.environ.get("ADDRESS") or members[node]
-    listen = os.environ.get("LISTEN")
-    join = os.environ["JOIN"].split(",") if "JOIN" in os.environ else ()
-    async with Cluster(node, members=members, join=join, address=address, listen=listen, data_dir=directory) as cluster:
+async def serve_probes(address: str, probes: dict[str, Callable[[], bool]]) -> asyncio.Server:
+    """Start a minimal HTTP server. A web application would add two routes instead."""
+
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer), contextlib.suppress(OSError, EOFError, ValueError, asyncio.LimitOverrunError):
+            request = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), 5)
+            _method, path, _rest = request.decode().split(" ", 2)
+            status = "404 Not Found" if path not in probes else "200 OK" if probes[path]() else "503 Unavailable"
+            writer.write(f"HTTP/1.0 {status}\r\nContent-Length: 0\r\n\r\n".encode())
+
+    host, _, port = address.rpartition(":")
+    return await asyncio.start_server(answer, host or None, int(port))
+
+
+async def serve(cluster: Cluster, node: str) -> None:
+    async with cluster:
         await cluster.wait_leader()  # on the first start, this waits indefinitely for the other members
         cluster.store.subscribe(changed, prefix="config/")
         greeting = await cluster.store.get("config/greeting", "hello")
-        register = ServiceRegistry(cluster.store).register("greeter", address)
-        async with register, trio.open_nursery() as nursery:
-            nursery.start_soon(trio.sleep_forever)  # your server runs here
-            print(f"{node} is serving and says {greeting}", flush=True)
-            await cluster.wait_ready()  # blocks while another member is down, but the server is already running
+        async with ServiceRegistry(cluster.store).register("greeter", cluster.status().members[node].address):
+            print(f"{node} is serving and says {greeting}", flush=True)  # start your server here
+            await cluster.wait_ready()  # waits while another member is down, so start serving first
             notify_ready()
             print(f"{node} is ready: the next one may be restarted", flush=True)
+            await asyncio.Event().wait()
 
 
-async def main(node: str, members: str, directory: str) -> None:
-    with stop_on_signal():
+async def main() -> None:
+    node = os.environ.get("REPLIKV_NODE") or socket.gethostname()
+    cluster = Cluster.from_env(node, workers=False)  # there is only one process per member
+    removed = asyncio.Event()
+    # A removed process stays healthy, so that the liveness probe does not restart it.
+    probes = {"/ready": cluster.ready, "/healthy": lambda: removed.is_set() or cluster.healthy()}
+    with stop_on_signal(), contextlib.ExitStack() as stack:
+        if address := os.environ.get("PROBE_ADDRESS"):
+            stack.callback((await serve_probes(address, probes)).close)
         try:
-            await serve(node, dict(member.split("=") for member in members.split(",")), directory)
+            await serve(cluster, node)
         except RemovedError:
+            removed.set()
             notify_unready()
             print(f"{node} was removed from the cluster: stop it, or restart it to rejoin", flush=True)
-            await trio.sleep_forever()
+            await asyncio.Event().wait()
     print(f"{node} has stopped", flush=True)
 
 
 if __name__ == "__main__":
-    try:
-        arguments = os.environ["NODE"], os.environ["MEMBERS"], os.environ["DATA_DIR"]
-    except KeyError:
+    if not {"REPLIKV_MEMBERS", "REPLIKV_JOIN"} & os.environ.keys():
         sys.exit(__doc__)
     notify_unready()
-    trio.run(main, *arguments)
+    asyncio.run(main())

@@ -1,9 +1,10 @@
-# The image for compose.yaml and statefulset.yaml. Build it from the repository root:
+# An image of examples/service.py, for compose.yaml or either Kubernetes manifest. Build it from the repository root:
 #   docker build -t service -f examples/deploy/Dockerfile .
 FROM python:3.13-slim
 WORKDIR /service
 COPY pyproject.toml README.md LICENSE ./
 COPY replikv replikv
-RUN pip install --no-cache-dir .
+RUN pip install --no-cache-dir ".[cli,s3]"
 COPY examples/service.py examples/deploy/remove.py ./
+ENV PROBE_ADDRESS=:8000
 CMD ["python", "service.py"]

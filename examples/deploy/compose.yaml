@@ -15,31 +15,33 @@ x-service: &service
   restart: unless-stopped
   stop_grace_period: 30s
   tmpfs: /tmp # cleared on restart, so a stale READY_FILE cannot pass the health check
-  healthcheck: # passes once the member has caught up, and keeps passing if quorum is lost later
+  # Passes once it is safe to restart the next member, and keeps passing if the quorum is lost later. For a rolling
+  # restart, run `docker compose up --wait --force-recreate a`, and then the same for b and c.
+  healthcheck:
     test: [CMD, test, -f, /tmp/ready]
     interval: 2s
     start_period: 1m
 
 x-environment: &environment
-  MEMBERS: a=a:7001,b=b:7001,c=c:7001
-  JOIN: a:7001,b:7001,c:7001
-  LISTEN: "[::]:7001" # IPv6 and IPv4, or IPv4 alone on a host without IPv6
-  DATA_DIR: /data/replikv
+  REPLIKV_MEMBERS: a=a:7001,b=b:7001,c=c:7001
+  REPLIKV_JOIN: a:7001,b:7001,c:7001
+  REPLIKV_LISTEN: "[::]:7001" # IPv6 and IPv4, or IPv4 alone on a host without IPv6
+  REPLIKV_DATA_DIR: /data/replikv
   READY_FILE: /tmp/ready
   REPLIKV_SECRET: ${REPLIKV_SECRET:?set it to a secret shared by all members}
 
 services:
   a:
     <<: *service
-    environment: {<<: *environment, NODE: a}
+    environment: {<<: *environment, REPLIKV_NODE: a}
     volumes: [a:/data]
   b:
     <<: *service
-    environment: {<<: *environment, NODE: b}
+    environment: {<<: *environment, REPLIKV_NODE: b}
     volumes: [b:/data]
   c:
     <<: *service
-    environment: {<<: *environment, NODE: c}
+    environment: {<<: *environment, REPLIKV_NODE: c}
     volumes: [c:/data]
 
 volumes:

@@ -1,4 +1,4 @@
-# An application that calls Cluster.from_env(), run as a Deployment. See docs/deployments.md.
+# An application that calls Cluster.from_env(), run as a Deployment. See docs/kubernetes.md.
 #
 # Set the image and the bucket below, then:
 #
@@ -49,7 +49,7 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 1000, runAsGroup: 1000, fsGroup: 1000}
       containers:
         - name: shop
-          image: registry.example.org/shop:1
+          image: registry.example.org/shop:1 # your image, or one built from the Dockerfile in this directory
           env:
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
@@ -63,7 +63,7 @@ spec:
               value: /data/replikv
             - name: REPLIKV_EPHEMERAL # the directory disappears with the pod
               value: "true"
-            - name: REPLIKV_BACKUP # needs replikv[s3]; a directory on a ReadWriteMany volume works too
+            - name: REPLIKV_BACKUP # needs the s3 extra; a directory on a ReadWriteMany volume works too
               value: s3://BUCKET/shop
             - name: REPLIKV_SECRET
               valueFrom: {secretKeyRef: {name: shop, key: secret}}
@@ -75,6 +75,10 @@ spec:
             httpGet: {path: /ready, port: http}
             periodSeconds: 2
             failureThreshold: 300 # 10 minutes to bootstrap, restore a backup or catch up
+          livenessProbe: # answer /healthy with cluster.healthy()
+            httpGet: {path: /healthy, port: http}
+            timeoutSeconds: 10 # without a quorum, every worker may be waiting for a write
+            failureThreshold: 6
           securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false}
           volumeMounts:
             - {name: data, mountPath: /data}

@@ -1,6 +1,6 @@
-"""Remove members from the cluster before stopping their processes.
+"""Remove several members of service.py's cluster in one change, before stopping their processes.
 
-kubectl exec service-0 -- python remove.py service-4 service-3
+kubectl exec shop-0 -- python remove.py shop-4 shop-3
 docker compose exec a python remove.py c
 
 Run this script alongside a member that will stay in the cluster. The script reads the same environment variables as
@@ -23,9 +23,9 @@ def next_port(address: str) -> str:
 async def main(node: str, members: str, nodes: list[str]) -> str | None:
     """Remove the given members, then this script's temporary learner. Return an error message, or None on success."""
     addresses = dict(member.split("=") for member in members.split(","))
-    address = os.environ.get("ADDRESS") or addresses[node]
-    listen = os.environ.get("LISTEN") or address
-    join = os.environ["JOIN"].split(",") if "JOIN" in os.environ else list(addresses.values())
+    address = os.environ.get("REPLIKV_ADDRESS") or addresses[node]
+    listen = os.environ.get("REPLIKV_LISTEN") or address
+    join = os.environ.get("REPLIKV_JOIN", ",".join(addresses.values())).split(",")
     name, error = f"{node}-remove", None
     try:
         async with Cluster(
@@ -43,6 +43,6 @@ async def main(node: str, members: str, nodes: list[str]) -> str | None:
 
 
 if __name__ == "__main__":
-    if len(sys.argv) < 2 or not {"NODE", "MEMBERS"} <= os.environ.keys():
+    if len(sys.argv) < 2 or not {"REPLIKV_NODE", "REPLIKV_MEMBERS"} <= os.environ.keys():
         sys.exit(__doc__)
-    sys.exit(trio.run(main, os.environ["NODE"], os.environ["MEMBERS"], sys.argv[1:]))
+    sys.exit(trio.run(main, os.environ["REPLIKV_NODE"], os.environ["REPLIKV_MEMBERS"], sys.argv[1:]))

@@ -10,7 +10,8 @@ of which contains a fresh nonce. A proof is therefore invalid:
 - in the other direction (reflection), because each use of the secret has its own label;
 - with a different purpose, node id, protocol version or mechanism (downgrade), because the transcript contains them.
 
-The frame keys, one per direction, are derived in the same way.
+The frame keys, one per direction, are derived in the same way. Unlike with TLS, the end of a channel is not
+authenticated, so an attacker can truncate one. The reader detects this because it knows how much data to expect.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ __all__ = ["TcpTransport"]
 HANDSHAKES_MAX: Final = 64
 """The maximum number of inbound handshakes in progress. At this limit, a new connection evicts the oldest handshake.
 A handshake normally takes only milliseconds, so the oldest is the least likely to succeed. OpenSSH's equivalent limit,
-MaxStartups, is 100."""
+MaxStartups, is 100. Each handshake uses about 4 KiB of memory, or 100 KiB with TLS."""
 
 CONNECTIONS_MAX: Final = 1024
 """The maximum number of open connections from members. A voter in a 50-process cluster has about 100."""

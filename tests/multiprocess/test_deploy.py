@@ -2,7 +2,7 @@
 
 The fast tests check the properties that make each file safe to copy. The slow tests run real processes with the
 commands and variables from the files. Each member gets its own port on 127.0.0.1, which its host names resolve to; only
-the directories and the listen address are replaced.
+the directories, the backup location and the listen addresses are replaced.
 """
 
 from __future__ import annotations
@@ -10,6 +10,8 @@ from __future__ import annotations
 import configparser
 import contextlib
 import functools
+import http.client
+import json
 import os
 import re
 import shlex
@@ -84,11 +86,12 @@ def volume_at(file: str, path: str) -> dict[str, Any]:
 
 
 def kubernetes(text: str, node: str) -> Started:
-    """A pod of the StatefulSet, as the kubelet starts it."""
+    """A pod of the StatefulSet, as the kubelet starts it from the image that the Dockerfile builds."""
     stateful_set = next(part for part in yaml.safe_load_all(text) if part["kind"] == "StatefulSet")
     container = stateful_set["spec"]["template"]["spec"]["containers"][0]
-    assert container["readinessProbe"]["exec"]["command"] == ["test", "-f", "/tmp/ready"]
-    variables: dict[str, str] = {}
+    dockerfile = (DEPLOY / "Dockerfile").read_text("utf-8")
+    variables = dict(re.findall(r"^ENV (\w+)=(.*)", dockerfile, re.MULTILINE))
+    assert {"name": "http", "containerPort": int(variables["PROBE_ADDRESS"].removeprefix(":"))} in container["ports"]
     for variable in container["env"]:
         match variable:
             case {"value": value}:
@@ -98,7 +101,8 @@ def kubernetes(text: str, node: str) -> Started:
             case {"valueFrom": {"secretKeyRef": _}}:
                 value = SECRET
         variables[variable["name"]] = value
-    return container["command"], variables
+    [command] = re.findall(r"^CMD (.*)", dockerfile, re.MULTILINE)
+    return json.loads(command), variables
 
 
 def systemd(text: str, node: str) -> Started:
@@ -120,7 +124,7 @@ def compose(text: str, node: str) -> Started:
 
 
 FILES: dict[str, tuple[Callable[[str, str], Started], list[str], str]] = {
-    "statefulset.yaml": (kubernetes, ["service-0", "service-1", "service-2"], "{}.service"),
+    "statefulset.yaml": (kubernetes, ["shop-0", "shop-1", "shop-2"], "{}.shop-peers"),
     "replikv@.service": (systemd, ["a", "b", "c"], "{}.example.org"),
     "compose.yaml": (compose, ["a", "b", "c"], "{}"),
 }
@@ -130,11 +134,23 @@ FILES: dict[str, tuple[Callable[[str, str], Started], list[str], str]] = {
 # -- machines ----------------------------------------------------------------------------------------------------------
 
 
+def status_of(address: str, probe: str) -> int | None:
+    """Make the request of one of the StatefulSet's probes. Returns None if the port is not open yet."""
+    with contextlib.closing(http.client.HTTPConnection(address, timeout=TIME_MAX_S)) as connection:
+        try:
+            connection.request("GET", container_of("statefulset.yaml")[probe]["httpGet"]["path"])
+        except ConnectionRefusedError:
+            return None
+        with connection.getresponse() as response:
+            return response.status
+
+
 class Process:
     """A running member and its output."""
 
-    def __init__(self, process: trio.Process, told_ready: Callable[[], bool]) -> None:
+    def __init__(self, process: trio.Process, told_ready: Callable[[], bool], probe_address: str | None) -> None:
         self._process = process
+        self._probe_address = probe_address
         self._told_ready = told_ready
         self._printed = ""
 
@@ -149,16 +165,28 @@ class Process:
     async def ready(self, greeting: str = "good day") -> None:
         """Wait until the process reports readiness to its supervisor, and check the greeting that it read."""
         await self.prints("is ready")
-        assert self._told_ready()
+        if self._probe_address:
+            await self.answers(200, 200)
+        else:
+            assert self._told_ready()
         assert f"is serving and says {greeting}" in self._printed
 
     async def removed(self) -> None:
         """Wait until the process notices its removal, and check that it no longer reports readiness."""
         await self.prints("was removed")
         assert not self._told_ready()
+        if self._probe_address:
+            assert (503, 200) == self.probes()  # a restart would make it rejoin
 
-    def is_ready(self) -> bool:
-        return self._process.poll() is None and self._told_ready()
+    def probes(self) -> tuple[int | None, int | None]:
+        """The HTTP statuses of the startup probe and the liveness probe."""
+        return status_of(self._probe_address, "startupProbe"), status_of(self._probe_address, "livenessProbe")
+
+    async def answers(self, startup: int, liveness: int) -> None:
+        """Wait until the probes get these statuses."""
+        while (startup, liveness) != self.probes():
+            assert self._process.poll() is None
+            await trio.sleep(0.1)
 
     async def kill(self) -> None:
         self._process.kill()
@@ -187,7 +215,7 @@ class Machines(trio.abc.HostnameResolver):
     def place(self, nodes: list[str]) -> None:
         """Assign a port to each of these members."""
         self._ports.update(zip(nodes, free_ports(len(nodes)), strict=True))
-        lines = [f"{port} {self._name.format(node)} service" for node, port in self._ports.items()]
+        lines = [f"{port} {self._name.format(node)} shop-peers" for node, port in self._ports.items()]
         self._hosts.write_text("\n".join(lines), "utf-8")
 
     def empty(self, node: str) -> None:
@@ -200,11 +228,19 @@ class Machines(trio.abc.HostnameResolver):
         assert ["python", "service.py"] == [Path(word).name for word in command]
         directory = self._directory / node
         directory.mkdir(exist_ok=True)
-        variables["LISTEN"] = f"{HOST}:{self._ports[node]}"
+        variables["REPLIKV_LISTEN"] = f"{HOST}:{self._ports[node]}"
         for name, value in variables.items():
             if value.startswith("/"):
                 variables[name] = str(directory / value[1:])
-        if "READY_FILE" in variables:
+        if "REPLIKV_BACKUP" in variables:
+            variables["REPLIKV_BACKUP"] = str(self._directory / "backups")
+        if "PROBE_ADDRESS" in variables:
+            variables["PROBE_ADDRESS"] = f"{HOST}:{free_ports(1)[0]}"
+
+            def told_ready() -> bool:
+                return 200 == status_of(variables["PROBE_ADDRESS"], "startupProbe")
+
+        elif "READY_FILE" in variables:
             ready_file = Path(variables["READY_FILE"])
             ready_file.parent.mkdir(exist_ok=True)
             told_ready = ready_file.exists
@@ -224,7 +260,7 @@ class Machines(trio.abc.HostnameResolver):
             stdout=subprocess.PIPE,
             check=False,
         )
-        return Process(await self._nursery.start(run), told_ready)
+        return Process(await self._nursery.start(run), told_ready, variables.get("PROBE_ADDRESS"))
 
     async def start_all(self) -> dict[str, Process]:
         return {node: await self.start(node) for node in self.nodes}
@@ -264,9 +300,10 @@ def test_the_deployment_keeps_ephemeral_state_on_an_empty_dir() -> None:
     assert "true" == variables["REPLIKV_EPHEMERAL"]
 
 
-def test_the_deployment_backs_up_outside_its_pods() -> None:
-    assert variables_of("deployment.yaml")["REPLIKV_BACKUP"].startswith("s3://")
-    assert any("secretRef" in source for source in container_of("deployment.yaml")["envFrom"])
+@pytest.mark.parametrize("file", MANIFESTS)
+def test_backups_are_kept_outside_the_pods(file: str) -> None:
+    assert variables_of(file)["REPLIKV_BACKUP"].startswith("s3://")
+    assert any("secretRef" in source for source in container_of(file)["envFrom"])
 
 
 def test_the_deployment_has_enough_pods_to_bootstrap() -> None:
@@ -304,13 +341,34 @@ def test_the_network_policy_opens_the_ports_of_32_workers_during_a_reload() -> N
     assert {"ports": [{"protocol": "TCP", "port": http}]} == everybody
 
 
-def test_quorum_gates_rollouts_of_the_deployment_but_not_its_traffic() -> None:
-    container = container_of("deployment.yaml")
+@pytest.mark.parametrize("file", MANIFESTS)
+def test_quorum_gates_rollouts_but_not_traffic_or_restarts(file: str) -> None:
+    container = container_of(file)
     probe = container["startupProbe"]
     assert "/ready" == probe["httpGet"]["path"]
     assert probe["periodSeconds"] * probe["failureThreshold"] >= 300
-    assert not {"readinessProbe", "livenessProbe"} & container.keys()
+    assert "/healthy" == container["livenessProbe"]["httpGet"]["path"]
+    assert "readinessProbe" not in container
+
+
+def test_the_deployment_stops_a_pod_only_when_its_replacement_is_ready() -> None:
     assert 0 == spec_of("deployment.yaml", "Deployment")["strategy"]["rollingUpdate"]["maxUnavailable"]
+
+
+def test_the_stateful_set_starts_its_pods_together() -> None:
+    """With OrderedReady, the first pod would wait for a quorum, and the others for its startup probe."""
+    assert "Parallel" == spec_of("statefulset.yaml", "StatefulSet")["podManagementPolicy"]
+
+
+def test_the_manual_shows_the_same_manifests() -> None:
+    """It shows the whole of deployment.yaml, and the one object in which statefulset.yaml differs."""
+    page = (EXAMPLES.parent / "docs" / "kubernetes.md").read_text("utf-8")
+    shown, [stateful_set] = (
+        list(yaml.safe_load_all(text)) for text in re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
+    )
+    files = {file: list(yaml.safe_load_all((DEPLOY / file).read_text("utf-8"))) for file in MANIFESTS}
+    assert shown == files["deployment.yaml"]
+    assert [stateful_set if part["kind"] == "Deployment" else part for part in shown] == files["statefulset.yaml"]
 
 
 @pytest.mark.parametrize("file", MANIFESTS)
@@ -341,7 +399,7 @@ def test_members_listen_on_ipv4_and_ipv6(file: str) -> None:
     read, nodes, _ = FILES[file]
     for node in nodes:
         _, variables = read((DEPLOY / file).read_text("utf-8"), node)
-        assert ALL_INTERFACES == variables["LISTEN"]
+        assert ALL_INTERFACES == variables["REPLIKV_LISTEN"]
 
 
 def test_the_compose_volumes_do_not_depend_on_the_directory_name() -> None:
@@ -362,7 +420,7 @@ async def test_a_file_bootstraps_a_cluster(file: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_a_stateful_set_pod_stays_ready_without_a_quorum(tmp_path: Path) -> None:
+async def test_a_stateful_set_pod_stays_alive_without_a_quorum(tmp_path: Path) -> None:
     async with machines_of("statefulset.yaml", tmp_path) as machines:
         survivor, *others = (await machines.start_all()).values()
         for process in (survivor, *others):
@@ -370,18 +428,35 @@ async def test_a_stateful_set_pod_stays_ready_without_a_quorum(tmp_path: Path) -
         for process in others:
             await process.kill()
         await trio.sleep(QUORUM_LOSS_S)
-        assert survivor.is_ready()
+        assert (503, 200) == survivor.probes()  # the kubelet no longer runs the startup probe
+
+
+@pytest.mark.slow
+async def test_a_stateful_set_passes_its_startup_probes_after_a_full_restart(tmp_path: Path) -> None:
+    """A pod waits for the others on the first start, and for a majority on later ones. It is healthy meanwhile."""
+    async with machines_of("statefulset.yaml", tmp_path) as machines:
+        first, *others = machines.nodes
+        for needed in (others, others[:1]):
+            processes = [await machines.start(first)]
+            await processes[0].answers(503, 200)
+            await trio.sleep(3)
+            assert (503, 200) == processes[0].probes()
+            processes += [await machines.start(node) for node in needed]
+            for process in processes:
+                await process.answers(200, 200)
+            for process in processes:
+                await process.kill()
 
 
 @pytest.mark.slow
 async def test_members_join_with_the_same_file(tmp_path: Path) -> None:
-    """Members join after MEMBERS grows, after losing their disk, and after being removed. The cluster also scales down
+    """Members join after the list grows, after losing their disk, and after being removed. The cluster also scales down
     to one member and back up.
     """
     async with machines_of("statefulset.yaml", tmp_path) as machines:
         whole = machines.text
         first, emptied, removed = machines.nodes
-        members = machines.read(whole, first)[1]["MEMBERS"]
+        members = machines.read(whole, first)[1]["REPLIKV_MEMBERS"]
         machines.text = whole.replace(members, members.split(",")[0])
         process = await machines.start(first)
         await process.ready("hello")

@@ -1,4 +1,4 @@
-"""The example of a service as a real process, stopped as supervisors do it."""
+"""The example service and the manual's deployment files as real processes, stopped the way a supervisor stops them."""
 
 from __future__ import annotations
 
@@ -11,6 +11,9 @@ from pathlib import Path
 
 import pytest
 import trio
+import trustme
+from support.pages import blocks_of
+from support.programs import run_program
 
 from replikv import Cluster, RemovedError
 from replikv.demo.ports import HOST, free_ports
@@ -36,9 +39,9 @@ async def test_a_terminated_service_is_unlisted(number: signal.Signals, tmp_path
     members = {name: f"{HOST}:{port}" for name, port in zip("abc", free_ports(3), strict=True)}
     environment = {
         **os.environ,
-        "NODE": "c",
-        "MEMBERS": ",".join(f"{name}={address}" for name, address in members.items()),
-        "DATA_DIR": str(tmp_path / "c"),
+        "REPLIKV_NODE": "c",
+        "REPLIKV_MEMBERS": ",".join(f"{name}={address}" for name, address in members.items()),
+        "REPLIKV_DATA_DIR": str(tmp_path / "c"),
     }
     command = [sys.executable, "-W", "error", str(EXAMPLE)]
     run = functools.partial(
@@ -75,9 +78,9 @@ async def test_an_operator_removes_members_before_their_processes_end(tmp_path: 
     members = {name: f"{HOST}:{port}" for name, port in zip("abc", ports, strict=True)}
     environment = {
         **os.environ,
-        "NODE": "a",
-        "MEMBERS": ",".join(f"{name}={address}" for name, address in members.items()),
-        "ADDRESS": f"{HOST}:{free - 1}",  # the program uses the next port
+        "REPLIKV_NODE": "a",
+        "REPLIKV_MEMBERS": ",".join(f"{name}={address}" for name, address in members.items()),
+        "REPLIKV_ADDRESS": f"{HOST}:{free - 1}",  # the program uses the next port
     }
 
     async def remove(node: str) -> subprocess.CompletedProcess[bytes]:
@@ -101,3 +104,66 @@ async def test_an_operator_removes_members_before_their_processes_end(tmp_path: 
             assert b"'c' is not a member of this cluster" in refused.stderr
             await a.store.barrier()
             assert {"a", "b"} == a.status().members.keys()
+
+
+def file_of(page: str, name: str) -> str:
+    [code] = [block.code for block in blocks_of(f"docs/{page}") if block.code.startswith(f"# {name}\n")]
+    return code
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["service.py", "worker.py"])
+async def test_a_program_in_the_manual_exits_cleanly_on_sigterm(name: str, tmp_path: Path) -> None:
+    command = [sys.executable, "-W", "error", "-c", file_of("clustering.md", name)]
+    environment = {**os.environ, "REPLIKV_DATA_DIR": str(tmp_path)}
+    with trio.fail_after(60):
+        async with trio.open_nursery() as nursery:
+            process = await nursery.start(
+                functools.partial(trio.run_process, command, env=environment, stdout=subprocess.PIPE)
+            )
+            assert "ready\n" == await read_line(process)
+            process.terminate()
+
+
+@pytest.mark.slow
+def test_the_application_in_the_manual_serves_both_probes(tmp_path: Path) -> None:
+    pytest.importorskip("fastapi")
+    probes = """
+import asyncio
+
+async def main():
+    assert (503, 200) == ((await ready()).status_code, (await healthy()).status_code)
+    async with app.router.lifespan_context(app):
+        while (await ready()).status_code != 200:
+            await asyncio.sleep(0.05)
+        assert 200 == (await healthy()).status_code
+    assert (503, 503) == ((await ready()).status_code, (await healthy()).status_code)
+
+assert {"/ready", "/healthy"} <= {route.path for route in app.routes}
+asyncio.run(main())
+"""
+    run_program(file_of("kubernetes.md", "shop/app.py") + probes, tmp_path)
+
+
+@pytest.mark.slow
+def test_the_tls_configuration_in_the_manual_connects_two_peers(tmp_path: Path) -> None:
+    authority = trustme.CA()
+    certificate = authority.issue_cert(HOST)
+    authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+    certificate.cert_chain_pems[0].write_to_path(tmp_path / "a.pem")
+    certificate.private_key_pem.write_to_path(tmp_path / "a.key")
+    other, own = sorted(free_ports(2))  # the worker uses the port after its host's
+    join = f"""
+import asyncio
+
+async def main():
+    transport = TcpTransport(tls=(server, client))
+    async with cluster, Cluster("b", address="{HOST}:{other}", join=["{HOST}:{own}"], transport=transport) as b:
+        await cluster.store.put("key", 1)
+        assert 1 == await b.store.get("key")
+
+asyncio.run(main())
+"""
+    environment = {**os.environ, "REPLIKV_NODE": "a", "REPLIKV_ADDRESS": f"{HOST}:{own}", "REPLIKV_DATA_DIR": "data"}
+    command = [sys.executable, "-W", "error", "-c", file_of("security.md", "shop/tls.py") + join]
+    subprocess.run(command, cwd=tmp_path, env=environment, check=True, timeout=60)
