@@ -1,4 +1,4 @@
-"""The programs of the README and of docs/environment.md, under their servers, with the shell beside them."""
+"""The projects in the README and in the manual's first three pages work as printed, under real servers."""
 
 import contextlib
 import os
@@ -14,11 +14,32 @@ import pytest
 from replikv.demo.ports import HOST, free_ports
 
 ROOT = Path(__file__).parents[2]
-MAP, FASTAPI, SHORTEST, FLASK = (
-    program
-    for page in ("README.md", "docs/environment.md")
-    for program in re.findall(r"```python\n(.*?)```", (ROOT / page).read_text("utf-8"), re.DOTALL)
-)
+
+
+def blocks(page, heading=None):
+    """Return the Python blocks of a page, or of one of its sections."""
+    text = (ROOT / page).read_text("utf-8")
+    if heading is not None:
+        text = text.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    return re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+
+
+def files(page, *headings):
+    """Return the blocks of these sections that start with a file name, keyed by that name."""
+    found = (re.match(r"# (\S+\.py)\n", block) for heading in headings for block in blocks(page, heading))
+    return {each[1]: each.string for each in found if each}
+
+
+def project(*headings):
+    return files("docs/frameworks.md", *headings, "Management commands")
+
+
+def with_probes(project, name, imports=""):
+    return project | {name: project[name] + imports + PROBES}
+
+
+MAP, FASTAPI = ({"shop.py": program} for program in blocks("README.md"))
+[SHORTEST] = blocks("docs/choosing-an-api.md", "Threads")
 
 PROBES = """
 import os, time
@@ -34,9 +55,24 @@ def note():
         runs.write("x")
 """
 
-UVICORN = FASTAPI, "uvicorn shop:app --workers 2 --port {}"
-GUNICORN = FLASK, f"gunicorn shop:app --workers 2 --bind {HOST}:{{}}"
+LIVE = "from shop.cluster import live_settings as settings\n"
+FLASK = with_probes(project("Django", "Flask"), "shop/app.py", LIVE + "from shop.jobs import schedule\n")
+
+UVICORN = with_probes(FASTAPI, "shop.py"), "uvicorn shop:app --workers 2 --port {}"
+LIFESPAN = with_probes(project("FastAPI"), "shop/app.py", LIVE), "uvicorn shop.app:app --workers 2 --port {}"
+GUNICORN = FLASK, f"gunicorn shop.app:app --workers 2 --bind {HOST}:{{}}"
 PRELOADED = FLASK, GUNICORN[1] + " --preload"
+
+CELERY_PROBE = """
+@signals.worker_ready.connect
+def send(**kwargs):
+    quote.delay()
+
+@signals.task_success.connect
+def show(result, **kwargs):
+    import os
+    os.write(1, f"quoted {result}\\n".encode())
+"""
 
 
 def environment(directory, **variables):
@@ -44,10 +80,15 @@ def environment(directory, **variables):
     return {**own, "HOME": str(directory), **variables}
 
 
+def write(directory, project):
+    for name, text in project.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text, "utf-8")
+
+
 @contextlib.contextmanager
-def running(directory, program, command, **variables):
-    directory.mkdir(exist_ok=True)
-    (directory / "shop.py").write_text(program, "utf-8")
+def running(directory, project, command, **variables):
+    write(directory, project)
     words = [sys.executable, "-u", "-m", *command.split()]
     with subprocess.Popen(
         words, cwd=directory, env=environment(directory, **variables), stdout=subprocess.PIPE
@@ -61,15 +102,27 @@ def running(directory, program, command, **variables):
 @contextlib.contextmanager
 def serving(directory, server, **variables):
     [port] = free_ports(1)
-    with running(directory, server[0] + PROBES, server[1].format(port) + " --log-level warning", **variables):
+    with running(directory, server[0], server[1].format(port) + " --log-level warning", **variables):
         yield port
 
 
-def shell(directory, words):
-    command = [sys.executable, "-m", "replikv", *words.split()]
+def run(directory, words):
+    command = [sys.executable, "-m", *words.split()]
     return subprocess.run(
         command, cwd=directory, env=environment(directory), capture_output=True, text=True, check=False
     )
+
+
+def shell(directory, words):
+    return run(directory, f"replikv {words}")
+
+
+def wait_for_price(port, price):
+    while True:
+        with contextlib.suppress(OSError), urllib.request.urlopen(f"http://{HOST}:{port}/price") as answer:
+            if int(answer.read()) == price:
+                return
+        time.sleep(0.05)
 
 
 def wait_for_both_workers(port, discount):
@@ -86,14 +139,17 @@ def wait_for_both_workers(port, discount):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("server", [UVICORN, PRELOADED, GUNICORN], ids=["uvicorn", "preload", "gunicorn"])
+@pytest.mark.parametrize(
+    "server", [UVICORN, LIFESPAN, PRELOADED, GUNICORN], ids=["readme", "uvicorn", "preload", "gunicorn"]
+)
 def test_all_workers_see_a_setting_and_one_runs_the_job(tmp_path, server):
     """Nothing is configured. A value that the class refuses is refused by the shell."""
     with serving(tmp_path, server) as port:
         wait_for_both_workers(port, 0)
         assert 0 == shell(tmp_path, "put settings/discount 15").returncode
-        refused = shell(tmp_path, f"put settings/discount {95 if server is UVICORN else 'many'}")
-        assert ("settings/discount: at most 90" if server is UVICORN else "settings/discount: ") in refused.stderr
+        assert "settings/discount: at most 90" in shell(tmp_path, "put settings/discount 95").stderr
+        assert "settings/discount: " in shell(tmp_path, "put settings/discount many").stderr
+        wait_for_price(port, 85)
         wait_for_both_workers(port, 15)
         while not (tmp_path / "runs").exists():
             time.sleep(0.05)
@@ -125,3 +181,62 @@ def test_three_machines_with_three_kinds_of_programs_are_one_cluster(tmp_path):
         wait_for_both_workers(b, 15)
     with serving(tmp_path / "a", UVICORN, REPLIKV_NODE="a", **shared) as a:
         wait_for_both_workers(a, 15)
+
+
+@pytest.mark.slow
+def test_the_fastapi_command_sees_the_setting_with_and_without_the_server(tmp_path):
+    with serving(tmp_path, LIFESPAN) as port:
+        wait_for_both_workers(port, 0)
+        assert 0 == shell(tmp_path, "put settings/discount 15").returncode
+        assert "billing with a discount of 15%\n" == run(tmp_path, "shop.bill").stdout
+    assert "billing with a discount of 15%\n" == run(tmp_path, "shop.bill").stdout
+
+
+@pytest.mark.slow
+def test_the_django_files_add_a_setting_a_job_and_a_command_to_a_new_project(tmp_path):
+    pytest.importorskip("django")
+    run(tmp_path, "django startproject config .").check_returncode()
+    run(tmp_path, "manage startapp shop").check_returncode()
+    with (tmp_path / "config/settings.py").open("a") as settings:
+        settings.write('INSTALLED_APPS += ["shop"]\n')
+    [port] = free_ports(1)
+    with running(tmp_path, project("Django"), f"gunicorn config.wsgi --workers 2 --bind {HOST}:{port}") as server:
+        assert b"refreshing rates\n" == server.stdout.readline()
+        assert 0 == shell(tmp_path, "put settings/discount 15").returncode
+        wait_for_price(port, 85)
+        assert "billing with a discount of 15%\n" == run(tmp_path, "manage bill").stdout
+    assert "billing with a discount of 15%\n" == run(tmp_path, "manage bill").stdout
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_a_celery_task_sees_the_setting(tmp_path, pool):
+    pytest.importorskip("celery")
+    tasks = project("Django", "Celery")
+    tasks["shop/tasks.py"] += CELERY_PROBE
+    tasks["seed.py"] = "from shop.cluster import cluster\ncluster.store['settings/discount'] = 15\n"
+    write(tmp_path, tasks)
+    run(tmp_path, "seed").check_returncode()
+    with running(tmp_path, tasks, f"celery -q -b memory:// -A shop.tasks worker -c 2 --pool {pool}") as worker:
+        assert b"quoted 85\n" == worker.stdout.readline()
+
+
+@pytest.mark.slow
+def test_copies_of_the_quickstart_share_a_counter_that_survives_a_restart(tmp_path):
+    visits = files("docs/quickstart.md", "A first program")
+    with running(tmp_path, visits, "visits") as first:
+        assert b"visits: 1\n" == first.stdout.readline()
+        with running(tmp_path, {}, "visits"):
+            assert b"visits: 2\n" == first.stdout.readline()
+            assert "2\n" == shell(tmp_path, "get visits").stdout
+    assert 0 == first.returncode
+    with running(tmp_path, {}, "visits") as again:
+        assert b"visits: 3\n" == again.stdout.readline()
+
+
+@pytest.mark.slow
+def test_the_standalone_service_stops_gracefully_on_sigterm(tmp_path):
+    with running(tmp_path, files("docs/choosing-an-api.md", "Graceful shutdown"), "service") as service:
+        assert b"running\n" == service.stdout.readline()
+        service.terminate()
+        assert (b"stopped\n", 0) == (service.stdout.read(), service.wait())

@@ -14,6 +14,15 @@ Instead, each host has two kinds of peers:
 
 A learner that never comes back would stay a member forever, so the worker that runs the host's peer removes the members
 whose slots are free. It holds the slot's lock while doing so, to keep a new worker from taking the slot.
+
+A starting worker reads the map from the newest snapshot in the data directory, and receives only the later commands
+from the host's peer (``peer/snapshots/references.py``). If there are many of those, or the cluster has a state machine,
+the host's peer first writes a new snapshot, which all starting workers share. A worker fetches the map over a
+connection only if it cannot read that file, or if the host's peer runs an earlier release, cannot reach the leader, is
+stalled, or has not started within three times ``connect_timeout_s``.
+
+Each process holds the keys and values once. Workers store no snapshots, and the worker that runs the host's peer shares
+its keys and values with that peer. A state machine, however, is duplicated with ``copy.deepcopy``.
 """
 
 from __future__ import annotations
