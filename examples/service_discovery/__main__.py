@@ -3,7 +3,9 @@
 python examples/service_discovery
 
 Each server is a process with an embedded peer. The client also embeds a peer, so it looks up servers in its own memory.
-It calls them round-robin and prints how many calls each one answered. Requires the grpcio package.
+It calls them round-robin and prints how many calls each one answered.
+
+Besides replikv, this example needs the grpcio package. docs/etcd.md explains how to run the Go server in go/.
 """
 
 import sys

@@ -3,6 +3,7 @@
 python examples/service_discovery/server.py NAME ADDRESS PEER_ADDRESS JOIN
 
 The service listens on ADDRESS, and its embedded peer on PEER_ADDRESS. JOIN is the address of any cluster member.
+Besides replikv, the server needs the grpcio package.
 """
 
 import contextlib

@@ -35,18 +35,21 @@ FIRST_NODE_ID: Final = "a"
 DESCRIPTION: Final = """\
 Run a peer until SIGTERM or Ctrl-C. With --etcd, the peer also serves etcd clients.
 
-A single-member cluster only needs --data-dir. To bootstrap several members, start each with the same --members. To add
-a member later, start it with --node-id, --address and --join. The data directory remembers these arguments for the next
-start, but not the others. Peers read their shared secret from the REPLIKV_SECRET environment variable.
+A single-member cluster only needs --data-dir. To bootstrap several members, start each with the same --members, and
+pass their addresses to --join as well. To add a member later, start it with --node-id, --address and --join. The data
+directory remembers the peer's identity and membership for the next start, but not the other arguments. Peers read their
+shared secret from the REPLIKV_SECRET environment variable.
 
 --config reads arguments from a TOML file. Arguments on the command line override those in the file:
 
   data-dir = "/var/lib/replikv"
   etcd = "127.0.0.1:2379"
   members = { a = "10.0.0.1:7001", b = "10.0.0.2:7001", c = "10.0.0.3:7001" }
+  join = ["10.0.0.1:7001", "10.0.0.2:7001", "10.0.0.3:7001"]
   set = { history_revisions = 100000 }
 
-Lists can be separated by commas or spaces, and a path can start with ~, both in the file and on the command line.
+Lists can be separated by commas or spaces, and a path can start with ~, both in the file and on the command line. If a
+--json prefix contains a comma, put it in a TOML array. Relative paths are resolved from the working directory.
 
 Users can only be defined in the file. If there are any, etcd clients must log in with a name and password:
 

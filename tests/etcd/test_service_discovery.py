@@ -1,4 +1,4 @@
-"""Services that register in the map, found by clients in Python and in Go: examples/service_discovery."""
+"""Tests for examples/service_discovery, in which Python and Go clients discover servers through the map."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from replikv.recipes import ServiceRegistry
 grpc = pytest.importorskip("grpc", reason="grpcio is not installed")
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "service_discovery"
-STORY = r"""three servers +a: 20  b: 20  c: 20
+TRANSCRIPT = r"""three servers +a: 20  b: 20  c: 20
 d has joined +a: 15  b: 15  c: 15  d: 15
 b has stopped, and is not listed +a: 20  c: 20  d: 20
 c was killed, and is still listed +a: \d+  d: \d+  failed: \d
@@ -31,16 +31,21 @@ c's lease has expired +a: 30  d: 30
 """
 
 
+def test_the_manual_shows_how_to_run_the_example_and_what_it_prints():
+    page = (EXAMPLE.parents[1] / "docs" / "etcd.md").read_text("utf-8")
+    assert re.search(re.escape("$ pip install grpcio\n$ python examples/service_discovery\n") + TRANSCRIPT, page)
+
+
 @pytest.mark.slow
-def test_the_example_finds_the_servers_that_run(tmp_path):
-    """Its calls are shared equally by the servers that are listed. A server that was killed fails a call or two."""
+def test_the_example_discovers_the_running_servers(tmp_path):
+    """Calls are spread evenly over the registered servers. A call or two fail after a server is killed."""
     shutil.copy(EXAMPLE / "server.py", tmp_path)
     (tmp_path / "__main__.py").write_text(with_free_ports((EXAMPLE / "__main__.py").read_text("utf-8")), "utf-8")
     done = subprocess.run(
         [sys.executable, "-W", "error", str(tmp_path)], capture_output=True, text=True, timeout=110, check=False
     )
     assert (0, "") == (done.returncode, done.stderr), done.stdout
-    assert re.fullmatch(STORY, done.stdout), done.stdout
+    assert re.fullmatch(TRANSCRIPT, done.stdout), done.stdout
 
 
 def call(address, name):
@@ -56,15 +61,15 @@ async def wait_listed(registry, addresses):
 
 @pytest.fixture
 def program(tmp_path):
-    """The server in Go. It is a fixture, because a skip inside an async test loses its reason."""
+    """Build the Go server. This is a fixture because skipping inside an async test loses the reason."""
     return build_go(EXAMPLE / "go" / "main.go", tmp_path)
 
 
 @pytest.mark.slow
 async def test_go_and_python_find_each_others_servers(program, monkeypatch):
-    """Through etcd's resolver for gRPC in Go, and through a ServiceRegistry in Python."""
+    """Go uses etcd's gRPC resolver, and Python uses a ServiceRegistry."""
     monkeypatch.syspath_prepend(EXAMPLE)
-    import server  # noqa: PLC0415 - it is not on the path before
+    import server  # noqa: PLC0415 - importable only after the line above
 
     python, go = (f"{HOST}:{port}" for port in free_ports(2))
     async with (

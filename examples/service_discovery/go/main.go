@@ -1,6 +1,8 @@
 // A gRPC server in Go that registers itself and calls every server it discovers, including the Python ones.
 //
-// go run . GATEWAY ADDRESS
+// go mod init greeter && go mod tidy && go run . GATEWAY ADDRESS
+//
+// GATEWAY is the address of a replikv etcd gateway, and ADDRESS is where this server listens.
 package main
 
 import (

@@ -204,7 +204,11 @@ def ls(
     local: bool,
     as_json: bool,
 ) -> None:
-    """List the keys that start with PREFIX, in order. With --json, each line also includes the value and revisions."""
+    """List the keys that start with PREFIX, in order. With --json, each line also includes the value and revisions.
+
+    The history of bound settings is stored under _replikv/history/. ls, get and watch omit those keys unless the prefix
+    starts with _replikv/, but "del --all" deletes them too.
+    """
     found = False
     for entry in _entries(peer, prefix, limit, reverse=reverse, revision=revision, local=local, values=as_json):
         found = True

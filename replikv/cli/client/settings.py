@@ -77,7 +77,9 @@ def settings(peer: ControlClient, words: tuple[str, ...], comment: str | None, a
     "replikv put KEY VALUE", and to reset it, use "replikv del KEY".
 
     The list and the history are read from this peer's replica, so they work without a leader. In a pipe, they have one
-    line per setting or change, with tabs between the columns.
+    line per setting or change, with tabs between the columns. The list's columns are the key, value, source, default,
+    type and bounds, description, last change and rejected value. The history's columns are the revision, time, author,
+    channel, old value, new value, comment and notes.
     """
     rows = _rows(peer)
     if len(words) > 1 and words[0] not in _ACTIONS:
