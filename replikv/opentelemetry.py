@@ -32,7 +32,7 @@ def traced(store: S, tracer: Tracer | None = None) -> S:
     ``store`` can come from a ``replikv``, ``replikv.aio`` or ``replikv.blocking`` cluster, and may be scoped or typed.
     Neither the original store nor stores derived from the result are traced. Each span is named after its operation, as
     in ``replikv put``, and is a child of the caller's span. It records the key but never the value. An exception marks
-    the span as failed.
+    the span as failed. ``tracer`` defaults to a tracer from the global provider.
     """
     used = tracer or get_tracer("replikv")
     methods = {

@@ -96,11 +96,29 @@ class ClusterCollector(Collector):
     It can be registered before or after the cluster is opened, with one cluster per registry. While the cluster is not
     open, it reports only ``replikv_healthy`` and ``replikv_ready``.
 
-    The metrics about scheduled jobs come from the replicated state, so every host reports the same values. They are
-    omitted while the peer is not ready, because its replica may be stale.
-
-    With ``workers``, every worker reports the whole host, so it does not matter which one a scrape reaches. See
+    A peer's counters start at 0 when its process starts, and some also reset when it rejoins the cluster. See
     docs/monitoring.md for the list of metrics.
+
+    With ``workers``, every worker reports the whole host, so it does not matter which one a scrape reaches:
+
+    - Most metrics describe the host's peer, which has the disk and the vote.
+    - The commit latency, both proposal counters and ``replikv_watches`` have one series per ``peer`` label.
+    - ``replikv_problems`` counts the findings of all these peers, plus one for each that does not answer in a second.
+    - ``replikv_healthy`` and ``replikv_ready`` describe only the worker that served the scrape.
+
+    The collector queries the other processes through their control sockets. If those are disabled, it reports only the
+    worker's own peer, as ``cluster.metrics()`` always does. A worker stores no snapshots, so their size is then 0.
+
+    The metrics about scheduled jobs come from the replicated state, so every host reports the same values. They are
+    omitted while the peer is not ready, because its replica may be stale. Each job adds about ten series per host, and
+    the cost of a scrape grows linearly with the number of jobs.
+
+    - ``replikv_job_runs_total`` starts at 0 for all four outcomes, and counts each retry as a run. A run that was
+      presumed aborted but turns out to have finished is counted under both outcomes.
+    - ``replikv_job_duration_seconds`` covers runs with any outcome, and has no quantiles. A run whose process died has
+      no duration, and is left out.
+    - ``replikv_job_last_duration_seconds`` is absent if no run has finished, or if the last one has no duration.
+    - ``replikv_job_problem`` is absent, rather than 0, for problems that the job does not have.
     """
 
     def __init__(self, cluster: MonitoredCluster) -> None:

@@ -133,11 +133,17 @@ def recover(
     Use this only if a majority of the old cluster is permanently lost and all of its processes are stopped. Writes that
     the lost peers acknowledged but this peer never received are lost. The old directory is kept under a different name.
 
+    Every entry in the survivor's log is kept, even if it is not known to be committed. Sessions are kept too, so those
+    commands are never applied twice. The map's history is dropped and revisions skip ahead by a billion, so reading or
+    watching from an old revision raises CompactedError. Keys keep their ``mod_revision``, so a conditional ``replace``
+    still works. The new cluster has a new id, and cannot write to a backup location that holds the old one's files.
+
     Afterwards, start this peer with ``Cluster(data_dir=directory)``, and the others with an empty directory and
     ``join=``. It is safe to call this function again after a crash or an error, because no step is left half done.
 
     Args:
-        directory: the ``data_dir`` of the survivor with the longest log.
+        directory: the ``data_dir`` of the survivor whose log ends at the highest term. Break ties by the highest
+            index. A higher index at a lower term is not better, because those entries may have been replaced.
         members: maps the node id of each member of the new cluster, including this peer, to its address. Use None to
             keep the address from the old cluster. The other members are learners until they have joined.
         machine: a new instance of the StateMachine that is passed to ``Cluster``, if there is one.

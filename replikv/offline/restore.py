@@ -315,10 +315,16 @@ def import_map(
 ) -> Restored:
     """Create a new cluster from exported lines, and write its only voter's data to ``directory``.
 
-    All lines are read and validated before anything is written. All keys are given the same revision, far above the one
-    in the header. Leased keys, which exports from earlier releases include, are skipped and counted in the result. The
-    cluster starts with one voter, and other peers then join it. Do not import the same lines on two peers: an export
-    does not preserve the in-memory order of sets, so the replicas would differ.
+    All lines are read and validated before anything is written. All keys are given the same revision, a billion above
+    the header's ``revision``, if it has one. The header's ``keys``, if present, must match the number of keys. Its
+    other fields, and each key's revisions and version, are informational. An ``$int`` is hexadecimal with a ``0x``
+    prefix, and decimal without one.
+
+    Leased keys, which exports from earlier releases include, are skipped and counted in the result. To import one as an
+    ordinary key, delete the ``"lease"`` field from its line.
+
+    The cluster starts with one voter, and other peers then join it. Do not import the same lines on two peers: an
+    export does not preserve the in-memory order of sets, so the replicas would differ.
 
     Raises EncodingError with the line number, and the same exceptions as :func:`replikv.offline.restore.restore`.
     """

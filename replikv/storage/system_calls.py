@@ -1,7 +1,18 @@
 """Linux file system calls, and their equivalents on macOS and Windows.
 
-Implementations are chosen by feature detection rather than by platform name. See ``docs/recovery.md`` for the
-durability implications. All functions may raise OSError, which ``filesystem.py`` converts to StorageError.
+Implementations are chosen by feature detection rather than by platform name. All functions may raise OSError, which
+``filesystem.py`` converts to StorageError. A failed sync must never be retried, because Linux may then report success
+without writing anything. The peer stops instead, and rewrites the end of its log at the next start.
+
+macOS and Windows are supported for development only, and are tested only on Linux, with the missing calls removed:
+
+- macOS syncs with the slower ``F_FULLFSYNC``, and Windows with ``FlushFileBuffers``.
+- Windows has no call that makes file names durable, so whether they survive a power failure depends on the file system.
+- Windows locks a byte of the ``lock`` file instead of using ``flock``.
+- Windows cannot delete an old snapshot while it is being read, so a later snapshot deletes it.
+- Neither has ``TCP_USER_TIMEOUT``, so only keep-alive closes a connection to a host that has vanished.
+
+See ``docs/backup.md`` for what replikv requires of a disk.
 """
 
 from __future__ import annotations

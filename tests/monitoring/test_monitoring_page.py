@@ -1,4 +1,4 @@
-"""docs/monitoring.md and the files in examples/monitoring agree with the code."""
+"""docs/monitoring.md, docs/troubleshooting.md and the files in examples/monitoring agree with the code."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ import yaml
 from log_events import logged_events
 
 from replikv import Cluster
+from replikv.peer.monitoring.doctor import Observations, diagnose
 from replikv.prometheus import ClusterCollector
+from replikv.transport.refusals import Cause, Rejection
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "monitoring.md").read_text("utf-8")
@@ -32,12 +34,15 @@ SERIES = {
 """Type of a metric -> the endings of its series."""
 
 
+def section(heading: str) -> str:
+    """The text between a heading and the next one, at any level."""
+    return re.split(r"\n##+ ", PAGE.split(f"## {heading}\n")[1])[0]
+
+
 def rows(heading: str) -> list[list[str]]:
     """The rows of the first table below a heading."""
-    text = PAGE.split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    return [
-        [cell.strip() for cell in line.strip("|").split(" | ")] for line in re.findall(r"^\|.*\|$", text, re.MULTILINE)
-    ][2:]
+    lines = re.findall(r"^\|.*\|$", section(heading), re.MULTILINE)
+    return [[cell.strip() for cell in line.strip("|").split(" | ")] for line in lines][2:]
 
 
 def named(cell: str) -> list[str]:
@@ -47,7 +52,12 @@ def named(cell: str) -> list[str]:
 
 def test_every_log_event_is_on_the_page() -> None:
     """Each has its level. Operators search for these texts, so a changed one is changed here, too."""
-    listed = {event: set(levels.split(", ")) for events, levels, _ in rows("Log events") for event in named(events)}
+    listed: dict[str, set[str]] = {}
+    for heading in re.findall(r"^### (.+)$", PAGE.split("\n## Log events\n")[1], re.MULTILINE):
+        level = heading.split()[0].lower().removesuffix("s")
+        for events in re.findall(r"^- ((?:`[^`]+`,?\s*)+):", section(heading), re.MULTILINE):
+            for event in named(events):
+                listed.setdefault(event, set()).add(level)
     assert logged_events() == listed
 
 
@@ -62,7 +72,7 @@ def test_every_metric_is_on_the_page() -> None:
 def test_every_alert_is_on_the_page() -> None:
     """In the order of the file."""
     (group,) = yaml.safe_load(ALERTS.read_text("utf-8"))["groups"]
-    assert [rule["alert"] for rule in group["rules"]] == [named(row[0])[0] for row in rows("Alerts and a dashboard")]
+    assert [rule["alert"] for rule in group["rules"]] == [named(row[0])[0] for row in rows("Alerts")]
 
 
 def test_alerts_and_the_dashboard_use_existing_series() -> None:
@@ -91,8 +101,8 @@ def test_a_job_problem_raises_one_alert_for_the_whole_cluster() -> None:
 
 
 async def test_the_application_on_the_page_answers(autojump_clock: trio.abc.Clock) -> None:
-    """It serves the probes and the metrics."""
-    (code,) = [block for block in re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL) if "def application" in block]
+    """It serves the metrics, which include the results of both probes."""
+    (code,) = [block for block in re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL) if "metrics_app =" in block]
     async with Cluster("a") as cluster:
         names: dict[str, Any] = {"cluster": cluster}
         exec(code, names)
@@ -100,11 +110,32 @@ async def test_the_application_on_the_page_answers(autojump_clock: trio.abc.Cloc
         def ask(path: str) -> tuple[str, bytes]:
             told: list[str] = []
             environ = {"PATH_INFO": path, "REQUEST_METHOD": "GET", "QUERY_STRING": ""}
-            body = b"".join(names["application"](environ, lambda status, headers: told.append(status)))
+            body = b"".join(names["metrics_app"](environ, lambda status, headers: told.append(status)))
             return told[0], body
 
         await cluster.wait_leader()
         await trio.sleep(1.0)
-        assert ("200 OK", b"") == ask("/healthy") == ask("/ready")
-        assert b"\nreplikv_has_leader 1.0\n" in ask("/metrics")[1]
-    assert "503 Service Unavailable" == ask("/healthy")[0]
+        status, body = ask("/metrics")
+        assert "200 OK" == status
+        assert {b"replikv_healthy 1.0", b"replikv_ready 1.0", b"replikv_has_leader 1.0"} <= set(body.splitlines())
+    assert b"\nreplikv_healthy 0.0\n" in ask("/metrics")[1]
+
+
+@pytest.mark.parametrize(
+    ("for_s", "refused"),
+    [(6.1, {}), (13.5, dict.fromkeys("bc", Rejection(cause=Cause.WRONG_INCARNATION, reason="")))],
+    ids=["voters down", "disks lost"],
+)
+def test_troubleshooting_quotes_the_findings_for_a_lost_quorum(for_s: float, refused: dict[str, Rejection]) -> None:
+    """Operators paste these findings into the search box."""
+    seen = Observations(
+        node_id="a",
+        role="follower",
+        election_timeout_s=1.0,
+        leader=None,
+        leader_since_s=for_s,
+        voters=("a", "b", "c"),
+        refused=refused,
+    )
+    (finding,) = diagnose(seen)
+    assert finding in " ".join((ROOT / "docs" / "troubleshooting.md").read_text("utf-8").split())
