@@ -1,4 +1,4 @@
-"""Three processes share a job queue. One process is killed in the middle of a job, and one job always fails.
+"""Three processes share a job queue, on threads. One is killed in the middle of a job, and one job always fails.
 
 python examples/job_queue.py      starts three processes, and restarts any that are killed
 python examples/job_queue.py a    runs one process: start a, b and c in three terminals; stop with SIGTERM or Ctrl-C
@@ -13,11 +13,10 @@ import signal
 import subprocess
 import sys
 import tempfile
+import time
 
-import trio
-
-from replikv import Cluster, Put, stop_on_signal
-from replikv.recipes import Queue
+from replikv.blocking import Cluster, Put, stop_on_signal
+from replikv.blocking.recipes import Queue
 
 MEMBERS = {"a": "127.0.0.1:7001", "b": "127.0.0.1:7002", "c": "127.0.0.1:7003"}
 PICTURES = ["ant.png", "bear.png", "broken.png", "cat.png", "dog.png", "eel.png"]
@@ -26,28 +25,27 @@ PICTURES = ["ant.png", "bear.png", "broken.png", "cat.png", "dog.png", "eel.png"
 # -- the application ---------------------------------------------------------------------------------------------------
 
 
-async def run_process(name: str, directory: str) -> None:
-    with stop_on_signal():
-        async with Cluster(name, members=MEMBERS, data_dir=directory) as cluster:
-            # A dead process's job is redelivered after 3 s. The default is 30 s.
-            queue = Queue(cluster.store, "thumbnails", visibility_s=3, max_deliveries=3)
-            if name == "a" and await cluster.store.setdefault("enqueued-by", os.getpid()) == os.getpid():
-                await queue.put_many(PICTURES)
-            while True:
-                try:
-                    async with queue.receive() as delivery:
-                        size = await shrink(delivery.item, delivery.count)
-                        await delivery.acknowledge(Put(f"thumbnails/{delivery.item}", size))
-                        print(f"{name}: done {delivery.item}, delivery {delivery.count}", flush=True)
-                except ValueError as exc:  # the job is redelivered after a delay; move on to the next one
-                    print(f"{name}: {exc}", flush=True)
-                for dead in queue.dead_items():
-                    print(f"{name}: set aside {dead.item} after {dead.deliveries} deliveries", flush=True)
+def run_process(name: str, directory: str) -> None:
+    with stop_on_signal(), Cluster(name, members=MEMBERS, join=True, data_dir=directory) as cluster:
+        # A dead process's job is redelivered after 3 s. The default is 30 s.
+        queue = Queue(cluster.store, "thumbnails", visibility_s=3, max_deliveries=3)
+        if name == "a" and cluster.store.setdefault("enqueued-by", os.getpid()) == os.getpid():
+            queue.put_many(PICTURES)
+        while True:
+            try:
+                with queue.receive() as delivery:
+                    size = shrink(delivery.item, delivery.count)
+                    delivery.acknowledge(Put(f"thumbnails/{delivery.item}", size))
+                    report(f"{name}: done {delivery.item}, delivery {delivery.count}")
+            except ValueError as exc:  # the job is redelivered after a backoff; move on to the next one
+                report(f"{name}: {exc}")
+            for dead in queue.dead_items():
+                report(f"{name}: set aside {dead.item} after {dead.deliveries} deliveries")
 
 
-async def shrink(picture: str, count: int) -> int:
+def shrink(picture: str, count: int) -> int:
     """Process one picture. To simulate failures, broken.png always raises, and bear.png kills the process once."""
-    await trio.sleep(0.2)
+    time.sleep(0.2)
     if picture == "broken.png":
         raise ValueError(f"{picture} is not a picture")
     if picture == "bear.png" and count == 1:
@@ -55,34 +53,39 @@ async def shrink(picture: str, count: int) -> int:
     return len(picture)
 
 
-# -- three processes ---------------------------------------------------------------------------------------------------
+def report(line: str) -> None:
+    os.write(sys.stdout.fileno(), f"{line}\n".encode())  # a single write, so lines from different processes never mix
 
 
-async def run_three(directory: str) -> None:
+# -- a supervisor for three processes ----------------------------------------------------------------------------------
+
+
+def run_three(directory: str) -> None:
     finished: set[str] = set()
+    deadline = time.monotonic() + 50
+    with open(f"{directory}/output", "a") as output, open(output.name) as lines:
 
-    async def keep_running(name: str) -> None:
-        command = [sys.executable, __file__, name, f"{directory}/{name}"]
-        while True:
-            async with trio.open_nursery() as process_nursery:
-                process = await process_nursery.start(run, command)
-                async for data in process.stdout:
-                    output = data.decode()
-                    print(output, end="")
-                    finished.update(name for name in PICTURES if f"done {name}" in output or f"aside {name}" in output)
-                    if len(finished) == len(PICTURES):
-                        nursery.cancel_scope.cancel()  # this also stops the child processes
-            print(f"{name} was killed by {signal.Signals(-process.returncode).name}; restarting it")
+        def start(name: str) -> subprocess.Popen[bytes]:
+            return subprocess.Popen([sys.executable, __file__, name, f"{directory}/{name}"], stdout=output)
 
-    with trio.fail_after(50):
-        async with trio.open_nursery() as nursery:
-            for name in MEMBERS:
-                nursery.start_soon(keep_running, name)
+        processes = {name: start(name) for name in MEMBERS}
+        try:
+            while len(finished) < len(PICTURES):
+                if time.monotonic() > deadline:
+                    sys.exit("the jobs did not finish in time")
+                time.sleep(0.05)
+                text = lines.read()
+                print(text, end="")
+                finished.update(each for each in PICTURES if f"done {each}" in text or f"aside {each}" in text)
+                for name, process in processes.items():
+                    if process.poll() == -signal.SIGKILL:
+                        print(f"{name} was killed by SIGKILL; restarting it")
+                        processes[name] = start(name)
+        finally:
+            for process in processes.values():
+                process.terminate()
+                process.wait()
     print("all jobs are done or set aside:", sorted(finished))
-
-
-async def run(command: list[str], task_status: trio.TaskStatus[trio.Process]) -> None:
-    await trio.run_process(command, stdout=subprocess.PIPE, check=False, task_status=task_status)
 
 
 if __name__ == "__main__":
@@ -91,10 +94,10 @@ if __name__ == "__main__":
     match sys.argv[1:]:
         case []:
             with tempfile.TemporaryDirectory() as directory:
-                trio.run(run_three, directory)
+                run_three(directory)
         case [name]:
-            trio.run(run_process, name, f"state/{name}")
+            run_process(name, f"state/{name}")
         case [name, directory]:
-            trio.run(run_process, name, directory)
+            run_process(name, directory)
         case _:
             sys.exit(__doc__)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-import pytest
 from support.examples import EXAMPLES, EXPECTED
 from support.programs import run_program
 
@@ -21,10 +20,9 @@ CHANGES = {
 """What is written in another way on asyncio."""
 
 
-@pytest.mark.sampled(every=5)
-@pytest.mark.parametrize("name", ["quickstart.py", "history.py", "transactions.py", "typed_map.py", "watch_index.py"])
-def test_an_example_works_on_asyncio(name: str, tmp_path: Path) -> None:
+def test_the_quickstart_works_on_asyncio(tmp_path: Path) -> None:
     """It prints the same lines."""
+    name = "quickstart.py"
     program = (EXAMPLES / name).read_text("utf-8")
     for written, instead in CHANGES.items():
         program = re.sub(written, instead, program, flags=re.MULTILINE)

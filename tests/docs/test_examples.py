@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
+import subprocess
+import sys
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 
@@ -37,5 +40,22 @@ def test_an_example_prints_its_expected_lines(name: str, outputs: Mapping[str, F
 
 
 def test_every_example_is_run() -> None:
-    """Each example is listed above, or is run by tests/multiprocess/test_service.py."""
-    assert sorted([*EXPECTED, "service.py"]) == sorted(path.name for path in EXAMPLES.glob("*.py"))
+    """Each example has expected lines, or is run by the test below or by tests/multiprocess/test_service.py."""
+    assert sorted([*EXPECTED, "service.py", "settings_and_jobs.py"]) == sorted(
+        path.name for path in EXAMPLES.glob("*.py")
+    )
+
+
+@pytest.mark.slow
+def test_the_job_in_the_settings_example_sees_a_change_from_the_cli(tmp_path):
+    variables = {name: value for name, value in os.environ.items() if not name.startswith("REPLIKV_")}
+    place = {"cwd": tmp_path, "env": {**variables, "HOME": str(tmp_path)}, "text": True}
+    with subprocess.Popen([sys.executable, EXAMPLES / "settings_and_jobs.py"], stdout=subprocess.PIPE, **place) as app:
+        try:
+            assert any("tea costs 100" in line for line in app.stdout)
+            subprocess.run([sys.executable, "-m", "replikv", "put", "settings/discount", "15"], check=True, **place)
+            assert any("tea costs 85" in line for line in app.stdout)
+        finally:
+            app.terminate()
+            app.communicate()
+    assert 0 == app.returncode

@@ -3,7 +3,7 @@
 - A block that starts with a file name, such as ``# shop/cluster.py``, is a file of the reader's project. The tests of
   the feature run it.
 - A block that runs an event loop or imports ``replikv.blocking`` is a complete program.
-- Any other block is a fragment. It uses trio unless its first line is ``# asyncio`` or ``# threads``. A page's fragments
+- Any other block is a fragment. It uses trio unless it starts with ``# asyncio`` or ``# threads``. A page's fragments
   for one API run in order, in one namespace, on a single-peer cluster.
 - A block below a ``<!-- not run: reason -->`` comment is only compiled.
 
