@@ -129,7 +129,10 @@ class Store(Wrapper[replikv.Store], Hints):
 
         The iterator reads the map as of this call, so later changes do not affect it. Starting the scan and fetching
         each batch take O(log n) time, and each key takes O(1). A scan pins its revision in memory until it finishes,
-        and raises CompactedError if that would take too much memory.
+        even if the history is compacted, and raises CompactedError if that would take more than 64 MiB.
+
+        A scan does not yield to an event loop, so iterating over a very large range in one go blocks that loop. So does
+        a long-lived scan that has to skip over a very large number of keys added since it started.
 
         >>> list(store.keys("feature/", limit=2))
         ['feature/dark-mode', 'feature/search']
@@ -318,8 +321,8 @@ class Store(Wrapper[replikv.Store], Hints):
     async def increment(self, key: str, by: int = 1) -> int:
         """Atomically add ``by`` to an integer value, and return the new value. A missing key counts as 0.
 
-        Raises EncodingError, without changing any replica, if the stored value is not an int. A bool is not accepted as
-        an int.
+        The key keeps its lease, if it has one. Raises EncodingError, without changing any replica, if the stored value
+        is not an int. A bool is not accepted as an int.
         """
         return await self._call(self._wrapped.increment, key, by)
 
@@ -386,7 +389,8 @@ class Store(Wrapper[replikv.Store], Hints):
 
         The comparisons, the operations and the keys in their ranges together must not exceed
         ``settings.operations_per_command_max``. A transaction can read at most 2 MiB, unless it reads only a single
-        record. Transactions can be nested up to 16 levels deep.
+        record. Transactions can be nested up to 16 levels deep. A Put with ``lease=KEEP`` adds comparisons, which count
+        towards the limit.
 
         Like any write, a transaction can raise the errors listed under :class:`Store`. A transaction that is rejected
         as invalid, too large or over quota, or because of a missing lease, changes nothing on any replica.
@@ -394,9 +398,11 @@ class Store(Wrapper[replikv.Store], Hints):
         Raises:
             DuplicateKeyError: A key would be written twice.
             ConfigurationError: The transaction is invalid in some other way.
-            RangeTooLargeError: The transaction's ranges contain too many keys.
+            RangeTooLargeError: The transaction's ranges contain too many keys. While a member runs an earlier release,
+                its base class QuotaExceededError is raised instead.
             QuotaExceededError: The map has reached one of its limits.
-            LeaseExpiredError: A Put refers to a lease that no longer exists.
+            LeaseExpiredError: A Put refers to a lease that no longer exists, or a Put with ``lease=KEEP`` runs for a
+                key that does not exist.
         """
         return await self._call(self._wrapped.txn, compares, then, otherwise)
 
@@ -449,7 +455,8 @@ class Store(Wrapper[replikv.Store], Hints):
         """Discard the history before ``revision`` on every peer, and return the oldest revision that is still readable.
 
         This is rarely needed, because the leader compacts the history automatically according to
-        ``settings.history_revisions``, ``history_bytes_max`` and ``history_age_s``.
+        ``settings.history_revisions``, ``history_bytes_max`` and ``history_age_s``. It does so in batches, so the
+        history can exceed the revision limit by 10% and the age limit by 1%.
 
         You can still read or watch from ``revision`` itself, but earlier revisions raise CompactedError. The current
         state is unaffected, as are open iterators and watches that are keeping up. Compaction always applies to the
@@ -515,7 +522,9 @@ class Store(Wrapper[replikv.Store], Hints):
             coalesce: Whether to keep only the latest pending change for each key, so that frequent changes to a few
                 keys never make the reader lag. A coalesced change has its own revision, but takes ``previous`` and
                 ``created`` from the oldest change it replaces. Revisions still increase, but the reader may see only
-                part of an ``update`` if its other keys have changed again.
+                part of an ``update`` if its other keys have changed again. A key that was created and then deleted is
+                reported as a deletion with no previous value. The watch lags only if more than ``buffer`` distinct keys
+                are pending.
             since: Start after this revision, replaying changes from the retained history. If this replica has not
                 reached the revision yet, starting the watch waits until it has. By default, only new changes are
                 reported.
@@ -582,6 +591,10 @@ class Store(Wrapper[replikv.Store], Hints):
         received earlier.
 
         The subscription lasts until you call its ``cancel()`` method or the cluster shuts down.
+
+        SystemExit or KeyboardInterrupt in either function is logged, and stops the program if the function runs in your
+        event loop. If such an exception cannot stop the program, as in a separate thread, it aborts only that call, and
+        is reported as a RuntimeError.
 
         This call does not wait to check that the revision ``since`` exists. If it does not exist, a FutureRevisionError
         is logged and passed to ``on_error``, and the subscription stops.
@@ -651,7 +664,8 @@ class Store(Wrapper[replikv.Store], Hints):
             ttl_s: The time to live. The lease expires no sooner than this many seconds after the call.
             id: An explicit lease ID from 1 to 2**63 - 1, so that several processes can agree on the ID in advance. The
                 2**40 IDs starting at 2**48 are reserved for the cluster. The ID of an expired or revoked lease can be
-                reused. By default, the cluster assigns a new ID.
+                reused, so a process that was paused may find that its ID now belongs to a different lease. Prefer the
+                default, which is a new ID that the cluster never assigns again.
 
         Raises:
             QuotaExceededError: There are too many leases.
@@ -721,7 +735,39 @@ class TypedStore(Wrapper[replikv.TypedStore[T]], Hints, Generic[T]):
     names the key, the field, the expected type and the value. Use :attr:`untyped` to inspect or repair the stored data.
 
     :meth:`items`, :meth:`values`, :meth:`entries`, :meth:`watch` and :meth:`subscribe` accept an ``on_error`` callback.
-    Each invalid value is then skipped, and its SchemaError is passed to the callback.
+    Each invalid value is then skipped, and its SchemaError is passed to the callback. Except in :meth:`subscribe`, the
+    callback must be a regular function, and an exception that it raises propagates to the reader. :meth:`keys` and
+    ``in`` do not validate values.
+
+    Every read builds a new object, which is slower than reading the plain dict. On a hot path, keep the object, and
+    replace it when :meth:`subscribe` reports a change.
+
+    The fields of a dataclass or attrs class can have the following annotations. Any other annotation makes
+    :meth:`Store.typed` raise ConfigurationError.
+
+    - None, bool, int, float, str, bytes, datetime, date, Decimal and UUID are stored unchanged, and the value must have
+      exactly that type. As an exception, a float field accepts an int that a float can represent exactly.
+    - An enum or ``Literal`` is stored as its value.
+    - ``list[T]`` and ``dict[K, V]`` are stored as a list and a dict, and tuples are stored as lists.
+    - ``set[T]`` and ``frozenset[T]`` are stored as a set, or as a sorted list if ``T`` is a class with fields.
+    - A nested dataclass or attrs class is stored as a dict of its fields, and has no schema version of its own. A class
+      may refer to itself.
+    - A union is stored according to the type of the value. Its members must have different stored types, so a union of
+      two classes, or of str and a string enum, is not allowed.
+    - ``Any``, and ``list`` or ``dict`` without parameters, accept any plain data without validation.
+
+    A field with a default may be missing from the stored data. Fields with ``init=False`` are not stored. An instance
+    of a subclass raises SchemaError, because it would be read back as the base class.
+
+    A datetime is stored with its UTC offset but without its time zone, so arithmetic on the value that you read back
+    ignores daylight saving time. To restore the zone, annotate the field as
+    ``Annotated[datetime, ZoneInfo("Europe/Berlin")]``. If each object has its own zone, store the zone's name in
+    another field, and call ``astimezone()``.
+
+    Pydantic 2 models and msgspec Structs are converted by their own libraries. To keep validation strict, each value is
+    also converted back and compared with the original, which doubles the cost. A write therefore raises SchemaError if
+    a validator would change the value, for example by stripping whitespace, so normalise it first. Sets in a Struct are
+    stored as sorted lists.
     """
 
     __slots__ = ()
@@ -785,7 +831,10 @@ class TypedStore(Wrapper[replikv.TypedStore[T]], Hints, Generic[T]):
 
         The iterator reads the map as of this call, so later changes do not affect it. Starting the scan and fetching
         each batch take O(log n) time, and each key takes O(1). A scan pins its revision in memory until it finishes,
-        and raises CompactedError if that would take too much memory.
+        even if the history is compacted, and raises CompactedError if that would take more than 64 MiB.
+
+        A scan does not yield to an event loop, so iterating over a very large range in one go blocks that loop. So does
+        a long-lived scan that has to skip over a very large number of keys added since it started.
 
         >>> list(store.keys("feature/", limit=2))
         ['feature/dark-mode', 'feature/search']
@@ -1125,6 +1174,9 @@ class Contenders(Wrapper[replikv.Contenders]):
         async with contenders.join("ann") as claim:
             await contenders.wait_turn(claim)
             ...  # exclusive access
+
+    Each contender's key consists of the prefix, an optional label, and its lease ID as 16 hex digits. The keys'
+    ``create_revision`` values give the order of the queue. Waiting costs nothing beyond the lease renewals.
 
     Args:
         store: The map, or a scope of it.

@@ -30,6 +30,29 @@ class EtcdGateway(GatewayBase):
     The ``with`` block is entered once clients can connect. When the block exits, or if the cluster shuts down first,
     client calls fail with UNAVAILABLE. An exception raised in the body propagates unchanged.
 
+    If the gateway has ``users``, each call requires the following permissions:
+
+    - A range, a watch or a comparison requires read access to all the keys in its range.
+    - A put, a delete, a lock or a campaign requires write access to all its keys.
+    - Granting a lease requires write access to at least one prefix. Renewing a lease, revoking it or attaching a key to
+      it also requires write access to all its keys. Every renewal is checked, and a denied renewal ends its stream.
+    - Listing a lease's keys requires read access to all of them. Listing the leases requires that for every lease.
+    - ``Hash`` and ``HashKV`` require read access to the empty prefix, and skip the keys that are hidden from clients.
+      ``Compact`` and ``Defragment`` require write access to the empty prefix.
+    - ``MemberList``, ``Status``, ``/version`` and ``/health`` require no login.
+
+    When a token expires, open streams continue and the client can still renew its leases.
+
+    A few things look different from Python than they do to etcd clients:
+
+    - A key that is not valid UTF-8 is escaped to a str that sorts in the same position. The escaped key contains four
+      U+10FFFF characters in a row.
+    - A negative lease ID has ``2**64`` added to it.
+    - ``etcdctl compact 10`` is equivalent to ``store.compact(9)``, because etcd keeps the changes made in revision 10.
+    - The gateway stores keys of its own. ``_replikv/first-change`` advances a new map to etcd's initial revision of 1,
+      ``_replikv/json/`` preserves the formatting of clients' JSON values, and ``_replikv/gateways/`` holds gateway URLs
+      while any member supports only command version 2.
+
     Args:
         cluster: The cluster to serve. It must be running when the gateway starts.
         listen: The ``"host:port"`` address to bind to. Port 0 selects a free port, which you can read from

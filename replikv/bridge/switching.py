@@ -30,7 +30,7 @@ from replikv.store.leases import held_leases
 __all__ = ["LATE_S", "SwitchIntervalTuner"]
 
 INTERVALS_S: Final = (math.inf, 0.0002, 0.00002)
-"""The upper limit on the GIL switch interval at each step, longest first. See docs/busy.md for the overhead."""
+"""The upper limit on the GIL switch interval at each step, longest first. See docs/benchmarks.md for the cost."""
 
 LATE_S: Final = 0.03
 """How far behind schedule the peer loop must be before it is considered late.

@@ -34,7 +34,7 @@ link that this command prints. With --write, anyone with that link can also chan
 the link is taken from the REPLIKV_PAGE_TOKEN environment variable, or generated if that is not set.
 
 Changes are recorded as made by "token holder". To record each user's name, mount the dashboard behind your
-application's login instead; see docs/page.md.
+application's login instead; see docs/dashboard.md.
 
 To view the dashboard of another host, forward the port: ssh -L 7080:127.0.0.1:7080 HOST
 """

@@ -97,7 +97,7 @@ class Cluster(Runner):
             disk) joins the running cluster, and bootstraps a new one only together with all initial members.
         expect: An alternative to ``members`` for processes with random names. If none of the processes at the ``join``
             addresses belongs to a cluster, they bootstrap one as soon as at least this many are present and every
-            address responds. See docs/deployments.md.
+            address responds. See docs/kubernetes.md.
         learner: Join as a learner, and remain one unless explicitly promoted.
         data_dir: The directory for the log and snapshots. If omitted, the peer keeps its data in memory. It then loses
             the data when it stops, and must not rejoin the cluster under its old ID.
@@ -111,7 +111,7 @@ class Cluster(Runner):
             runs the peer that the arguments describe (the host's peer); if it exits, another process takes over that
             peer. Each process also runs its own in-memory learner. The first learner is named ``f"{node_id}.1"`` and
             listens on the next port. Startup completes when this process's learner has joined or, if there is no
-            quorum, when it has received the host's data. See docs/workers.md.
+            quorum, when it has received the host's data. See docs/frameworks.md.
         transport: The transport used between peers. Defaults to TCP, or to no transport for a single peer without an
             address.
         machine: Your own state machine, replicated alongside the map.
@@ -197,7 +197,7 @@ class Cluster(Runner):
         REPLIKV_LISTEN, REPLIKV_EXPECT, REPLIKV_DATA_DIR, REPLIKV_EPHEMERAL, REPLIKV_BACKUP and REPLIKV_SECRET. Explicit
         arguments take precedence, and have the same meaning as for :class:`Cluster`. If no address is set, processes
         that share a data directory form a single-host cluster. The default directory is the project's ``.replikv``,
-        which is also found from a subdirectory; a test run uses a temporary one instead. See docs/environment.md.
+        which is also found from a subdirectory; a test run uses a temporary one instead. See docs/clustering.md.
 
         Raises:
             ConfigurationError: A variable has an invalid value. The message names the variable.
@@ -767,7 +767,8 @@ class Cluster(Runner):
         """Return the number of commands this replica has applied, and the SHA-256 hex digest of its entire state.
 
         Two replicas that have applied the same number of commands have the same digest, unless one is corrupt. The cost
-        is proportional to the size of the state, so use this in tests and manual checks, not in a loop.
+        is proportional to the size of the state, and the peer does nothing else meanwhile, so use this only in tests
+        and manual checks.
         """
         peer = self._open_peer()
         peer.check_thread()

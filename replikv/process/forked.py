@@ -33,7 +33,7 @@ def unstarted_error() -> ClusterClosedError:
     return ClusterClosedError(
         "the cluster is not open yet: it was never started in this process, or it is still starting; use it inside"
         " its context manager, or after cluster.start(). If a server hook is supposed to start it, check that the"
-        " hook runs: Celery with --pool threads sends worker_init, not worker_process_init (docs/workers.md)"
+        " hook runs: Celery with --pool threads sends worker_init, not worker_process_init (docs/frameworks.md)"
     )
 
 

@@ -70,7 +70,7 @@ class StallDetector(trio.abc.Instrument):
         """Describe the current stall, or one that ended in the last ``within_s`` seconds. Otherwise, return ""."""
         names = ", ".join(filter(None, self._node_ids)) or "its peer"
         subject = f"the event loop of {names} in this process (pid {os.getpid()})"
-        causes = "a call that blocks or holds the GIL, a debugger, or a suspended process (docs/busy.md)"
+        causes = "a call that blocks or holds the GIL, a debugger, or a suspended process (docs/troubleshooting.md)"
         if (late_s := self.late_s) > STALL_S:
             return f"{subject} has been stalled for {late_s:.1f} s{self._stack_location()}: look for {causes}"
         length_s, end = self._last_stall

@@ -90,7 +90,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     simulate.add_argument(
         "--machine",
         metavar="MODULE:CLASS",
-        help="run this StateMachine alongside the map and check its contract (see docs/state-machines.md)",
+        help="run this StateMachine alongside the map and check its contract (see docs/extending.md)",
     )
     simulate.add_argument(
         "--commands",

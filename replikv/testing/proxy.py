@@ -175,7 +175,7 @@ class TcpProxy:
     Raises ConfigurationError if an address is invalid, and OSError if it cannot be bound.
     """
 
-    def __init__(self, target: str, *, listen: str = f"{HOST}:0") -> None:
+    def __init__(self, target: str, *, listen: str = "127.0.0.1:0") -> None:
         self._target = parse_address(target)
         host, port = parse_address(listen, listening=True)
         if port:

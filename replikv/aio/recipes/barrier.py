@@ -40,7 +40,8 @@ class Barrier(ContextManagerRecipe[recipes.Barrier, Passage]):
     A cancelled call leaves nothing behind: the party has either not arrived, or has passed and left.
 
     Args:
-        store: The map, or a scope of it. The barrier's keys are stored under ``barriers/NAME/``.
+        store: The map, or a scope of it. The barrier's keys are stored under ``barriers/NAME/``, one for each party. A
+            key's value is None while the party waits, and its index once the barrier has opened.
         name: The name that identifies the barrier across processes. Must not contain a slash.
         parties: The number of parties, which must be the same in every process. Limited to a few hundred, because a
             single command opens the barrier for all of them.

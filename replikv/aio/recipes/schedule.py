@@ -51,6 +51,8 @@ class Schedule(ScheduleBase):
 
         Returns immediately, and can be called from any thread, before or after the cluster starts. It does not override
         ``REPLIKV_JOBS=false``, and has no effect inside ``cluster.connect()`` or in a server's supervisor.
+
+        The schedule stays started if the cluster restarts, and in forked workers.
         """
         return self._for_read().start()
 
@@ -70,7 +72,9 @@ class Schedule(ScheduleBase):
     ) -> Callable[[JobFunction], JobFunction]:
         """Return a decorator that runs a function at a fixed interval.
 
-        A job that is new to the cluster runs immediately.
+        A job that is new to the cluster runs immediately. If a run starts more than a tenth of the interval late, the
+        next interval is measured from that run, except with ``missed="all"``. If the clock is set back while no process
+        is running, the job runs at most one interval after the next startup, with the same exception.
 
         Args:
             days: The days in the interval. The four units are added together.
@@ -88,7 +92,8 @@ class Schedule(ScheduleBase):
             retries: How many more times to try a run that raises an exception or times out. The delay starts at about a
                 second and doubles each time.
             grace_s: How many seconds a shutdown waits for a run in progress before aborting it. Defaults to
-                ``settings.shutdown_timeout_s``.
+                ``settings.shutdown_timeout_s``. The run can use the cluster as usual in the meantime. An aborted
+                function that does not stop promptly keeps its lease until the lease expires.
 
         Raises:
             ConfigurationError: An argument is invalid, or the function cannot be used as a job.
@@ -120,8 +125,13 @@ class Schedule(ScheduleBase):
     ) -> Callable[[JobFunction], JobFunction]:
         """Return a decorator that runs a function on a cron schedule. Requires the ``replikv[cron]`` extra.
 
+        When daylight saving time starts or ends, a job with a fixed time of day runs exactly once: at the end of a
+        skipped hour, or during the first occurrence of a repeated hour. An expression whose minute or hour starts with
+        ``*`` runs whenever the local time matches.
+
         Args:
-            line: A five-field cron expression, such as ``"0 3 * * *"``.
+            line: A five-field cron expression, such as ``"0 3 * * *"``, or one of ``@hourly``, ``@daily``, ``@weekly``,
+                ``@monthly`` and ``@yearly``.
             zone: The time zone in which the expression is evaluated, such as ``"Europe/Berlin"``.
             name: The job's cluster-wide name. Defaults to the function's name.
             missed: What to do about runs that could not start on time. See :meth:`every`.

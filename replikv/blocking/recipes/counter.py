@@ -22,7 +22,8 @@ class Counter(RecipeWrapper[recipes.Counter]):
 
     As long as all increments have the same sign, each returns a unique value, which makes the counter suitable for
     order numbers and IDs. Like any Python int, it cannot overflow. An increment that returns has been applied exactly
-    once. One that raises OutcomeUnknownError may have been applied, or may be applied later.
+    once. One that raises OutcomeUnknownError may have been applied, or may be applied later. Call
+    ``cluster.outcome(error.token)`` to find out.
 
     Args:
         store: The map, or a scope of it. The value is stored in the key ``counters/NAME``.

@@ -193,10 +193,14 @@ class ReadWriteLock(RecipeWrapper[recipes.ReadWriteLock]):
     to acquire it again in either mode, because a writer queued in between would cause a deadlock.
 
     Leases, timeouts and errors work as for :class:`Lock`. A writer's fencing token is greater than that of every
-    earlier holder, and a reader's token is greater than that of every earlier writer.
+    earlier holder, and a reader's token is greater than that of every earlier writer. The order of concurrent readers'
+    tokens has no meaning.
+
+    You do not need a lock to read several keys of the map consistently, because ``store.items()`` reads one revision.
 
     Args:
-        store: The map, or a scope of it. The lock's keys are stored under ``read-write-locks/NAME/``.
+        store: The map, or a scope of it. The lock's keys are stored under ``read-write-locks/NAME/``, as ``read-LEASE``
+            and ``write-LEASE``.
         name: The name that identifies the lock across processes. Must not contain a slash.
         ttl_s: How many seconds the cluster waits before releasing the lock of a holder that has died.
         owner: Plain data that describes the holder to other processes.

@@ -36,7 +36,8 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
     endpoint may have failed in the meantime, which you can only find out by calling it.
 
     Args:
-        store: The map, or a scope of it. The registry's keys are stored under ``services/``.
+        store: The map, or a scope of it. The registry's keys are stored as ``services/SERVICE/ADDRESS``, with the
+            metadata as the value.
         ttl_s: How many seconds a dead or partitioned process stays listed. The default is long enough to outlast an
             election or a brief process pause. Until the entry expires, a balancer avoids endpoints that fail.
     """
@@ -62,7 +63,8 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
 
         Each address is listed only once, and a new registration replaces an older one, so a process that is killed and
         restarted is discovered immediately. An older registration that is still active is listed again when the newer
-        one ends. An endpoint is also listed again if its key is deleted.
+        one ends. An endpoint is also listed again if its key is deleted. If another process overwrites the key, the new
+        value remains until the next :meth:`Registration.update`, and is still removed when the registration ends.
 
         Args:
             service: The name of the service. Must not contain a slash.
@@ -170,7 +172,7 @@ class Balancer(RecipeWrapper[recipes.Balancer]):
     as a new endpoint.
 
     Failures are tracked only within this process, because other processes may still be able to reach the endpoint.
-    Endpoints are read from the local replica.
+    Endpoints are read from the local replica, and picked in order of address.
     """
 
     __slots__ = ()

@@ -29,7 +29,7 @@ __all__ = ["Exit", "Handler", "command", "comment_option", "run", "seconds"]
 
 
 class Exit(enum.IntEnum):
-    """The exit codes. ``docs/shell.md`` lists them."""
+    """The exit codes. ``docs/cli.md`` lists them."""
 
     DONE = 0
     FAILED = 1

@@ -1,6 +1,6 @@
 """Disasters that a cluster can survive only through quorum recovery or a backup.
 
-docs/deployments.md describes which data is preserved.
+docs/kubernetes.md describes which data is preserved.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Scripted scenarios in which the cluster loses its leader, or one of the leader's operations fails.
 
-They cover each way of losing a leader that docs/membership.md lists.
+They cover each way of losing a leader that docs/clustering.md lists.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Scripted scenarios in which a member goes offline, the cluster changes, and the member returns.
 
-docs/membership.md describes the expected outcomes.
+docs/clustering.md describes the expected outcomes.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Checks for pure decision functions, using random variations of a running peer's state.
 
 A simulation run reaches only a few of the input combinations that these functions distinguish, so each function is also
-evaluated with some of its inputs changed. The checks encode the guarantees in docs/membership.md.
+evaluated with some of its inputs changed. The checks encode the guarantees in docs/clustering.md.
 """
 
 from __future__ import annotations
