@@ -1,15 +1,36 @@
-"""The index of the manual is complete."""
+"""The manual is complete and short, and the code refers only to pages that exist."""
 
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
-DOCS = Path(__file__).parents[2] / "docs"
+from support import pages
+from support.pages import ROOT
+
+PAGES = sorted((ROOT / "docs").glob("*.md"))
 
 
-def test_the_index_lists_every_page_once() -> None:
-    """A new page needs a row in docs/README.md, and a row needs its page."""
-    sections = (DOCS / "README.md").read_text("utf-8").partition("\n## ")[2]
-    pages = {path.relative_to(DOCS).as_posix() for path in DOCS.rglob("*.md")} - {"README.md"}
-    assert sorted(pages) == sorted(re.findall(r"\]\(([\w/-]+\.md)\)", sections))
+def test_the_contents_list_every_page_once():
+    """The list of contents in docs/README.md is also the navigation of the site."""
+    contents = (ROOT / "docs" / "README.md").read_text("utf-8").partition("\n## Contents\n")[2]
+    assert [page.name for page in PAGES if page.name != "README.md"] == sorted(
+        re.findall(r"\]\(([\w-]+\.md)\)", contents)
+    )
+
+
+def test_the_manual_has_at_most_55000_words():
+    assert sum(len(page.read_text("utf-8").split()) for page in PAGES) <= 55_000
+
+
+def test_pages_that_the_code_mentions_exist():
+    sources = [path for directory in ("replikv", "examples", "tools") for path in (ROOT / directory).rglob("*.py")]
+    mentioned = {name for path in sources for name in re.findall(r"\bdocs/([\w-]+\.md)", path.read_text("utf-8"))}
+    assert "format.md" in mentioned
+    assert set() == mentioned - {page.name for page in PAGES}
+
+
+def test_code_that_lists_members_also_joins():
+    """Without ``join=``, peers that have lost their disks can bootstrap a second cluster."""
+    code = {str(block): block.code for page in PAGES for block in pages.blocks_of(f"docs/{page.name}")}
+    code |= {str(path): path.read_text("utf-8") for path in (ROOT / "examples").rglob("*.py")}
+    assert [] == [name for name, text in code.items() if text.count("members=") > text.count("join=")]

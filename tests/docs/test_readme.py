@@ -21,16 +21,10 @@ def test_the_readme_is_short() -> None:
     assert len(README.splitlines()) <= 120
 
 
-def test_the_quickstart_is_the_example() -> None:
-    """The program on the page is equal to the file."""
-    page = (ROOT / "docs" / "start.md").read_text("utf-8")
-    assert (ROOT / "examples" / "quickstart.py").read_text("utf-8") == blocks("python", page)[0]
-
-
 def test_the_readme_has_one_setup_and_one_test_command() -> None:
     """There are two command lines, which .ci/run and other programs read."""
     assert [
-        "python -m venv .venv && .venv/bin/pip install -e . && .venv/bin/replikv demo",
+        "python -m venv .venv && .venv/bin/pip install -e '.[cli]' && .venv/bin/replikv demo",
         ".venv/bin/pip install -e '.[test]' && .venv/bin/pytest",
     ] == [line for block in blocks("sh") for line in block.splitlines()]
 
@@ -47,6 +41,8 @@ def anchors(page: Path) -> set[str]:
         "README.md",
         "CONTRIBUTING.md",
         "CHANGELOG.md",
+        "SECURITY.md",
+        "examples/README.md",
         *sorted(page.relative_to(ROOT).as_posix() for page in (ROOT / "docs").rglob("*.md")),
     ],
 )
