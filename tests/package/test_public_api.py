@@ -91,7 +91,7 @@ def test_the_library_imports_without_extras() -> None:
         for name, requirements in extras.items()
         if name not in {"check", "test"}
         for requirement in requirements
-    }
+    } - {"replikv"}  # an extra can include other extras
     assert "h2" in packages
     program = f"""
 import sys
