@@ -11,11 +11,7 @@ from support.programs import run_program
 CHANGES = {
     r"^import trio$": "import asyncio",
     r"^from replikv import": "from replikv.aio import",
-    r"^from replikv\.recipes import": "from replikv.aio.recipes import",
-    r"trio\.open_nursery\(\) as nursery": "asyncio.TaskGroup() as nursery",
-    r"nursery\.start_soon\((\w+), (.*)\)$": r"nursery.create_task(\1(\2))",
     r"trio\.run\(main(?:, )?(.*)\)": r"asyncio.run(main(\1))",
-    r"trio\.(sleep|Event)\(": r"asyncio.\1(",
 }
 """What is written in another way on asyncio."""
 
