@@ -240,8 +240,8 @@ class Cluster(Runner):
         return cluster
 
     @trio.lowlevel.enable_ki_protection
-    async def _serve_control(self, path: Path, *, task_status: trio.TaskStatus[None]) -> None:
-        await serve_control(self, path, task_status=task_status)
+    async def _serve_control(self, node_id: str, path: Path, *, task_status: trio.TaskStatus[None]) -> None:
+        await serve_control(self, node_id, path, task_status=task_status)
 
     @contextlib.asynccontextmanager
     async def lifespan(self, app: object = None) -> AsyncGenerator[None]:  # noqa: ARG002

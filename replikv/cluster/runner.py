@@ -37,7 +37,7 @@ from replikv.cluster.workers.slots import (
 from replikv.cluster.workers.waiting import start_worker
 from replikv.control.job_status import log_stuck_jobs
 from replikv.control.project import LOCAL_NODE_DIR, STATE_DIR
-from replikv.control.protocol import control_path
+from replikv.control.protocol import control_path, startup_path
 from replikv.errors import (
     AddressError,
     ClusterClosedError,
@@ -131,7 +131,7 @@ class Runner(ProcessLocal):
         """Create the cluster object for the host's peer."""
         raise NotImplementedError
 
-    async def _serve_control(self, path: Path, *, task_status: trio.TaskStatus[None]) -> None:
+    async def _serve_control(self, node_id: str, path: Path, *, task_status: trio.TaskStatus[None]) -> None:
         """Serve the control socket until cancelled."""
         raise NotImplementedError
 
@@ -363,7 +363,10 @@ class Runner(ProcessLocal):
             async with trio.open_nursery() as nursery:
                 socket = control_path(self._startup.data_dir, self._settings.control_socket)
                 if self._host_runner is None or socket is None:
-                    await nursery.start(peer.supervisor.run)
+                    async with trio.open_nursery() as starting:
+                        starting.start_soon(self._explain_slow_start, peer.node_id)
+                        await nursery.start(peer.supervisor.run)
+                        starting.cancel_scope.cancel()
                 else:
                     peer = await start_worker(nursery, peer, socket)
                 self._peer = peer
@@ -373,7 +376,7 @@ class Runner(ProcessLocal):
                     revoke = partial(revoke_orphaned_leases, self._store, peer, peer.confirm_orphaned_leases)
                     peer.start_soon(revoke, "former leases")
                 if self._socket is not None:
-                    await nursery.start(self._serve_control, self._socket)
+                    await nursery.start(self._serve_control, peer.node_id, self._socket)
                 nursery.start_soon(self._background_tasks.run)
                 nursery.start_soon(log_stuck_jobs, self._store, peer.node_id, lambda: peer.monitor.is_leader)
                 await self._listeners.start(peer, self._store)
@@ -386,6 +389,13 @@ class Runner(ProcessLocal):
             if self._hub is not None:
                 self._hub.close()
             self._peer, self._stopped_peer = None, peer
+
+    @trio.lowlevel.enable_ki_protection
+    async def _explain_slow_start(self, node_id: str) -> None:
+        """Let the CLI ask what the peer is waiting for, until cancelled."""
+        if self._socket is not None:
+            await trio.sleep(self._settings.election_timeout_s)
+            await self._serve_control(node_id, startup_path(self._socket), task_status=trio.TASK_STATUS_IGNORED)
 
     @trio.lowlevel.enable_ki_protection
     async def shutdown(self) -> None:

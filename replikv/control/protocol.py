@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-__all__ = ["LINE_BYTES_MAX", "VERSION", "control_path", "short_path"]
+__all__ = ["LINE_BYTES_MAX", "VERSION", "control_path", "short_path", "startup_path"]
 
 VERSION: Final = 1
 
@@ -55,3 +55,11 @@ def control_path(data_dir: Path | None, setting: str) -> Path | None:
         return None
     path = Path(setting) if data_dir is None else data_dir.absolute() / setting
     return path if path.is_absolute() else None
+
+
+def startup_path(path: Path) -> Path:
+    """Return the socket that stands in for the control socket at ``path`` during a slow start, to explain the delay.
+
+    It has its own name because programs wait for the control socket to find out that the cluster is open.
+    """
+    return path.with_name(path.name + ".tmp")

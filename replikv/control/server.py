@@ -52,7 +52,7 @@ DISCONNECT_ERRORS: Final = (trio.BrokenResourceError, trio.ClosedResourceError, 
 
 @trio.lowlevel.enable_ki_protection
 async def serve_control(
-    cluster: ServedCluster, path: Path, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    cluster: ServedCluster, node_id: str, path: Path, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
     """Serve clients until cancelled. ``task_status.started()`` is called once clients can connect.
 
@@ -72,7 +72,7 @@ async def serve_control(
     async def serve(stream: trio.SocketStream) -> None:
         sockets.open.add(stream.socket)
         try:
-            await ClientConnection(cluster, stream).serve(refused=len(sockets.open) > CLIENTS_MAX + 1)
+            await ClientConnection(cluster, node_id, stream).serve(refused=len(sockets.open) > CLIENTS_MAX + 1)
         finally:
             sockets.open.remove(stream.socket)
 
@@ -160,8 +160,9 @@ class _LineReader:
 class ClientConnection:
     """A client connection that reads requests and runs each one in its own task."""
 
-    def __init__(self, cluster: ServedCluster, stream: trio.SocketStream) -> None:
+    def __init__(self, cluster: ServedCluster, node_id: str, stream: trio.SocketStream) -> None:
         self._cluster = cluster
+        self._node_id = node_id
         self._stream = NoSigpipeStream(stream)
         self._requests = _LineReader(stream)
         self._sending = trio.Lock()
@@ -174,7 +175,7 @@ class ClientConnection:
         async with self._stream, trio.open_nursery() as nursery:
             with contextlib.suppress(*DISCONNECT_ERRORS):
                 try:
-                    await self._send({"replikv-control": VERSION, "node": self._cluster.status().node_id})
+                    await self._send({"replikv-control": VERSION, "node": self._node_id})
                     if refused:
                         raise ConfigurationError(f"this peer already has {CLIENTS_MAX} clients; disconnect one of them")
                     while (line := await self._requests.next()) is not None:

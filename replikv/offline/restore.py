@@ -240,6 +240,7 @@ _KNOWN_FILES: Final = frozenset(
         "wal",
         "snapshots",
         "control.sock",
+        "control.sock.tmp",
         "lost+found",
     }
 )

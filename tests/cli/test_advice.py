@@ -64,3 +64,32 @@ async def test_a_key_that_looks_like_advice_is_printed_as_it_is(tmp_path, compla
     async with Cluster("a", data_dir=tmp_path / "a", settings=Settings(value_bytes_max=1024)) as cluster:
         await cluster.wait_leader()
         assert "force=True" in await complaint("put", "force=True", "x" * 2000)
+
+
+@pytest.mark.parametrize("workers", [False, True])
+@pytest.mark.parametrize(
+    ("arguments", "finding"),
+    [
+        ({"members": {name: f"{name}:1" for name in "abc"}, "join": True, "backup": "backups"}, "hear from b, c"),
+        ({"address": "a:1", "join": ["b:1"]}, "b:1"),
+    ],
+)
+async def test_commands_say_what_a_starting_peer_is_waiting_for(
+    tmp_path, monkeypatch, complaint, arguments, finding, workers
+):
+    monkeypatch.chdir(tmp_path)
+    transport = MemoryTransport(MemoryNetwork())
+    cluster = Cluster(
+        "a", data_dir=tmp_path / "a", transport=transport, settings=SETTINGS, workers=workers, **arguments
+    )
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(cluster.run)
+        with trio.fail_after(20):
+            while finding not in (printed := await complaint("doctor")):  # noqa: ASYNC110  # nothing to wait on
+                await trio.sleep(0.05)
+        assert printed.startswith("replikv doctor: the peer is still starting: ")
+        assert finding in await complaint("put", "key", "1")
+        assert not (tmp_path / "a" / "control.sock").exists()
+        await cluster.shutdown()
+    assert "no peer is listening" in await complaint("doctor")
+    assert not list((tmp_path / "a").glob("control.*"))

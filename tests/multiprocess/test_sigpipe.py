@@ -60,7 +60,7 @@ async def test_a_closed_peer_connection_raises_no_sigpipe(signals: list[int]) ->
 async def test_a_closed_control_client_raises_no_sigpipe(signals: list[int]) -> None:
     """The greeting finds its connection closed."""
     async with Cluster("a") as cluster:
-        await ClientConnection(cluster, broken_stream()).serve(refused=False)
+        await ClientConnection(cluster, "a", broken_stream()).serve(refused=False)
     assert [] == signals
 
 

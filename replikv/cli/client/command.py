@@ -16,6 +16,7 @@ from replikv.cli.escapes import discard_output, printable
 from replikv.cli.suggestions import option_suggestion
 from replikv.control.client import ControlClient, NoPeerError, socket_of
 from replikv.control.project import default_data_dir
+from replikv.control.protocol import startup_path
 from replikv.errors import (
     ClusterClosedError,
     OutcomeUnknownError,
@@ -103,14 +104,27 @@ def _or_default(context: click.Context, option: click.Parameter, given: Path | N
 
 def connect(data_dir: Path) -> ControlClient:
     """Connect to a running peer, given its data directory or the path of its control socket."""
+    path = socket_of(data_dir)
     try:
-        return ControlClient(socket_of(data_dir))
+        return ControlClient(path)
     except NoPeerError as exc:
+        if startup := _describe_startup(path):
+            raise NoPeerError(startup) from exc
         from replikv.storage.meta import META_NAME  # noqa: PLC0415 - importing it takes longer than most commands do
 
         if isinstance(exc.__cause__, TimeoutError) or not (data_dir / META_NAME).exists():
             raise
         raise NoPeerError(f"{exc}. If it fails to start, check its files with 'replikv verify {data_dir}'") from exc
+
+
+def _describe_startup(path: Path) -> str:
+    """Say what the peer of this control socket is waiting for. Return an empty string unless it is starting."""
+    try:
+        with ControlClient(startup_path(path)) as peer:
+            findings = peer.call("doctor", jobs=False)
+    except ReplikvError:
+        return ""
+    return "the peer is still starting" + (": " + "; ".join(findings) if findings else "")
 
 
 def run(commands: dict[str, click.Command], args: Sequence[str]) -> int:
