@@ -127,7 +127,9 @@ class Connections:
 
     def unreachable(self, node_id: str) -> None:
         """Implement :meth:`Receiver.unreachable`."""
-        self._runtime().driver.unreachable(node_id)
+        runtime = self._runtime()
+        runtime.refusals.pop(node_id, None)  # the process that refused this peer is gone
+        runtime.driver.unreachable(node_id)
 
     def refused(self, node_id: str, reason: str) -> None:
         """Implement :meth:`Receiver.refused`."""

@@ -54,6 +54,21 @@ async def test_both_sides_report_differing_secrets() -> None:
             await told(cluster, "c is configured differently from a, b: give c the secret that the others use")
 
 
+async def test_a_wrong_secret_is_no_longer_reported_once_that_peer_has_stopped() -> None:
+    members = dict(zip("ab", [f"{HOST}:{port}" for port in free_ports(2)], strict=True))
+    a, b = (
+        Cluster(name, members=members, transport=TcpTransport(secret=f"the secret of {name} alone"), settings=QUICK)
+        for name in members
+    )
+    async with a:
+        with trio.fail_after(15):
+            async with b:
+                while "same secret" not in "".join(a.doctor()):  # noqa: ASYNC110  # nothing to wait on
+                    await trio.sleep(0.05)
+            while "same secret" in "".join(a.doctor()):  # noqa: ASYNC110
+                await trio.sleep(0.05)
+
+
 async def test_a_second_process_with_a_taken_node_id_ends(
     autojump_clock: trio.abc.Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
