@@ -18,7 +18,7 @@ from replikv.transport.addresses import parse_address
 if TYPE_CHECKING:
     Commands = argparse._SubParsersAction[argparse.ArgumentParser]
 
-__all__ = ["Commands", "add_recover", "bullet_list", "parse_members"]
+__all__ = ["Commands", "add_recover", "bullet_list", "parse_members", "start_steps"]
 
 WIDTH: Final = 100
 _NO_ADDRESS: Final = "no address"
@@ -140,12 +140,15 @@ def _report(recovered: Recovered) -> str:
     """Describe the new cluster and the next steps."""
     directory, node_id = recovered.survivor.directory, recovered.survivor.node_id
     others = _names(recovered.members.learners)
-    steps = [f"Start {node_id!r} with Cluster(data_dir={str(directory)!r}), without the old cluster's members=."]
+    steps = start_steps(node_id, directory)
     if others:
         steps += [
             f"Move the old directories of {others} away. The new cluster rejects them.",
             "Do not start a majority of the old voters with their old data, or both clusters will run side by side.",
-            f"Start {others} with node_id, address, an empty data_dir, and join=[{recovered.address!r}].",
+            (
+                f"Start {others} with an empty data_dir. Unless they use from_env() or join=True, pass node_id, address and"
+                f" join=[{recovered.address!r}]."
+            ),
             "Each joining peer catches up and then becomes a voter automatically.",
         ]
     steps += [
@@ -164,6 +167,20 @@ RECOVERED
 
 NEXT
 {bullet_list(steps)}"""
+
+
+def start_steps(node_id: str, directory: Path) -> list[str]:
+    """Return the steps that start a peer on its recovered or restored directory."""
+    return [
+        (
+            "If you use continuous backup, move the old files out of its location, or choose a new one. Otherwise, the new"
+            " cluster's backups fail."
+        ),
+        (
+            f"Start {node_id!r} on {directory}. With Cluster.from_env() or join=True, keep your configuration and update"
+            " any changed addresses. Otherwise, omit members=."
+        ),
+    ]
 
 
 def _names(node_ids: Iterable[str]) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from replikv.cli.recover import bullet_list, parse_members
+from replikv.cli.recover import bullet_list, parse_members, start_steps
 from replikv.cluster.config import check_node_id
 from replikv.errors import ConfigurationError
 from replikv.offline.restore import Restored, check_backup, restore
@@ -133,7 +133,7 @@ def report(what: str, restored: Restored) -> str:
     steps = []
     if user_id() == 0 and restored.directory.stat().st_uid == 0:
         steps += [f"If the peer runs as a user other than root, first run: chown -R USER {restored.directory}"]
-    steps += [f"Start {node_id!r} with Cluster(data_dir={str(restored.directory)!r}), without members=."]
+    steps += start_steps(node_id, restored.directory)
     if others:
         steps += [
             f"Restore the same backup for {others}, with the same --members, and start them the same way.",

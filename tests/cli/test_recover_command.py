@@ -88,8 +88,10 @@ def test_recover_leaves_a_peer_that_starts(directory: Path) -> None:
         "All writes that the old cluster acknowledged after index",
         "learners b",
         "map 3 keys at revision 1000000003",
-        f"Start 'a' with Cluster(data_dir='{directory}'), without the old cluster's members=",
-        "Start b with node_id, address, an empty data_dir, and join=['127.0.0.1:7001']",
+        "If you use continuous backup, move the old files out of its location",
+        f"Start 'a' on {directory}. With Cluster.from_env() or join=True, keep your configuration",
+        "Start b with an empty data_dir.",
+        "pass node_id, address and join=['127.0.0.1:7001']",
         "Revisions continue at 1000000004",
     ):
         assert part in said

@@ -66,7 +66,8 @@ def test_a_restored_peer_starts(backup: Path, tmp_path: Path, capsys: pytest.Cap
     for part in (
         "RESTORED cluster",
         "voters n at no address map 3 keys at revision 1000000001",
-        f"Start 'n' with Cluster(data_dir='{directory}'), without members=.",
+        "If you use continuous backup, move the old files out of its location",
+        f"Start 'n' on {directory}. With Cluster.from_env() or join=True, keep your configuration",
         "Other peers can join only if this one has an address",
         "Revisions continue at 1000000002",
     ):
