@@ -469,6 +469,10 @@ class RoutedTransport(TcpTransport):
         """Implement :meth:`Transport.set_peer`."""
         super().set_peer(node_id, None if address is None else self._routes.get(address))
 
+    async def resolve(self, address: str) -> Sequence[str]:
+        """Implement :meth:`Transport.resolve`. Addresses are looked up in ``routes`` instead of DNS."""
+        return [address]
+
     async def call(self, address: str, hello: Hello, settings: Settings) -> Channel:
         """Implement :meth:`Transport.call`."""
         if address not in self._routes:

@@ -6,7 +6,6 @@ import contextlib
 import errno
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from pathlib import Path
 
 import pytest
 import trio
@@ -339,7 +338,8 @@ def test_invalid_values_are_rejected(wrong: Callable[[], object]) -> None:
         wrong()
 
 
-async def test_peers_find_each_other_by_their_routes(tmp_path: Path) -> None:
+@pytest.mark.parametrize("join", [False, True])
+async def test_peers_find_each_other_by_their_routes(join: bool) -> None:
     """Members have addresses without a listener, and each dials the others through its own proxies.
 
     A fault in one proxy affects the cluster until it is healed.
@@ -356,6 +356,7 @@ async def test_peers_find_each_other_by_their_routes(tmp_path: Path) -> None:
                 Cluster(
                     name,
                     members=members,
+                    **({"join": True} if join else {}),
                     listen=listen[name],
                     transport=RoutedTransport(
                         {members[other]: ways[name, other].address for other in members if other != name}
