@@ -20,7 +20,7 @@ from replikv.etcd.limits import READ_BYTES_MIN, READ_TIMEOUT_S, Account, Client
 try:
     import h11
 except ImportError as exc:
-    raise ImportError("replikv.etcd needs the package h11: pip install h11") from exc
+    raise ImportError("replikv.etcd needs the package h11: pip install 'replikv[etcd]'") from exc
 
 __all__ = ["serve_http1"]
 

@@ -35,7 +35,7 @@ try:
 
     from replikv.etcd.header_tables import Decoder, Encoder
 except ImportError as exc:
-    raise ImportError("replikv.etcd needs the package h2: pip install h2") from exc
+    raise ImportError("replikv.etcd needs the package h2: pip install 'replikv[etcd]'") from exc
 
 __all__ = ["Http2Server", "Http2Stream"]
 

@@ -22,7 +22,7 @@ try:
     from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
     from google.protobuf.message import DecodeError
 except ImportError as exc:
-    raise ImportError("replikv.etcd needs the package protobuf: pip install protobuf") from exc
+    raise ImportError("replikv.etcd needs the package protobuf: pip install 'replikv[etcd]'") from exc
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message as _Base

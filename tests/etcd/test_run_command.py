@@ -116,4 +116,4 @@ def test_a_missing_package_is_named(tmp_path):
     command = [sys.executable, "-c", program, "run", "--data-dir", str(tmp_path), "--etcd", ANY]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (1, "") == (done.returncode, done.stdout)
-    assert "replikv run: replikv.etcd needs the package h2: pip install h2\n" == done.stderr
+    assert "replikv run: replikv.etcd needs the package h2: pip install 'replikv[etcd]'\n" == done.stderr
