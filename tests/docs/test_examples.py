@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import subprocess
 import sys
@@ -11,6 +10,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 from support.examples import EXAMPLES, EXPECTED
+from support.pages import environment
 from support.programs import run_program
 from support.tiers import slow
 
@@ -48,8 +48,7 @@ def test_every_example_is_run() -> None:
 
 @pytest.mark.slow
 def test_the_job_in_the_settings_example_sees_a_change_from_the_cli(tmp_path):
-    variables = {name: value for name, value in os.environ.items() if not name.startswith("REPLIKV_")}
-    place = {"cwd": tmp_path, "env": {**variables, "HOME": str(tmp_path)}, "text": True}
+    place = {"cwd": tmp_path, "env": environment(tmp_path), "text": True}
     with subprocess.Popen([sys.executable, EXAMPLES / "settings_and_jobs.py"], stdout=subprocess.PIPE, **place) as app:
         try:
             assert any("tea costs 100" in line for line in app.stdout)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import trio
 import trustme
-from support.pages import blocks_of
+from support.pages import files_of
 from support.programs import run_program
 
 from replikv import Cluster, RemovedError
@@ -106,15 +106,10 @@ async def test_an_operator_removes_members_before_their_processes_end(tmp_path: 
             assert {"a", "b"} == a.status().members.keys()
 
 
-def file_of(page: str, name: str) -> str:
-    [code] = [block.code for block in blocks_of(f"docs/{page}") if block.code.startswith(f"# {name}\n")]
-    return code
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["service.py", "worker.py"])
 async def test_a_program_in_the_manual_exits_cleanly_on_sigterm(name: str, tmp_path: Path) -> None:
-    command = [sys.executable, "-W", "error", "-c", file_of("clustering.md", name)]
+    command = [sys.executable, "-W", "error", "-c", files_of("docs/clustering.md")[name]]
     environment = {**os.environ, "REPLIKV_DATA_DIR": str(tmp_path)}
     with trio.fail_after(60):
         async with trio.open_nursery() as nursery:
@@ -142,7 +137,7 @@ async def main():
 assert {"/ready", "/healthy"} <= {route.path for route in app.routes}
 asyncio.run(main())
 """
-    run_program(file_of("kubernetes.md", "shop/app.py") + probes, tmp_path)
+    run_program(files_of("docs/kubernetes.md")["shop/app.py"] + probes, tmp_path)
 
 
 @pytest.mark.slow
@@ -165,5 +160,5 @@ async def main():
 asyncio.run(main())
 """
     environment = {**os.environ, "REPLIKV_NODE": "a", "REPLIKV_ADDRESS": f"{HOST}:{own}", "REPLIKV_DATA_DIR": "data"}
-    command = [sys.executable, "-W", "error", "-c", file_of("security.md", "shop/tls.py") + join]
+    command = [sys.executable, "-W", "error", "-c", files_of("docs/security.md")["shop/tls.py"] + join]
     subprocess.run(command, cwd=tmp_path, env=environment, check=True, timeout=60)

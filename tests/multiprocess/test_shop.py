@@ -1,45 +1,28 @@
 """The projects in the README and in the manual's first three pages work as printed, under real servers."""
 
 import contextlib
-import os
 import re
 import subprocess
 import sys
 import time
 import urllib.request
-from pathlib import Path
 
 import pytest
+from support.pages import blocks_of, environment, files_of
 
 from replikv.demo.ports import HOST, free_ports
 
-ROOT = Path(__file__).parents[2]
-
-
-def blocks(page, heading=None):
-    """Return the Python blocks of a page, or of one of its sections."""
-    text = (ROOT / page).read_text("utf-8")
-    if heading is not None:
-        text = text.split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    return re.findall(r"```python\n(.*?)```", text, re.DOTALL)
-
-
-def files(page, *headings):
-    """Return the blocks of these sections that start with a file name, keyed by that name."""
-    found = (re.match(r"# (\S+\.py)\n", block) for heading in headings for block in blocks(page, heading))
-    return {each[1]: each.string for each in found if each}
-
 
 def project(*headings):
-    return files("docs/frameworks.md", *headings, "Management commands")
+    return files_of("docs/frameworks.md", *headings, "Management commands")
 
 
 def with_probes(project, name, imports=""):
     return project | {name: project[name] + imports + PROBES}
 
 
-MAP, FASTAPI = ({"shop.py": program} for program in blocks("README.md"))
-[SHORTEST] = blocks("docs/choosing-an-api.md", "Threads")
+MAP, FASTAPI = ({"shop.py": block.code} for block in blocks_of("README.md"))
+[SHORTEST] = [block.code for block in blocks_of("docs/choosing-an-api.md", "Threads")]
 
 PROBES = """
 import os, time
@@ -73,11 +56,6 @@ def show(result, **kwargs):
     import os
     os.write(1, f"quoted {result}\\n".encode())
 """
-
-
-def environment(directory, **variables):
-    own = {name: value for name, value in os.environ.items() if not name.startswith("REPLIKV_")}
-    return {**own, "HOME": str(directory), **variables}
 
 
 def write(directory, project):
@@ -223,7 +201,7 @@ def test_a_celery_task_sees_the_setting(tmp_path, pool):
 
 @pytest.mark.slow
 def test_copies_of_the_quickstart_share_a_counter_that_survives_a_restart(tmp_path):
-    visits = files("docs/quickstart.md", "A first program")
+    visits = files_of("docs/quickstart.md", "A first program")
     with running(tmp_path, visits, "visits") as first:
         assert b"visits: 1\n" == first.stdout.readline()
         with running(tmp_path, {}, "visits"):
@@ -236,7 +214,7 @@ def test_copies_of_the_quickstart_share_a_counter_that_survives_a_restart(tmp_pa
 
 @pytest.mark.slow
 def test_the_standalone_service_stops_gracefully_on_sigterm(tmp_path):
-    with running(tmp_path, files("docs/choosing-an-api.md", "Graceful shutdown"), "service") as service:
+    with running(tmp_path, files_of("docs/choosing-an-api.md", "Graceful shutdown"), "service") as service:
         assert b"running\n" == service.stdout.readline()
         service.terminate()
         assert (b"stopped\n", 0) == (service.stdout.read(), service.wait())

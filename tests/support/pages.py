@@ -18,6 +18,7 @@ import asyncio
 import dataclasses
 import importlib
 import inspect
+import os
 import re
 import runpy
 import tempfile
@@ -60,12 +61,26 @@ class Block:
         return compile(source, str(ROOT / self.page), "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
 
 
-def blocks_of(page):
+def blocks_of(page, *headings):
+    """Return the blocks of a page, or only those in the sections with these second-level headings."""
     text = (ROOT / page).read_text("utf-8")
+    sections = [re.search(rf"\n## {heading}\n.*?(?=\n## |\Z)", text, re.DOTALL).span() for heading in headings]
     return [
         Block(page, text[: found.start(2)].count("\n") + 1, textwrap.dedent(found[3]), skipped=bool(found[1]))
         for found in re.finditer(r"^( *<!-- not run: .+ -->\n)?( *)```python\n((?s:.*?))^\2```$", text, re.MULTILINE)
+        if not headings or any(start <= found.start() < stop for start, stop in sections)
     ]
+
+
+def files_of(page, *headings):
+    """Return the code of the blocks that start with a file name, keyed by that name."""
+    return {block.code.split()[1]: block.code for block in blocks_of(page, *headings) if block.kind == "file"}
+
+
+def environment(directory, **variables):
+    """Return the environment of a reader who works in ``directory`` and has set only these replikv variables."""
+    own = {name: value for name, value in os.environ.items() if not name.startswith("REPLIKV_")}
+    return {**own, "HOME": str(directory), **variables}
 
 
 def _namespace(page, api):
