@@ -140,8 +140,8 @@ THREADS: Final = Wording(
             **_STATE_MACHINE,
         },
         "Cluster.from_env": {
-            "See docs/clustering.md.": (
-                "See docs/clustering.md.\n\nUnless you start it explicitly, the cluster starts on the first use of the"
+            "docs/clustering.md.": (
+                "docs/clustering.md.\n\nUnless you start it explicitly, the cluster starts on the first use of the"
                 " map, a lock or a leadership. It restarts automatically in a forked child process."
             ),
         },

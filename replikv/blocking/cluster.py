@@ -159,7 +159,8 @@ class Cluster(ClusterBase):
         REPLIKV_LISTEN, REPLIKV_EXPECT, REPLIKV_DATA_DIR, REPLIKV_EPHEMERAL, REPLIKV_BACKUP and REPLIKV_SECRET. Explicit
         arguments take precedence, and have the same meaning as for :class:`Cluster`. If no address is set, processes
         that share a data directory form a single-host cluster. The default directory is the project's ``.replikv``,
-        which is also found from a subdirectory; a test run uses a temporary one instead. See docs/clustering.md.
+        which is also found from a subdirectory; a test run uses a temporary one instead. For the variables, see
+        docs/clustering.md.
 
         Unless you start it explicitly, the cluster starts on the first use of the map, a lock or a leadership. It
         restarts automatically in a forked child process.
@@ -303,8 +304,9 @@ class Cluster(ClusterBase):
     def metrics(self) -> Metrics:
         """Return this peer's counters and measurements, for export to a monitoring system.
 
-        Like :meth:`status`, this can be called from any thread, and it raises the same errors. See docs/monitoring.md
-        for the list of metrics and advice on which ones to watch.
+        Like :meth:`status`, this can be called from any thread, and it raises the same errors. A worker process that
+        starts without a quorum has no metrics until it has joined. See docs/monitoring.md for the list of metrics and
+        advice on which ones to watch.
         """
         return self._for_read().metrics()
 

@@ -146,8 +146,8 @@ def _report(recovered: Recovered) -> str:
             f"Move the old directories of {others} away. The new cluster rejects them.",
             "Do not start a majority of the old voters with their old data, or both clusters will run side by side.",
             (
-                f"Start {others} with an empty data_dir. Unless they use from_env() or join=True, pass node_id, address and"
-                f" join=[{recovered.address!r}]."
+                f"Start {others} with an empty data_dir. Unless they use from_env() or join=True, pass node_id,"
+                f" address and join=[{recovered.address!r}]."
             ),
             "Each joining peer catches up and then becomes a voter automatically.",
         ]
@@ -173,12 +173,12 @@ def start_steps(node_id: str, directory: Path) -> list[str]:
     """Return the steps that start a peer on its recovered or restored directory."""
     return [
         (
-            "If you use continuous backup, move the old files out of its location, or choose a new one. Otherwise, the new"
-            " cluster's backups fail."
+            "If you use continuous backup, move the old files out of its location, or choose a new one. Otherwise,"
+            " the new cluster's backups fail."
         ),
         (
-            f"Start {node_id!r} on {directory}. With Cluster.from_env() or join=True, keep your configuration and update"
-            " any changed addresses. Otherwise, omit members=."
+            f"Start {node_id!r} on {directory}. With Cluster.from_env() or join=True, keep your configuration and"
+            " update any changed addresses. Otherwise, omit members=."
         ),
     ]
 

@@ -197,7 +197,8 @@ class Cluster(Runner):
         REPLIKV_LISTEN, REPLIKV_EXPECT, REPLIKV_DATA_DIR, REPLIKV_EPHEMERAL, REPLIKV_BACKUP and REPLIKV_SECRET. Explicit
         arguments take precedence, and have the same meaning as for :class:`Cluster`. If no address is set, processes
         that share a data directory form a single-host cluster. The default directory is the project's ``.replikv``,
-        which is also found from a subdirectory; a test run uses a temporary one instead. See docs/clustering.md.
+        which is also found from a subdirectory; a test run uses a temporary one instead. For the variables, see
+        docs/clustering.md.
 
         Raises:
             ConfigurationError: A variable has an invalid value. The message names the variable.
@@ -436,8 +437,9 @@ class Cluster(Runner):
     def metrics(self) -> Metrics:
         """Return this peer's counters and measurements, for export to a monitoring system.
 
-        Like :meth:`status`, this can be called from any thread, and it raises the same errors. See docs/monitoring.md
-        for the list of metrics and advice on which ones to watch.
+        Like :meth:`status`, this can be called from any thread, and it raises the same errors. A worker process that
+        starts without a quorum has no metrics until it has joined. See docs/monitoring.md for the list of metrics and
+        advice on which ones to watch.
         """
         peer = self._open_peer()
         return peer.monitor.metrics(watches=0 if self._hub is None else self._hub.watches)
