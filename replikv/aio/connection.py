@@ -6,7 +6,7 @@ import contextlib
 from types import TracebackType
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from replikv.aio.calls import AsyncioBlock
+from replikv.aio.calls import AsyncioBlock, check_asyncio
 
 if TYPE_CHECKING:
     from replikv.aio.lifecycle import ClusterBase
@@ -35,6 +35,7 @@ class Connection(Generic[ClusterT]):
         self._stack.__exit__(kind, error, traceback)
 
     async def __aenter__(self) -> ClusterT:
+        check_asyncio()
         caller, run = self._cluster._caller, self._cluster._run
         self._cluster._for_read()  # in a forked worker, the cluster has to outlast the block
         async with contextlib.AsyncExitStack() as stack:

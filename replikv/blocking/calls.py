@@ -167,7 +167,7 @@ class Caller(BaseCaller):
         if call.error is None or isinstance(call.error, CallCancelledError):
             stall = peer_loop.stall_detector.stall(timeout_s or 0.0)
             cause = f": {stall}" if stall else ""
-            raise TimeoutError(f"no response within {timeout_s:g} s{cause}; the operation may still take effect")
+            raise TimeoutError(f"timed out after {timeout_s:g} s{cause}; if this was a write, it may still take effect")
         raise call.error
 
     def next(

@@ -113,7 +113,7 @@ def test_waiting_ends_after_its_timeout(cluster: Cluster) -> None:
             Queue(store, "empty").take(timeout_s=0.01).__enter__,
             lambda: Lock(store, "held").wait_released(timeout_s=0),
         ):
-            with pytest.raises(TimeoutError, match=r"no response within 0(\.01)? s"):
+            with pytest.raises(TimeoutError, match=r"timed out after 0(\.01)? s"):
                 wait()
         with ThreadPoolExecutor(1) as pool, pytest.raises(TimeoutError):
             pool.submit(Lock(store, "held", timeout_s=0.01).__enter__).result()

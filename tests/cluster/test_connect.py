@@ -18,6 +18,7 @@ from replikv.blocking import Cluster
 from replikv.blocking.recipes import Schedule
 from replikv.demo.ports import HOST, free_ports
 from replikv.recipes import Schedule as TrioSchedule
+from replikv.testing import isolated
 
 pytestmark = pytest.mark.usefixtures("project")
 
@@ -102,6 +103,16 @@ def test_an_asyncio_cluster_connects_with_and_without_an_event_loop():
     with cluster.connect():
         assert (2, 3) == (cluster.blocking.store.increment("count"), asyncio.run(command()))
     assert not cluster.healthy()
+
+
+def test_connecting_an_asyncio_cluster_under_trio_names_the_right_api():
+    async def command():
+        async with cluster.connect():
+            pass
+
+    cluster, _ = application(aio.Cluster)
+    with isolated(cluster), pytest.raises(replikv.WrongThreadError, match="requires a running asyncio loop"):
+        trio.run(command)
 
 
 async def test_a_trio_cluster_connects():
