@@ -1,5 +1,7 @@
 """Sphinx configuration. ``build.py`` assembles the sources."""
 
+import re
+
 from sphinx.addnodes import pending_xref
 from sphinx.application import Sphinx
 
@@ -41,5 +43,10 @@ def setup(app: Sphinx) -> None:
             if link["reftarget"] == "Lock" and link.get("py:module"):
                 link["reftarget"] = link["py:module"].removesuffix(".recipes") + ".recipes.Lock"
 
+    def link_pages(_app, _kind, _name, _thing, _options, lines):
+        """Turn a docstring's mention of a file such as docs/jobs.md into a link to that page."""
+        lines[:] = [re.sub(r"(?:``)?docs/([a-z-]+)\.md(?:``)?", r":doc:`/\1`", line) for line in lines]
+
+    app.connect("autodoc-process-docstring", link_pages)
     app.connect("object-description-transform", hide_members)
     app.connect("doctree-read", prefer_own_api)
