@@ -184,6 +184,9 @@ def test_the_django_files_add_a_setting_a_job_and_a_command_to_a_new_project(tmp
         wait_for_price(port, 85)
         assert "billing with a discount of 15%\n" == run(tmp_path, "manage bill").stdout
     assert "billing with a discount of 15%\n" == run(tmp_path, "manage bill").stdout
+    assert "CommandError: settings/discount: at most 90\n" == run(tmp_path, "manage discount 95").stderr
+    run(tmp_path, "manage discount 20").check_returncode()
+    assert "billing with a discount of 20%\n" == run(tmp_path, "manage bill").stdout
 
 
 @pytest.mark.slow

@@ -3,8 +3,10 @@
 import os
 
 from django.core.wsgi import get_wsgi_application
-from shop.cluster import cluster
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "config.settings")
 application = get_wsgi_application()
+
+from shop.cluster import cluster  # noqa: E402
+
 cluster.start()  # after Django is set up, because a job may run immediately
