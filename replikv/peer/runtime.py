@@ -22,7 +22,7 @@ from replikv.peer.bootstrap.static import StaticBootstrap
 from replikv.peer.config import PeerConfig
 from replikv.peer.driver import Driver, DriverHooks
 from replikv.peer.membership.addresses import AddressBook
-from replikv.peer.membership.admission import REJOINS, Admission
+from replikv.peer.membership.admission import EMPTY, REJOINS, Admission
 from replikv.peer.membership.changes import MembershipChanges
 from replikv.peer.monitoring.doctor import RECENT_S
 from replikv.peer.monitoring.restore_progress import RestoreProgress
@@ -45,6 +45,7 @@ from replikv.raft.roles import Role
 from replikv.settings import Settings
 from replikv.storage.base import Identity, Storage
 from replikv.transport.base import Channel, Hello, Transport
+from replikv.transport.refusals import Refused
 
 __all__ = ["Runtime", "core_config"]
 
@@ -244,11 +245,16 @@ class Runtime:
             },
         }
 
-    def record_admission(self, node_id: str, reason: str | None) -> None:
+    def record_admission(self, hello: Hello, reason: str | None) -> None:
         """Record that a node was refused for the given reason, or was admitted if the reason is None."""
+        node_id, member = hello.node_id, self.admission.membership.members.get(hello.node_id)
         self._declined.pop(node_id, None)
-        if reason is not None and node_id in self.admission.membership.ids:
-            self._declined[node_id] = trio.current_time(), reason
+        if reason is None or member is None:
+            return
+        # An empty peer derives a cluster id from its arguments, which is not the id of a recovered or restored cluster.
+        if reason.startswith(Refused.CLUSTER) and EMPTY in hello.attributes and member.incarnation:
+            reason = f"{Refused.INCARNATION}: {node_id!r} had data, but has restarted without it"
+        self._declined[node_id] = trio.current_time(), reason
 
     def _is_empty(self) -> bool:
         raft = self.driver.node.raft

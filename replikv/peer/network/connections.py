@@ -90,7 +90,7 @@ class Connections:
             )
             log = self._log.info if settles or reason.startswith(Refused.REJOINING) else self._log.warning
             log("peer refused", peer=hello.node_id, reason=reason)
-        runtime.record_admission(hello.node_id, reason)
+        runtime.record_admission(hello, reason)
         return reason
 
     def _address_rejection(self, hello: Hello) -> str | None:

@@ -24,6 +24,7 @@ from replikv import (
     UnavailableError,
     WrongClusterError,
 )
+from replikv.offline.recover import recover
 
 
 def everywhere(peers: Peers) -> dict[str, object]:
@@ -206,16 +207,26 @@ async def test_a_member_that_was_removed_while_it_was_down_joins_at_once(autojum
 
 
 @pytest.mark.slow
-async def test_the_doctor_reports_a_lost_majority_of_disks(autojump_clock, tmp_path) -> None:
+@pytest.mark.parametrize("recovered_before", [False, True])
+async def test_the_doctor_reports_a_lost_majority_of_disks(autojump_clock, tmp_path, recovered_before) -> None:
     """Members that have lost their disks report the answer of the last voter."""
-    async with running("abc", absent="abc", disks=tmp_path) as peers:
-        await start_all(peers)
+
+    async def lose_disks():
+        await peers.roles("abc", within_s=60)
         await peers["a"].store.put("k", 1)
         await trio.sleep(2)
         for node_id in "abc":
             await peers.shutdown(node_id)
         for node_id in "ab":
             shutil.rmtree(tmp_path / node_id)
+
+    async with running("abc", absent="abc", disks=tmp_path) as peers:
+        await start_all(peers)
+        await lose_disks()
+        if recovered_before:
+            recover(tmp_path / "c", dict.fromkeys("abc"))
+            await start_all(peers, "cab")
+            await lose_disks()
         await start_all(peers)
         await trio.sleep(60)
         for _ in range(50):
