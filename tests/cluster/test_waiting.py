@@ -8,6 +8,8 @@ import trio
 from support.clusters import running
 from support.tiers import slow
 
+from replikv import UnavailableError
+
 
 @pytest.mark.parametrize("alone_s", [30, slow(600)])
 async def test_a_lone_peer_logs_the_missing_members_once(autojump_clock: trio.abc.Clock, alone_s: int) -> None:
@@ -28,6 +30,32 @@ async def test_a_lone_peer_logs_the_missing_members_once(autojump_clock: trio.ab
         assert "b, c" in waiting["reason"]
         assert ("leader found", "a") == (over["event"], over["node"])
         assert 3 <= over["waited_s"] - alone_s < 10
+
+
+async def test_a_second_outage_within_a_minute_is_logged_too(autojump_clock):
+    async with running("abc") as peers:
+        with structlog.testing.capture_logs() as logs:
+            for groups in (["a", "bc"], ["a", "b", "c"]):
+                await peers["a"].wait_leader()
+                await trio.sleep(1)
+                peers.network.partition(*groups)
+                await trio.sleep(10 + len(groups))
+                peers.network.heal()
+            await peers["a"].wait_leader()
+            await trio.sleep(1)
+        events = [line["event"] for line in logs if line["log_level"] == "warning" and line.get("node") == "a"]
+        assert 2 * ["waiting for a leader", "leader found"] == events
+
+
+async def test_a_learner_does_not_blame_the_voter_that_is_running(autojump_clock, tmp_path):
+    async with running("abc", disks=tmp_path) as peers:
+        learner = await peers.join("d", learner=True)
+        await learner.store.put("key", 1)
+        for node_id in "bc":
+            await peers.shutdown(node_id)
+        await trio.sleep(10)
+        with pytest.raises(UnavailableError, match="2 of 3 voters cannot be reached from d: b, c;"):
+            await learner.store.put("key", 2)
 
 
 async def test_a_change_of_leaders_warns_of_nothing(autojump_clock: trio.abc.Clock) -> None:

@@ -251,7 +251,9 @@ def _no_leader(seen: Observations) -> Iterator[str]:
     if lost and seen.leader_since_s < START_TIMEOUTS * seen.election_timeout_s:
         return
     if lost and seen.bootstrap_diagnosis:
-        yield seen.bootstrap_diagnosis  # the real cause is that a member has never started
+        yield seen.bootstrap_diagnosis  # the real cause, such as a member that has never started
+        if all(_contacts(seen)[node_id].connected for _, _, missing in lost for node_id in missing):
+            return  # they are silent only because nobody campaigns before the bootstrap
     for half, ids, missing in lost:
         yield (
             f"no leader: {len(missing)} of {len(ids)} {half} unreachable for {_silence(seen, missing)}:"

@@ -118,10 +118,10 @@ class HealthTracker:
         grace_s = ELECTION_TIMEOUTS * self._runtime.settings.election_timeout_s
         if not self._leader and since is None and now - self._leader_since >= grace_s:
             self._leaderless_since = self._leader_since
-            self._log.bind(reason="; ".join(self._doctor())).warning("waiting for a leader")
+            self._log.warning("waiting for a leader", reason="; ".join(self._doctor()))
         elif self._leader and since is not None:
             self._leaderless_since = None
-            self._log.bind(leader=self._leader, waited_s=round(now - since, 1)).warning("leader found")
+            self._log.warning("leader found", leader=self._leader, waited_s=round(now - since, 1))
 
     def _record_recovery(self, now: float) -> None:
         index, unix_time = self._runtime.admission.recovery

@@ -23,6 +23,9 @@ def why_unavailable(driver: Driver) -> str:
 def _obstacle(driver: Driver) -> str:
     node_id, raft, persister = driver.node_id, driver.node.raft, driver.persister
     missing, voters = unreachable_voters(driver), driver.admission.membership.voters
+    is_idle_learner = raft.leader == NO_NODE and node_id not in voters
+    if is_idle_learner:  # voters send nothing to a learner without a leader, so their silence proves nothing
+        missing = sorted(set(missing) - _connected(driver))
     absent = f"{len(missing)} of {len(voters)} voters cannot be reached from {node_id}: {', '.join(missing)}"
     if persister.lost:
         return persister.lost
@@ -32,6 +35,8 @@ def _obstacle(driver: Driver) -> str:
         return f"the disk of {node_id} is not responding"
     if raft.leader == NO_NODE and missing:
         return f"no leader; {absent}"
+    if is_idle_learner and not lacks_log(raft):
+        return "no leader: the voters are still electing one, or most of them are stalled or cut off"
     if raft.leader == NO_NODE:
         why = "waiting for the backup location" if lacks_log(raft) else "an election is in progress"
         return f"no leader yet: {why}"
@@ -49,13 +54,16 @@ def unreachable_voters(driver: Driver) -> list[str]:
     least once every two election timeouts. A follower only hears from its leader, so it checks only whether the voters
     are connected.
     """
-    statistics = driver.transport.statistics()
+    connected = _connected(driver)
     following = driver.node.raft.leader not in (NO_NODE, driver.node_id)
     silent_before = driver.ticks - 2 * driver.settings.election_ticks
     absent = []
     for node_id in sorted(driver.admission.membership.voters - {driver.node_id}):
-        connected = node_id in statistics and bool(statistics[node_id]["connected"])
         silent = not following and driver.voter_manager.last_contact.get(node_id, 0) < silent_before
-        if silent or not connected:
+        if silent or node_id not in connected:
             absent.append(node_id)
     return absent
+
+
+def _connected(driver: Driver) -> set[str]:
+    return {node_id for node_id, link in driver.transport.statistics().items() if link["connected"]}
