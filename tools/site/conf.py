@@ -1,6 +1,7 @@
 """Sphinx configuration. ``build.py`` assembles the sources."""
 
 import re
+from pathlib import Path
 
 from sphinx.addnodes import pending_xref
 from sphinx.application import Sphinx
@@ -26,6 +27,7 @@ toc_object_entries_show_parents = "hide"
 html_theme = "furo"
 html_title = f"replikv {release}"
 html_copy_source = False
+html_search_scorer = str(Path(__file__).with_name("scorer.js"))
 html_show_sphinx = False
 copybutton_exclude = ".linenos, .gp, .go"  # copy commands without their prompts and output
 

@@ -32,6 +32,12 @@ TESTING = [
     "replikv.testing.watch_validation",
 ]
 
+ONLY = {
+    "replikv.offline.recover": {"recover", "Recovery", "Recovered", "Survivor"},
+    "replikv.offline.restore": {"restore", "check_backup", "export_map", "import_map", "ExportedLines", "Restored"},
+}
+"""The public names of the modules that also export names for replikv's own use."""
+
 FIRST = ["Cluster", "Store", "Schedule", "Lock", "Settings"]
 """The names that readers look for most. They come first on their page, and the rest are sorted."""
 
@@ -44,7 +50,8 @@ def heading(title: str, line: str) -> str:
 def exported(module: str) -> dict[str, object]:
     """Return a module's public objects by name."""
     imported = importlib.import_module(module)
-    names = sorted(imported.__all__, key=lambda name: (FIRST.index(name) if name in FIRST else len(FIRST), name))
+    public = ONLY.get(module, imported.__all__)
+    names = sorted(public, key=lambda name: (FIRST.index(name) if name in FIRST else len(FIRST), name))
     return {name: getattr(imported, name) for name in names}
 
 
