@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
 import shutil
+import subprocess
 import uuid
 from pathlib import Path
 
 import pytest
 import trio
 from structlog.testing import capture_logs
+from support.pages import ROOT
 from support.pods import NOTICED_S, deployment, logged, until
 
 from replikv import Cluster, ConfigurationError, Settings, StateMachine, UpgradeRequiredError
@@ -157,6 +160,7 @@ async def test_an_unreadable_location_blocks_the_bootstrap_until_it_works(autoju
         assert not any(worker._peer for worker in pods.all)
         assert f"cannot read the directory {location}" in " ".join(pods["a"].doctor())
         assert "waiting for a to restore" in " ".join(pods["b"].doctor())
+        assert "repair the network" not in " ".join(pods["b"].doctor())
         repair_location(location)
         await pods.check()
 
@@ -337,6 +341,17 @@ async def test_a_url_is_opened_by_fsspec(autojump_clock):
     for number in range(7):
         await write(url, **{f"key{number}": number})
     assert {f"key{number}": number for number in range(7)} == await read(url)
+
+
+async def test_a_one_off_backup_is_restored_under_the_name_that_the_manual_gives(autojump_clock, tmp_path, location):
+    async with Cluster("a") as cluster:
+        await cluster.store.update({"discount": 15})
+        await cluster.backup(tmp_path / "monday.backup")
+    [command] = re.findall(r"^cp monday.backup .*", (ROOT / "docs/backup.md").read_text("utf-8"), re.MULTILINE)
+    location.mkdir()
+    subprocess.run(["sh", "-c", command.replace("/mnt/backups/shop", "backups")], cwd=tmp_path, check=True)  # noqa: ASYNC221
+    await write(location, plan="pro")
+    assert {"discount": 15, "plan": "pro"} == await read(location)
 
 
 async def test_the_golden_location_is_restored(autojump_clock, location):
