@@ -364,6 +364,9 @@ def test_a_closed_pipe_and_an_interrupt_end_quietly(store):
         assert b"key/00000\n" == process.stdout.readline()
         process.stdout.close()
         assert (Exit.CLOSED_PIPE, b"") == (process.wait(30), process.stderr.read())
+    with subprocess.Popen([*words, "status"], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:  # a table
+        process.stdout.close()
+        assert (Exit.CLOSED_PIPE, b"") == (process.wait(30), process.stderr.read())
     with subprocess.Popen([*words, "watch", "--snapshot"], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert b"key/00000" in process.stdout.readline()
         process.send_signal(signal.SIGINT)

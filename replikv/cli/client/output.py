@@ -49,10 +49,17 @@ def styled(text: str, style: str) -> str:
     return f"\x1b[{_STYLES[style]}m{text}\x1b[0m"
 
 
+class _Console(Console):
+    def on_broken_pipe(self) -> None:
+        """Let the command report a closed pipe with its own exit code, instead of rich's."""
+        self.quiet = True
+        raise BrokenPipeError
+
+
 def console() -> Console:
     """Return a console for tables and live views, with markup parsing disabled."""
     width = None if sys.stdout.isatty() else PIPE_COLUMNS
-    return Console(width=width, markup=False, highlight=False, emoji=False, soft_wrap=False)
+    return _Console(width=width, markup=False, highlight=False, emoji=False, soft_wrap=False)
 
 
 def table(*columns: str) -> Table:
