@@ -160,7 +160,7 @@ async def test_an_unreadable_location_blocks_the_bootstrap_until_it_works(autoju
         assert not any(worker._peer for worker in pods.all)
         assert f"cannot read the directory {location}" in " ".join(pods["a"].doctor())
         assert "waiting for a to restore" in " ".join(pods["b"].doctor())
-        assert "repair the network" not in " ".join(pods["b"].doctor())
+        assert not re.search("repair the network|cannot be reached", " ".join(pods["b"].doctor()))
         repair_location(location)
         await pods.check()
 

@@ -24,7 +24,8 @@ def _obstacle(driver: Driver) -> str:
     node_id, raft, persister = driver.node_id, driver.node.raft, driver.persister
     missing, voters = unreachable_voters(driver), driver.admission.membership.voters
     is_idle_learner = raft.leader == NO_NODE and node_id not in voters
-    if is_idle_learner:  # voters send nothing to a learner without a leader, so their silence proves nothing
+    # Silence proves nothing while voters have no reason to send: to a leaderless learner, or before a restore.
+    if is_idle_learner or (raft.leader == NO_NODE and lacks_log(raft)):
         missing = sorted(set(missing) - _connected(driver))
     absent = f"{len(missing)} of {len(voters)} voters cannot be reached from {node_id}: {', '.join(missing)}"
     if persister.lost:
