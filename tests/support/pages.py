@@ -15,9 +15,11 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import contextlib
 import dataclasses
 import importlib
 import inspect
+import math
 import os
 import re
 import runpy
@@ -107,6 +109,19 @@ async def _run(block, names):
         await result
 
 
+@contextlib.contextmanager
+def _real_time_for_threads(block):
+    """Stop the mock clock from jumping while a fragment waits for a thread, which it would mistake for being idle."""
+    clock = trio.lowlevel.current_clock()
+    before = clock.rate, clock.autojump_threshold
+    if "to_thread" in block.code:
+        clock.rate, clock.autojump_threshold = 1.0, math.inf
+    try:
+        yield
+    finally:
+        clock.rate, clock.autojump_threshold = before
+
+
 async def run_on_trio(page, directory):
     names = _namespace(page, "trio")
     async with names["Cluster"]("a") as cluster, trio.open_nursery() as nursery:
@@ -114,7 +129,7 @@ async def run_on_trio(page, directory):
         if set_up := names.get("set_up"):
             await set_up(names, nursery)
         for block in _fragments(page, "trio", directory):
-            with trio.move_on_after(ENDLESS_S) as scope:
+            with _real_time_for_threads(block), trio.move_on_after(ENDLESS_S) as scope:
                 await _run(block, names)
             assert not scope.cancelled_caught or "async for" in block.code, f"{block} waits forever"
         nursery.cancel_scope.cancel()
