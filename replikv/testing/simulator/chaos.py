@@ -71,6 +71,7 @@ class Chaos:
         self._deployer = Deployer(site)
         self._begun = False
         site.jobs.on_run = lambda host: self.on_log_event(host, "job begun")
+        site.jobs.on_claim = lambda node_id: world.after(0.0, self._stop_claimant, node_id)
         self.random = random = world.random("chaos")
         options = world.options
         if random.random() < options.late_starts:
@@ -137,6 +138,15 @@ class Chaos:
                 self.world.counts["ambushes"] += 1
                 faults = (self._restart, self._restart, self._isolate, self._stalls, self._snapshots, self._lost_disks)
                 self.random.choice(faults)(victim)
+
+    def _stop_claimant(self, node_id: str) -> None:
+        """Shut down a process that has claimed a job's run, but may not know that yet. Random stops rarely hit this."""
+        for host in self.site.hosts:
+            for process in list(host.processes.values()):
+                peer = process.cluster._peer
+                is_claimant = peer is not None and peer.node_id == node_id
+                if is_claimant and self._begun and not self.world.faults_ended and self._deployer.may_stop([host]):
+                    host.stop(process)
 
     def _restart(self, host: Host) -> None:
         if host.processes and not self.world.faults_ended and self._can_kill(host):

@@ -74,10 +74,14 @@ class SimulatedJob:
 
 
 class JobRecords:
-    """The checks for one job. The wall clock is set back at ``set_back_at``, which may be infinity."""
+    """The checks for one job. The wall clock is set back at ``set_back_at``, which may be infinity.
 
-    def __init__(self, job: SimulatedJob, world: World, set_back_at: float) -> None:
+    ``on_claim`` is called with the node id of each process that claims a run.
+    """
+
+    def __init__(self, job: SimulatedJob, world: World, set_back_at: float, on_claim: Callable[[str], None]) -> None:
         self._job = job
+        self._on_claim = on_claim
         self._world = world
         self._set_back_at = set_back_at
         self._keys = JobKeys(job.name)
@@ -131,6 +135,7 @@ class JobRecords:
                     f"{job.name} ({job.missed}, {job.cut_off}) {fault}: {before} -> {state}",
                 )
             job.token, self._claimed_at = revision, self._world.now
+            self._on_claim(state.node)
         elif job.token:
             if state.outcome != before.outcome:
                 self._check_outcome(before)

@@ -57,7 +57,12 @@ class Jobs:
         sets_back = self._is_focus and random.random() < 0.3
         self._set_back_at = random.uniform(0.0, world.options.chaos_s) if sets_back else math.inf
         self.on_run: Callable[[BaseHost], None] = lambda _: None
-        oracle.listeners += [JobRecords(job, world, self._set_back_at).changed for job in self.jobs]
+        self.on_claim: Callable[[str], None] = lambda _: None
+        oracle.listeners += [JobRecords(job, world, self._set_back_at, self._claimed).changed for job in self.jobs]
+
+    def _claimed(self, node_id: str) -> None:
+        if self._is_focus and self._world.options.stops and self._random.random() < 0.2:
+            self.on_claim(node_id)
 
     def time_of_day(self, host: BaseHost) -> float:
         """Return the wall clock that the scheduler sees on a host."""
