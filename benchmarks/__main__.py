@@ -53,7 +53,13 @@ def _compare(
     seconds = given.seconds or (0.2 if given.quick else 0.5)
     rounds = given.rounds or (2 if given.quick else 5)
     return compare(
-        systems, operations, directory, seconds=seconds, rounds=rounds, in_flight=given.concurrency
+        systems,
+        operations,
+        directory,
+        seconds=seconds,
+        rounds=rounds,
+        in_flight=given.concurrency,
+        baseline=given.baseline,
     ).sections()
 
 
@@ -154,6 +160,13 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
 }
 
 
+def _checkout(text: str) -> Path:
+    """Check for the package, because Python would otherwise import the installed one and compare it with itself."""
+    if not Path(text, "replikv", "__init__.py").is_file():
+        raise argparse.ArgumentTypeError(f"{text} does not contain a replikv package")
+    return Path(text)
+
+
 def _parse() -> argparse.Namespace:
     names = "\n".join(f"  {name:10} {'*' if one.by_default else ' '} {one.about}" for name, one in BENCHMARKS.items())
     parser = argparse.ArgumentParser(
@@ -180,7 +193,10 @@ def _parse() -> argparse.Namespace:
         help="operations in flight (default: 1 64 512)",
     )
     parser.add_argument(
-        "--baseline", type=Path, metavar="DIR", help="a checkout of another version to compare startup with"
+        "--baseline",
+        type=_checkout,
+        metavar="DIR",
+        help="a checkout of another version to compare rates and startup with",
     )
     parser.add_argument("--frames", type=int, help="maximum frames per round in the frames benchmark")
     parser.add_argument("--seeds", type=int, help="number of seeds for the simulator benchmark")

@@ -12,12 +12,14 @@ import logging
 import multiprocessing
 import os
 import signal
+import sys
 import threading
 import time
 import traceback
 from collections.abc import Awaitable, Callable, Mapping
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
+from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self, TypeAlias
 
@@ -63,15 +65,22 @@ class Child:
 
     Children are forked from a fork server that has already imported replikv, because the import takes half a second.
     A child forked directly from the parent would keep the other children's pipes open.
+
+    If ``source`` is given, the child is a new interpreter instead, with that directory first on its module search path.
     """
 
-    def __init__(self, name: str, target: Callable[..., None], *arguments: object) -> None:
-        context = multiprocessing.get_context("forkserver")
+    def __init__(self, name: str, target: Callable[..., None], *arguments: object, source: Path | None = None) -> None:
+        context = multiprocessing.get_context("spawn" if source else "forkserver")
         context.set_forkserver_preload(["benchmarks.peers", "benchmarks.others"])
         self.name = name
         self._pipe, theirs = context.Pipe()
         self._process = context.Process(target=_main, args=(theirs, target, arguments), name=name, daemon=True)
-        self._process.start()
+        search_path = sys.path
+        sys.path = [str(source), *search_path] if source else search_path  # multiprocessing passes it to the child
+        try:
+            self._process.start()
+        finally:
+            sys.path = search_path
         theirs.close()
 
     def __enter__(self) -> Self:

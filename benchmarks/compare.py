@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import replikv
 from benchmarks.children import ChildFailedError
 from benchmarks.load import KEYS, VALUE, Window
 from benchmarks.results import Bars, Section
@@ -163,19 +164,27 @@ def compare(
     seconds: float,
     rounds: int,
     in_flight: Sequence[int] = IN_FLIGHT,
+    baseline: Path | None = None,
 ) -> Comparison:
     """Measure the named systems in an empty directory, and compare the first with each of the others.
 
-    A system that is not installed or that fails is skipped, with a note in the results.
+    A system that is not installed or that fails is skipped, with a note in the results. ``baseline`` is a directory
+    that contains another version of the ``replikv`` package. The first system is then also run with that version.
     """
     comparison = Comparison(seconds, rounds)
+    systems = {name: SYSTEMS[name] for name in names}
+    packages: dict[str, Path] = {}
+    if baseline:  # both versions start in the same way, so that only their code differs
+        systems["baseline"] = systems[names[0]]
+        packages = {names[0]: Path(replikv.__file__).parent, "baseline": baseline / "replikv"}
     with contextlib.ExitStack() as stack:
         running: list[RunningSystem] = []
-        for name in names:
-            if SYSTEMS[name].is_installed():
-                running.append(stack.enter_context(SYSTEMS[name].run(name, directory / name.replace(" ", "-"))))
+        for name, one in systems.items():
+            if one.is_installed():
+                members = one.run(name, directory / name.replace(" ", "-"), packages.get(name))
+                running.append(stack.enter_context(members))
             else:
-                comparison.notes.append(f"{name} is not installed. To include it: {SYSTEMS[name].install}")
+                comparison.notes.append(f"{name} is not installed. To include it: {one.install}")
 
         def attempt(system: RunningSystem, function: Callable[..., None], *arguments: object) -> None:
             """Call ``function`` on a system, and drop the system from the comparison if it fails."""

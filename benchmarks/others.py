@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import trio
 
+import replikv
 from benchmarks.children import Pipe, answer, answer_asyncio, run_asyncio, run_child
 from benchmarks.load import KEYS, UPDATES, VALUE, Load, Window, in_asyncio, window
 from benchmarks.member import Member
@@ -28,9 +29,9 @@ START_TIMEOUT_S: Final = 20.0
 
 
 @contextlib.contextmanager
-def _running(command: Sequence[str]) -> Iterator[int]:
+def _running(command: Sequence[str], cwd: Path | None = None) -> Iterator[int]:
     """Run a server for the duration of the ``with`` block and yield its process ID."""
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
+    with subprocess.Popen(command, cwd=cwd, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         try:
             yield process.pid
         finally:
@@ -69,7 +70,8 @@ def serve_gateway(pipe: Pipe, member: Member) -> None:
     """Run a replikv peer with an etcd gateway and act as its etcd client."""
     members = [f"{name}={address}" for name, address in member.addresses.items()]
     command = [sys.executable, "-m", "replikv", "run", "--node-id", member.name, "--data-dir", str(member.directory)]
-    with _running([*command, "--members", *members, "--etcd", member.client_address]) as pid:
+    source = Path(replikv.__file__).parents[1]  # `python -m` finds the same version of replikv there
+    with _running([*command, "--members", *members, "--etcd", member.client_address], cwd=source) as pid:
         run_asyncio(_call_etcd, pipe, member.client_address, pid)
 
 

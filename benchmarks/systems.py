@@ -43,14 +43,20 @@ class System:
         return all(map(shutil.which, self.programs)) and all(map(importlib.util.find_spec, self.packages))
 
     @contextlib.contextmanager
-    def run(self, name: str, directory: Path) -> Iterator[RunningSystem]:
-        """Run three members for the duration of the ``with`` block."""
+    def run(self, name: str, directory: Path, package: Path | None = None) -> Iterator[RunningSystem]:
+        """Run three members for the duration of the ``with`` block, optionally with another ``replikv`` package."""
         directory.mkdir()
+        source = None
+        if package:  # link to the package alone, because its checkout has benchmarks of its own
+            source = directory / "source"
+            source.mkdir()
+            (source / "replikv").symlink_to(package.absolute())
         with contextlib.ExitStack() as stack:
-            members = Member.three(directory)
-            yield RunningSystem(
-                name, self, [stack.enter_context(Child(f"{name} {one.name}", self.serve, one)) for one in members]
-            )
+            children = [
+                stack.enter_context(Child(f"{name} {member.name}", self.serve, member, source=source))
+                for member in Member.three(directory)
+            ]
+            yield RunningSystem(name, self, children)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

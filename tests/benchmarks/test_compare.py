@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 import xml.etree.ElementTree as ElementTree
@@ -78,6 +79,30 @@ def test_the_machine_is_named(report: dict[str, Any]) -> None:
     assert report["host"]["cpu"]
     assert report["host"]["cores"] > 0
     assert report["host"]["fdatasync_p50_ms"] > 0
+
+
+@pytest.mark.slow
+def test_a_baseline_runs_its_own_version_of_replikv(tmp_path: Path) -> None:
+    package = shutil.copytree(ROOT / "replikv", tmp_path / "replikv")
+    with (package / "__init__.py").open("a", encoding="utf-8") as file:
+        file.write(f"\nimport os\nopen(os.path.join({str(tmp_path)!r}, f'imported-{{os.getpid()}}'), 'x').close()\n")
+
+    done = run(
+        *("puts", "--baseline", str(tmp_path), "--seconds", "0.05", "--rounds", "1", "--concurrency", "1", "--json")
+    )
+
+    assert 3 == len(list(tmp_path.glob("imported-*"))), done.stderr
+    tables = {section["title"]: section["rows"] for section in json.loads(done.stdout)["sections"]}
+    ratios = [row for row in tables["replikv relative to each of the other systems"] if row["system"] == "baseline"]
+    assert ["leader", "follower"] == [row["called on"] for row in ratios if row["put 1"] > 0]
+
+
+@pytest.mark.slow
+def test_a_baseline_without_the_package_is_rejected(tmp_path: Path) -> None:
+    done = run("puts", "--baseline", str(tmp_path))
+
+    assert 2 == done.returncode
+    assert f"{tmp_path} does not contain a replikv package" in done.stderr
 
 
 def test_ratios_are_medians_of_the_rounds() -> None:
