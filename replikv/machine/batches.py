@@ -29,34 +29,33 @@ _COUNT: Final = struct.Struct(">H")
 def pack_batches(runs: Iterable[Records]) -> Iterator[bytes]:
     """Encode keys and records as batches. The batches do not depend on how the input is divided into runs.
 
-    A run that does not complete a batch produces an empty chunk, so that the caller can let other tasks run.
+    A run that does not produce a batch produces an empty chunk, so that the caller can let other tasks run.
     """
     names: list[bytes] = []
     records: list[Record] = []
     for run_keys, run_records in runs:
         names += map(str.encode, run_keys)
         records += run_records
-        count = _full_batch(names, records)
-        if not count:
+        if len(names) < BATCH_KEYS:
             yield b""
-        while count:
-            yield _pack(names[:count], records[:count])
-            del names[:count], records[:count]
-            count = _full_batch(names, records)
-    if names:
-        yield _pack(names, records)
+        while len(names) >= BATCH_KEYS:
+            yield _pop_batch(names, records)
+    while names:
+        yield _pop_batch(names, records)
 
 
-def _full_batch(names: list[bytes], records: list[Record]) -> int:
-    """Return how many of the leading keys fill a batch, or 0 if there are not enough of them."""
-    sizes = list(itertools.accumulate(map(operator.add, map(len, names), map(len, records))))
-    count = min(bisect.bisect_left(sizes, CHUNK_BYTES) + 1, BATCH_KEYS)
-    return count if count <= len(names) else 0
-
-
-def _pack(names: list[bytes], records: list[Record]) -> bytes:
-    parts = [*names, *records]
-    return b"".join([_COUNT.pack(len(names)), struct.pack(f">{len(parts)}I", *map(len, parts)), *parts])
+def _pop_batch(names: list[bytes], records: list[Record]) -> bytes:
+    """Encode as many of the leading keys as fit in a batch, and remove them from the lists."""
+    count = min(len(names), BATCH_KEYS)
+    parts = [*names[:count], *records[:count]]
+    sizes = list(map(len, parts))
+    if sum(sizes) > CHUNK_BYTES:  # end the batch with the key that fills it
+        totals = list(itertools.accumulate(map(operator.add, sizes[:count], sizes[count:])))
+        count = bisect.bisect_left(totals, CHUNK_BYTES) + 1
+        parts = [*names[:count], *records[:count]]
+        sizes = list(map(len, parts))
+    del names[:count], records[:count]
+    return b"".join([_COUNT.pack(count), struct.pack(f">{len(sizes)}I", *sizes), *parts])
 
 
 def unpack_batch(chunk: bytes) -> Records:

@@ -13,18 +13,21 @@ from __future__ import annotations
 import itertools
 import struct
 from collections.abc import Iterable, Iterator
-from typing import Final
+from typing import Final, cast
 
 from replikv.errors import InternalError
-from replikv.machine.batches import BATCH_KEYS, pack_batches, unpack_batch
+from replikv.machine.batches import pack_batches, unpack_batch
 from replikv.machine.chunks import pack_chunks
 from replikv.machine.keyspace import Changes, Keyspace, KeyWrite, Pin
 from replikv.machine.record import (
+    LIVE,
     RECORD_HEADER,
     Record,
     Records,
+    are_live,
     columns_of,
     mod_revision_of,
+    newest_revision_of,
     pack_record,
     unpack_record,
 )
@@ -47,7 +50,6 @@ It is also set on every record in the snapshot's first part, which holds the map
 _ORIGINALS_SHARDS: Final = 61
 """The number of dicts that hold the original records of changed keys, so that none takes long to resize or free. It is
 a prime, because keys that agreed in the low bits of their hash would collide within a dict."""
-_CHANGES_PER_PAUSE: Final = 512
 _FREED_AT_ONCE: Final = 4096
 """The number of original records that can be freed without a pause."""
 
@@ -64,11 +66,12 @@ def keyspace_chunks(keyspace: Keyspace, *, batched: bool = False) -> Iterator[by
 
 def _chunks(keyspace: Keyspace, pin: Pin, revision: int, batched: bool) -> Iterator[bytes]:
     yield _HEADER.pack(_BATCHED_VERSION if batched else _VERSION, revision, pin.revision)
-    runs, changes = _pinned_runs(keyspace, pin), keyspace.changes_pinned(pin, revision)
+    runs = _pinned_runs(keyspace, pin)
     if batched:
         yield from pack_batches(runs)
-        yield from pack_batches(_change_runs(changes))
+        yield from pack_batches(run[:2] for run in keyspace.scan_changes(pin.revision, revision))
     else:
+        changes = keyspace.changes_pinned(pin, revision)
         yield from pack_chunks(itertools.chain(_record_items(runs), _change_items(changes)))
     pin.release()
 
@@ -77,17 +80,16 @@ def _pinned_runs(keyspace: Keyspace, pin: Pin) -> Iterator[Records]:
     """Yield the map at the pinned revision in runs, each of which takes under a millisecond and may be empty."""
     originals = _Originals(keyspace, pin)
     for keys, records in keyspace.scan_latest(pin):
-        revisions, _, live = columns_of(records)
-        if max(revisions) <= pin.revision and all(live):
+        newest = newest_revision_of(records)
+        if newest <= pin.revision and are_live(records):
             yield keys, records
             continue
-        for _ in originals.catch_up(max(revisions)):
+        for _ in originals.catch_up(newest):
             yield [], []
-        found = [
-            originals.get(key) if changed > pin.revision else record if is_live else None
-            for key, record, changed, is_live in zip(keys, records, revisions, live, strict=True)
-        ]
-        yield list(itertools.compress(keys, found)), list(filter(None, found))
+        pinned = originals.select(keys, records)
+        if pinned[1] and newest_revision_of(pinned[1]) > pin.revision:
+            raise InternalError(f"the history lacks a change to a key near {keys[0]!r} after revision {pin.revision}")
+        yield pinned
     for _ in originals.free():
         yield [], []
 
@@ -101,7 +103,6 @@ class _Originals:
 
     def __init__(self, keyspace: Keyspace, pin: Pin) -> None:
         self._keyspace = keyspace
-        self._pin = pin
         self._revision = pin.revision
         """The revision up to which changes have been examined."""
         self._changes = 0
@@ -110,16 +111,22 @@ class _Originals:
     def catch_up(self, revision: int) -> Iterator[None]:
         """Examine the changes up to this revision."""
         examined, self._revision = self._revision, max(self._revision, revision)
-        for _, changes in self._keyspace.changes_pinned(self._pin, self._revision, after=examined):
-            for key, _, previous in changes:
-                self._shards[hash(key) % _ORIGINALS_SHARDS].setdefault(key, previous)
-                self._changes += 1
-                if not self._changes % _CHANGES_PER_PAUSE:
-                    yield
+        shards = self._shards
+        for keys, _, replaced in self._keyspace.scan_changes(examined, self._revision):
+            for key, record in zip(keys, replaced, strict=True):
+                shards[hash(key) % _ORIGINALS_SHARDS].setdefault(key, record)
+            self._changes += len(keys)
+            yield
 
-    def get(self, key: str) -> Record | None:
-        """Return the original record of a key whose change has been examined, or None if the key did not exist."""
-        return self._shards[hash(key) % _ORIGINALS_SHARDS][key]
+    def select(self, keys: list[str], records: list[Record]) -> Records:
+        """Return those of the keys that existed at the pinned revision, with their records at that revision.
+
+        The changes that wrote ``records`` must have been examined.
+        """
+        shards = self._shards
+        found = [shards[hash(key) % _ORIGINALS_SHARDS].get(key, one) for key, one in zip(keys, records, strict=True)]
+        existed = [record is not None and record[LIVE] == 1 for record in found]
+        return list(itertools.compress(keys, existed)), cast("list[Record]", list(itertools.compress(found, existed)))
 
     def free(self) -> Iterator[None]:
         """Free the records, if there are too many to free at once."""
@@ -134,12 +141,6 @@ def _record_items(runs: Iterable[Records]) -> Iterator[bytes]:
         if not keys:
             yield b""
         yield from map(_item, keys, records, itertools.repeat(_LAST))
-
-
-def _change_runs(revisions: Iterable[tuple[int, Changes]]) -> Iterator[Records]:
-    remaining = itertools.chain.from_iterable(changes for _, changes in revisions)
-    while run := list(itertools.islice(remaining, BATCH_KEYS)):
-        yield [key for key, _, _ in run], [record for _, record, _ in run]
 
 
 def _change_items(revisions: Iterable[tuple[int, Changes]]) -> Iterator[bytes]:

@@ -374,6 +374,17 @@ class Keyspace:
                 shards, after = self._records, keys[-1]
                 yield keys, [shards[hash(key) >> _SHARD_SHIFT][key] for key in keys]
 
+    def scan_changes(self, after: int, last: int) -> Iterator[tuple[list[str], list[Record], list[Record | None]]]:
+        """Scan the changes of the revisions in (``after``, ``last``], in runs of a few hundred.
+
+        A run lists the keys, their new records and the records that those replaced, which may be tombstones. The caller
+        must hold a firm pin at or below ``after``.
+        """
+        log = self._log
+        items = itertools.chain.from_iterable(log[revision][1:] for revision in range(after + 1, last + 1))
+        while run := list(itertools.islice(items, 3 * SCAN_KEYS_MAX)):
+            yield run[::3], run[1::3], run[2::3]
+
     def _scan(self, pin: Pin, keys: KeyRange, reverse: bool, limit: int) -> Iterator[tuple[str, Record]]:
         if not limit:
             return
@@ -440,9 +451,9 @@ class Keyspace:
         self._require(revision)
         return self._changes(revision, sys.maxsize)
 
-    def changes_pinned(self, pin: Pin, revision: int, after: int = 0) -> Iterator[tuple[int, Changes]]:
-        """Like :meth:`changes_since`, from the pinned revision (or ``after``, if that is later) up to ``revision``."""
-        return self._changes(max(pin.revision, after), revision)
+    def changes_pinned(self, pin: Pin, revision: int) -> Iterator[tuple[int, Changes]]:
+        """Like :meth:`changes_since`, from the pinned revision up to ``revision``."""
+        return self._changes(pin.revision, revision)
 
     def _changes(self, revision: int, last: int) -> Iterator[tuple[int, Changes]]:
         log = self._log

@@ -19,6 +19,7 @@ from typing import Final, NewType, TypeAlias
 __all__ = [
     "Record",
     "Records",
+    "are_live",
     "checksum_of",
     "columns_of",
     "digest_of",
@@ -26,6 +27,7 @@ __all__ = [
     "is_live",
     "lease_of",
     "mod_revision_of",
+    "newest_revision_of",
     "pack_record",
     "unpack_record",
     "value_of",
@@ -45,6 +47,8 @@ _pack_header: Final = RECORD_HEADER.pack
 _unpack_header: Final = RECORD_HEADER.unpack_from
 _unpack_number: Final = struct.Struct("<Q").unpack_from
 _unpack_columns: Final = struct.Struct("<8xQ8xQB").unpack_from
+_unpack_revision: Final = struct.Struct("<8xQ").unpack_from
+_live_flag: Final = operator.itemgetter(LIVE)
 _MOD_REVISION: Final = 8
 _LEASE: Final = 24
 
@@ -88,6 +92,17 @@ def columns_of(records: Sequence[Record]) -> tuple[tuple[int, ...], tuple[int, .
     """Return the mod revisions, the leases and the has-value flags of one or more records."""
     revisions, leases, flags = zip(*map(_unpack_columns, records), strict=True)
     return revisions, leases, flags
+
+
+def newest_revision_of(records: Iterable[Record]) -> int:
+    """Return the highest mod revision of one or more records."""
+    revision: int = max(map(_unpack_revision, records))[0]
+    return revision
+
+
+def are_live(records: Iterable[Record]) -> bool:
+    """Return whether none of the records is a tombstone."""
+    return all(map(_live_flag, records))
 
 
 def checksum_of(key: str, record: Record) -> int:
