@@ -90,6 +90,13 @@ def test_all_invariants_hold() -> None:
         assert report.failure is None, described(report)
 
 
+def test_drills_pass_in_a_sweep_that_asks_for_workers() -> None:
+    report = run(Options(seed=1, spares=0, clients=0, holders=0, watchers=0, chaos_s=0.0, drills=1, workers=2))
+
+    assert report.failure is None, described(report)
+    assert 1 == report.counts["drills"]
+
+
 @pytest.mark.long
 def test_all_invariants_hold_for_many_seeds() -> None:
     """The same holds for a thousand seeds, and together they reach enough events of each kind."""

@@ -131,7 +131,8 @@ class Host(BaseHost):
         self.site = site
         self.node_id = f"n{number}"
         self.processes: dict[int, Process] = {}
-        self.workers = options.workers if (number == 1 or options.start == "expect") and not options.in_memory else 0
+        has_workers = (number == 1 or options.start == "expect") and not (options.in_memory or options.drills)
+        self.workers = options.workers if has_workers else 0
         self.ephemeral = options.pods
         self.settings = _randomize_timing(site.settings, self.random) if options.own_timing else site.settings
         self.enabled = False

@@ -85,7 +85,11 @@ class Options:
     """The maximum age of a cached DNS response."""
     in_memory: bool = _sometimes(0.2)
     workers: int = _one_of([0, 0, 0, 0, 0, 0, 1, 2], default=0)
-    """The number of worker processes on the first host, or on every host if ``start`` is ``expect``."""
+    """The number of worker processes on the first host, or on every host if ``start`` is ``expect``.
+
+    This is ignored with ``in_memory``, because workers share a directory, and with ``drills``, whose scripts assume one
+    process per host.
+    """
     ephemeral: bool = _sometimes(0.5)
     """Whether disks are deleted along with their pods, so that the cluster relies on quorum recovery.
 

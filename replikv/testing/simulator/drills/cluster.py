@@ -167,7 +167,8 @@ class DrillCluster:
             self.grow()
         while len(self.up()) > 6:
             self._retire(self.up()[-1])
-        self.expect(lambda: not self._unhealthy_reason(), "the cluster has not grown")
+        if not self.world.advance_until(lambda: not self._unhealthy_reason(), LIMIT_S, 0.05):
+            self.fail(f"after {LIMIT_S:g} s, {self._unhealthy_reason()}")
 
     def restore_arguments(self) -> None:
         """Restart or remove any process whose startup arguments were changed by a drill.
