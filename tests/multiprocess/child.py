@@ -256,4 +256,6 @@ if __name__ == "__main__":
         wrapper_class=structlog.make_filtering_bound_logger(logging.INFO),
         logger_factory=structlog.PrintLoggerFactory(sys.stderr),
     )
+    # Traversing the imported modules takes the collector 20 to 30 ms, which would mask the pauses that a peer causes.
+    gc.freeze()
     trio.run(main, json.loads(sys.argv[1]))
