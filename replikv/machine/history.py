@@ -11,6 +11,7 @@ The bytes depend only on the replicated state, not on compacted history that a r
 from __future__ import annotations
 
 import itertools
+import operator
 import struct
 from collections.abc import Iterable, Iterator
 from typing import Final, cast
@@ -69,7 +70,7 @@ def _chunks(keyspace: Keyspace, pin: Pin, revision: int, batched: bool) -> Itera
     runs = _pinned_runs(keyspace, pin)
     if batched:
         yield from pack_batches(runs)
-        yield from pack_batches(run[:2] for run in keyspace.scan_changes(pin.revision, revision))
+        yield from pack_batches(map(operator.itemgetter(0, 1), keyspace.scan_changes(pin.revision, revision)))
     else:
         changes = keyspace.changes_pinned(pin, revision)
         yield from pack_chunks(itertools.chain(_record_items(runs), _change_items(changes)))

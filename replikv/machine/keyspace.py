@@ -380,8 +380,7 @@ class Keyspace:
         A run lists the keys, their new records and the records that those replaced, which may be tombstones. The caller
         must hold a firm pin at or below ``after``.
         """
-        log = self._log
-        items = itertools.chain.from_iterable(log[revision][1:] for revision in range(after + 1, last + 1))
+        items = itertools.chain.from_iterable(map(lambda at: self._log[at][1:], range(after + 1, last + 1)))  # noqa: C417  # lazy when compiled
         while run := list(itertools.islice(items, 3 * SCAN_KEYS_MAX)):
             yield run[::3], run[1::3], run[2::3]
 

@@ -122,11 +122,9 @@ class Leases:
 def _chunks(header: bytes, table: dict[int, int], numbers: dict[int, int]) -> Iterator[bytes]:
     yield header
     if numbers:
-        yield from pack_chunks(
-            _NUMBERED_ITEM.pack(lease, ttl_ms, numbers.get(lease, lease)) for lease, ttl_ms in table.items()
-        )
+        yield from pack_chunks(map(_NUMBERED_ITEM.pack, table, table.values(), map(numbers.get, table, table)))
     else:
-        yield from pack_chunks(_ITEM.pack(lease, ttl_ms) for lease, ttl_ms in table.items())
+        yield from pack_chunks(map(_ITEM.pack, table, table.values()))
 
 
 class LeasesRestorer:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import tracemalloc
 from random import Random
 
 import pytest
@@ -13,6 +14,7 @@ from replikv.machine.chunks import CHUNK_BYTES
 from replikv.machine.history import KeyspaceRestorer, keyspace_chunks
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.keyvalue import KeyValueMachine
+from replikv.machine.leases import Leases
 from replikv.machine.record import pack_record
 
 KEYS = ["", "\0", "é", "\U0010ffff", *(f"k{number}" for number in range(700))]
@@ -85,6 +87,22 @@ def test_a_snapshot_finishes_while_keys_are_appended_faster_than_it_scans():
     for steps, _ in enumerate(keyspace_chunks(keyspace, batched=True)):
         assert steps < 20
         append()
+
+
+@pytest.mark.parametrize("section", ["history", "leases"])
+def test_a_section_is_encoded_one_chunk_at_a_time(section):
+    """This guards the compiled wheel, in which a generator expression would do all of its work in one step."""
+    keyspace, leases = Keyspace(), Leases()
+    for _ in range(20_000):
+        keyspace.put("key", b"v", leases.grant(1000))
+    chunks = keyspace_chunks(keyspace, batched=True) if section == "history" else leases.snapshot()
+    tracemalloc.start()
+    try:
+        assert sum(1 for _ in chunks) > 20
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 300_000
 
 
 @pytest.mark.parametrize("value_bytes", [1, 1000, 2 * CHUNK_BYTES])
