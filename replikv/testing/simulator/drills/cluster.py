@@ -167,8 +167,7 @@ class DrillCluster:
             self.grow()
         while len(self.up()) > 6:
             self._retire(self.up()[-1])
-        if not self.world.advance_until(lambda: not self._unhealthy_reason(), LIMIT_S, 0.05):
-            self.fail(f"after {LIMIT_S:g} s, {self._unhealthy_reason()}")
+        self._expect_healthy(poll_s=0.05)
 
     def restore_arguments(self) -> None:
         """Restart or remove any process whose startup arguments were changed by a drill.
@@ -193,8 +192,7 @@ class DrillCluster:
     def settle(self) -> None:
         """Heal all partitions, then check that the cluster recovers and serves every process's requests promptly."""
         self.heal()
-        if not self.world.advance_until(lambda: not self._unhealthy_reason(), LIMIT_S, 0.1):
-            self.fail(f"after {LIMIT_S:g} s, {self._unhealthy_reason()}")
+        self._expect_healthy(poll_s=0.1)
         waiting, term = set(self.up()), self.leader().processes[0].node.raft.term
 
         async def use(process: Process) -> None:
@@ -211,6 +209,10 @@ class DrillCluster:
         for host in self.up():
             if not host.ready or host.processes[0].node.raft.term != term:
                 self.fail(f"{host.name} unexpectedly lost contact with the leader of term {term}")
+
+    def _expect_healthy(self, poll_s: float) -> None:
+        if not self.world.advance_until(lambda: not self._unhealthy_reason(), LIMIT_S, poll_s):
+            self.fail(f"after {LIMIT_S:g} s, {self._unhealthy_reason()}")
 
     def _unhealthy_reason(self) -> str:
         membership, hosts, leader = self.site.oracle.membership, self.site.enabled_hosts(), self.site.leader()
