@@ -105,18 +105,12 @@ ASYNCIO: Final = Wording(
 _RAISES_ON_EXIT: Final = "the block raises LeaseExpiredError on exit"
 _NOT_INTERRUPTED: Final = "The body is not interrupted, so check ``lost`` regularly during long-running work."
 
-_VIEW: Final = {"Return an iterator over": "Return a view of"}
-_KEYS_VIEW: Final = {
-    **_VIEW,
-    "The iterator reads the map as of this call, so later changes do not affect it.": (
-        "Each iteration over the view starts a new scan of a single revision, which later changes do not affect."
-        " Errors are raised when the view is used."
+_LIVE_VIEW: Final = {
+    "The view shows the map as of this call, so later changes do not affect it. Once you have read it to the end, it"
+    " stays usable for as long as its revision is in the history.": (
+        "The view follows the map. Each iteration starts a new scan of a single revision, which later changes do not"
+        " affect. An unavailable revision is reported when the view is used."
     ),
-}
-_VIEWS: Final = {
-    f"{store}.{method}": _KEYS_VIEW if method == "keys" else _VIEW
-    for store in ("Store", "TypedStore")
-    for method in ("keys", "items", "values")
 }
 
 _LIKE_A_LOCK: Final = {"Leases, cancellation": "Leases, timeouts"}
@@ -125,7 +119,8 @@ THREADS: Final = Wording(
     name="threads",
     passages={
         **_BRIDGED_PASSAGES,
-        **_VIEWS,
+        "Store.keys": _LIVE_VIEW,
+        "TypedStore.keys": _LIVE_VIEW,
         "Cluster": {
             "Use it as a context manager, or start :meth:`run` in your own nursery": (
                 f"{_PEER_THREAD} Any number of threads can share one cluster. Use it as a context manager, or call"

@@ -92,7 +92,7 @@ HELD: Final = {"Leadership", "Claim", "Elected", "Delivery", "Registration"}
 """Classes other than Lease that a context manager yields. In the threads API, they have a ``lost`` event."""
 
 VIEWS: Final = {"keys": "Keys", "items": "Items", "values": "Values"}
-"""Maps each mapping method to the view class that it returns in the threads API."""
+"""Maps each mapping method to the class of its view. In the threads API, the store is a Mapping, so views are live."""
 
 SKIPPED_MEMBERS: Final = {
     "Cluster": {"accompany", "connect", "lead", "lifespan", "lock", "run", "shutdown", "store"},
@@ -422,10 +422,6 @@ class Writer:
 
     def returned(self, function: Any) -> str:
         value = self.context_value(function)
-        if self.api.is_blocking and function.__name__ in VIEWS:
-            element = "T" if "TypedStore" in function.__qualname__ else "Any"
-            view = self.use("replikv.blocking.mapping", VIEWS[function.__name__])
-            return view if view == "Keys" else f"{view}[{element}]"
         if value is None:
             return self.annotation(inspect.signature(function).return_annotation, function)
         if is_watch(value):
@@ -469,7 +465,7 @@ class Writer:
         }.get(member, f"{target}({passed})")
         call = call.replace("self._wrapped", "self._for_read()", 1)
         if self.api.is_blocking and member in VIEWS:
-            return f"{self.use('replikv.blocking.mapping', VIEWS[member])}(self, lambda: {call})"
+            return f"{VIEWS[member]}.live(lambda: {call})"
         returns = str(signature.return_annotation)
         wrapper = returns.partition("[")[0]
         if wrapper in MODULE_OF:

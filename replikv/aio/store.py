@@ -34,6 +34,7 @@ from replikv.store.entry import Absent
 from replikv.store.hints import Hints
 from replikv.store.leases import HeldLease, Keep
 from replikv.store.reads import LocalMap
+from replikv.store.views import Items, Keys, Values
 
 __all__ = ["Claim", "Contenders", "Lease", "Store", "TypedStore"]
 D = TypeVar("D")
@@ -124,12 +125,19 @@ class Store(Wrapper[replikv.Store], Hints):
         reverse: bool = False,
         limit: int | None = None,
         revision: int | None = None,
-    ) -> Iterator[str]:
-        """Return an iterator over the local replica's keys, in sorted order.
+    ) -> Keys:
+        """Return a view of the local replica's keys, in sorted order.
 
-        The iterator reads the map as of this call, so later changes do not affect it. Starting the scan and fetching
-        each batch take O(log n) time, and each key takes O(1). A scan pins its revision in memory until it finishes,
-        even if the history is compacted, and raises CompactedError if that would take more than 64 MiB.
+        Like a dict's view, it supports ``len``, ``in``, set operations and repeated iteration. It also supports
+        ``next``, after which a loop continues with the remaining keys. Internal keys are left out, unless ``prefix``,
+        ``start`` or the scope begins with ``_replikv/``.
+
+        The view shows the map as of this call, so later changes do not affect it. Once you have read it to the end, it
+        stays usable for as long as its revision is in the history.
+
+        Starting a scan and fetching each batch take O(log n) time, and each key takes O(1). A scan pins its revision in
+        memory until it finishes, even if the history is compacted, and raises CompactedError if that would take more
+        than 64 MiB.
 
         A scan does not yield to an event loop, so iterating over a very large range in one go blocks that loop. So does
         a long-lived scan that has to skip over a very large number of keys added since it started.
@@ -162,8 +170,8 @@ class Store(Wrapper[replikv.Store], Hints):
         reverse: bool = False,
         limit: int | None = None,
         revision: int | None = None,
-    ) -> Iterator[tuple[str, Any]]:
-        """Return an iterator over ``(key, value)`` pairs in key order. Takes the same arguments as :meth:`keys`.
+    ) -> Items[Any]:
+        """Return a view of ``(key, value)`` pairs in key order. Takes the same arguments as :meth:`keys`.
 
         Values are decoded lazily during iteration.
 
@@ -183,8 +191,8 @@ class Store(Wrapper[replikv.Store], Hints):
         reverse: bool = False,
         limit: int | None = None,
         revision: int | None = None,
-    ) -> Iterator[Any]:
-        """Return an iterator over the values in key order. Takes the same arguments as :meth:`keys`.
+    ) -> Values[Any]:
+        """Return a view of the values in key order. Takes the same arguments as :meth:`keys`.
 
         >>> list(store.values("feature/", reverse=True))
         ['beta', True]
@@ -200,8 +208,8 @@ class Store(Wrapper[replikv.Store], Hints):
         reverse: bool = False,
         limit: int | None = None,
         revision: int | None = None,
-    ) -> Iterator[Entry]:
-        """Return an iterator over each key's :meth:`entry`, in key order and all from the same revision.
+    ) -> Values[Entry]:
+        """Return a view of each key's :meth:`entry`, in key order and all from the same revision.
 
         Takes the same arguments as :meth:`keys`.
 
@@ -311,7 +319,7 @@ class Store(Wrapper[replikv.Store], Hints):
         """Delete a key and return its value. If the key is missing, return ``default`` if given, or raise KeyError."""
         return await self._call(self._wrapped.pop, key, default)
 
-    async def setdefault(self, key: str, value: Any, *, lease: HeldLease | int | None = None) -> Any:
+    async def setdefault(self, key: str, value: Any = None, *, lease: HeldLease | int | None = None) -> Any:
         """Set a key only if it does not exist. Return the value that a read of the key would then return.
 
         ``lease`` applies only if the key is created. An existing key keeps its current lease.
@@ -349,7 +357,9 @@ class Store(Wrapper[replikv.Store], Hints):
         """
         return await self._call(self._wrapped.replace, key, value, revision=revision, lease=lease)
 
-    async def update(self, mapping: Mapping[str, Any], *, lease: HeldLease | int | Keep | None = None) -> int:
+    async def update(
+        self, mapping: Mapping[str, Any] | Iterable[tuple[str, Any]], *, lease: HeldLease | int | Keep | None = None
+    ) -> int:
         """Set several keys atomically, and return the revision of the change. Readers never see a partial update.
 
         An empty mapping changes nothing and returns this replica's latest revision. ``lease`` works as in :meth:`put`
@@ -364,9 +374,13 @@ class Store(Wrapper[replikv.Store], Hints):
     async def delete_prefix(self, prefix: str) -> int:
         """Delete every key that starts with ``prefix``, and return the number of keys deleted.
 
-        An empty prefix deletes all keys. Up to ``settings.operations_per_command_max`` keys are deleted atomically.
-        Larger ranges are deleted in key order in several atomic batches, each with its own revision. If a batch fails,
-        the earlier batches remain in effect; call the method again to finish.
+        An empty prefix clears the map or scope, but spares the keys of locks and similar claims that are in use. It may
+        also miss keys that are created during the call. Internal keys are deleted only if the prefix or the scope
+        begins with ``_replikv/``.
+
+        Up to ``settings.operations_per_command_max`` keys are deleted atomically. Larger ranges are deleted in key
+        order in several atomic batches, each with its own revision. If a batch fails, the earlier batches remain in
+        effect; call the method again to finish.
         """
         return await self._call(self._wrapped.delete_prefix, prefix)
 
@@ -386,6 +400,7 @@ class Store(Wrapper[replikv.Store], Hints):
         The available operations are Put, Delete, DeleteRange, Get, GetRange and Txn. They run in order, reads see the
         transaction's earlier writes, and all changes share one revision. All comparisons, including those in a nested
         Txn, are evaluated against the state before the transaction. A key cannot be put twice, or both put and deleted.
+        A range covers every key in it, including locks and the internal keys under ``_replikv/``.
 
         The comparisons, the operations and the keys in their ranges together must not exceed
         ``settings.operations_per_command_max``. A transaction can read at most 2 MiB, unless it reads only a single
@@ -826,12 +841,19 @@ class TypedStore(Wrapper[replikv.TypedStore[T]], Hints, Generic[T]):
         reverse: bool = False,
         limit: int | None = None,
         revision: int | None = None,
-    ) -> Iterator[str]:
-        """Return an iterator over the local replica's keys, in sorted order.
+    ) -> Keys:
+        """Return a view of the local replica's keys, in sorted order.
 
-        The iterator reads the map as of this call, so later changes do not affect it. Starting the scan and fetching
-        each batch take O(log n) time, and each key takes O(1). A scan pins its revision in memory until it finishes,
-        even if the history is compacted, and raises CompactedError if that would take more than 64 MiB.
+        Like a dict's view, it supports ``len``, ``in``, set operations and repeated iteration. It also supports
+        ``next``, after which a loop continues with the remaining keys. Internal keys are left out, unless ``prefix``,
+        ``start`` or the scope begins with ``_replikv/``.
+
+        The view shows the map as of this call, so later changes do not affect it. Once you have read it to the end, it
+        stays usable for as long as its revision is in the history.
+
+        Starting a scan and fetching each batch take O(log n) time, and each key takes O(1). A scan pins its revision in
+        memory until it finishes, even if the history is compacted, and raises CompactedError if that would take more
+        than 64 MiB.
 
         A scan does not yield to an event loop, so iterating over a very large range in one go blocks that loop. So does
         a long-lived scan that has to skip over a very large number of keys added since it started.
@@ -865,8 +887,8 @@ class TypedStore(Wrapper[replikv.TypedStore[T]], Hints, Generic[T]):
         limit: int | None = None,
         revision: int | None = None,
         on_error: Callable[[SchemaError], object] | None = None,
-    ) -> Iterator[tuple[str, T]]:
-        """Return an iterator over ``(key, value)`` pairs in key order. See :meth:`Store.keys` for the arguments.
+    ) -> Items[T]:
+        """Return a view of ``(key, value)`` pairs in key order. See :meth:`Store.keys` for the arguments.
 
         Values that do not match the schema are skipped and reported to ``on_error``, but still count towards ``limit``.
         Without ``on_error``, the first such value raises SchemaError and ends the iteration.
@@ -885,8 +907,8 @@ class TypedStore(Wrapper[replikv.TypedStore[T]], Hints, Generic[T]):
         limit: int | None = None,
         revision: int | None = None,
         on_error: Callable[[SchemaError], object] | None = None,
-    ) -> Iterator[T]:
-        """Return an iterator over the values in key order. Takes the same arguments as :meth:`items`."""
+    ) -> Values[T]:
+        """Return a view of the values in key order. Takes the same arguments as :meth:`items`."""
         return self._for_read().values(
             prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision, on_error=on_error
         )
@@ -901,8 +923,8 @@ class TypedStore(Wrapper[replikv.TypedStore[T]], Hints, Generic[T]):
         limit: int | None = None,
         revision: int | None = None,
         on_error: Callable[[SchemaError], object] | None = None,
-    ) -> Iterator[TypedEntry[T]]:
-        """Return an iterator over each key's :meth:`entry`, in key order. Takes the same arguments as :meth:`items`."""
+    ) -> Values[TypedEntry[T]]:
+        """Return a view of each key's :meth:`entry`, in key order. Takes the same arguments as :meth:`items`."""
         return self._for_read().entries(
             prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision, on_error=on_error
         )
@@ -983,7 +1005,9 @@ class TypedStore(Wrapper[replikv.TypedStore[T]], Hints, Generic[T]):
         """
         return await self._call(self._wrapped.replace, key, value, revision=revision, lease=lease)
 
-    async def update(self, mapping: Mapping[str, T], *, lease: HeldLease | int | Keep | None = None) -> int:
+    async def update(
+        self, mapping: Mapping[str, T] | Iterable[tuple[str, T]], *, lease: HeldLease | int | Keep | None = None
+    ) -> int:
         """Set several keys atomically, and return the revision of the change.
 
         If any value does not match the schema, nothing is written. See :meth:`Store.update`.
@@ -1180,14 +1204,16 @@ class Contenders(Wrapper[replikv.Contenders]):
 
     Args:
         store: The map, or a scope of it.
-        prefix: The prefix of the contenders' keys, which no other keys may share. End it with a separator.
+        prefix: The prefix of the contenders' keys. End it with a separator.
         ttl_s: How many seconds an unresponsive contender keeps its position in the queue.
+        joined_only: Count only the keys that are named after a lease, as those of :meth:`join` and of etcd's locks are.
+            By default, every key under the prefix is a contender, including any that you put yourself.
     """
 
     __slots__ = ()
 
-    def __init__(self, store: Store, prefix: str, ttl_s: float) -> None:
-        made = replikv.Contenders(unwrap(store, replikv.Store), prefix, ttl_s)
+    def __init__(self, store: Store, prefix: str, ttl_s: float, *, joined_only: bool = False) -> None:
+        made = replikv.Contenders(unwrap(store, replikv.Store), prefix, ttl_s, joined_only=joined_only)
         super().__init__(store._caller, made)
 
     @property

@@ -1,18 +1,18 @@
-"""The ``MutableMapping`` interface of the replicated map, and its views."""
+"""The ``MutableMapping`` interface of the replicated map."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
+from collections.abc import Iterable, Mapping, MutableMapping
 from typing import Any, Generic, TypeVar, cast
 
 from replikv.blocking.base import Wrapper
+from replikv.store.arguments import check_mapping
 from replikv.store.hints import Hints
 from replikv.store.leases import HeldLease, Keep
 
-__all__ = ["Items", "Keys", "Map", "Values"]
+__all__ = ["Map"]
 
 WrappedT = TypeVar("WrappedT")
-T = TypeVar("T")
 V = TypeVar("V")
 
 
@@ -41,8 +41,8 @@ class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]
     ) -> int:
         """Set several keys atomically and return the revision. Readers never see a partial update.
 
-        This accepts the same arguments as ``dict.update``, except that keys named "lease" or "timeout_s" must be passed
-        in ``mapping``. An empty update changes nothing and returns this replica's latest revision.
+        This accepts the same arguments as ``dict.update``, except that keys named "lease", "timeout_s" or "ttl_s" must
+        be passed in ``mapping``. An empty update changes nothing and returns this replica's latest revision.
 
         Args:
             mapping: a mapping, or an iterable of key-value pairs.
@@ -57,8 +57,13 @@ class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]
             UnavailableError: the update was not applied, and is safe to retry.
             OutcomeUnknownError: the update may or may not have been applied.
         """
+        if "ttl_s" in values and (mapping != () or len(values) > 1):  # on its own, it can only be meant as a key
+            raise TypeError(
+                "update() has no ttl_s option: pass lease=store.grant_lease(ttl_s) to make the keys expire, or put"
+                " 'ttl_s' in the mapping to store a key with that name"
+            )
         update = cast("Any", self._wrapped).update
-        return cast("int", self._call(timeout_s, update, {**dict(mapping), **values}, lease=lease))
+        return cast("int", self._call(timeout_s, update, {**check_mapping(mapping), **values}, lease=lease))
 
     def setdefault(
         self,
@@ -83,7 +88,7 @@ class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]
         return cast("V", self._call(timeout_s, cast("Any", self._wrapped).setdefault, key, value, lease=lease))
 
     def clear(self) -> None:
-        """Delete all keys. This is equivalent to ``delete_prefix("")``, and raises the same errors."""
+        """Delete all keys except those of locks and replikv's own. This is equivalent to ``delete_prefix("")``."""
         cast("Any", self).delete_prefix("")
 
     def popitem(self) -> tuple[str, V]:
@@ -97,58 +102,3 @@ class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]
             if value is not missing:  # otherwise another caller deleted it first
                 return key, cast("V", value)
         raise KeyError("the map is empty")
-
-
-class _View(Generic[T]):
-    """A view of the keys, values or items in a range, in key order.
-
-    Each operation on the view reads the map at a single revision.
-    """
-
-    __slots__ = ()
-    _scan: Callable[[], Iterator[T]]
-
-    def __iter__(self) -> Iterator[T]:
-        return self._scan()
-
-    def __reversed__(self) -> Iterator[T]:
-        return reversed([*self._scan()])
-
-    def __len__(self) -> int:
-        return sum(1 for _ in self._scan())
-
-    def __contains__(self, element: object) -> bool:
-        return any(element == found for found in self._scan())
-
-    def __repr__(self) -> str:
-        return f"{type(self).__name__}({[*self._scan()]})"
-
-
-class Keys(_View[str], KeysView[str]):
-    """A view of the keys in a range, in order."""
-
-    __slots__ = ("_scan",)
-
-    def __init__(self, mapping: Mapping[str, Any], scan: Callable[[], Iterator[str]]) -> None:
-        super().__init__(mapping)
-        self._scan = scan
-
-
-class Items(_View[tuple[str, V]], ItemsView[str, V], Generic[V]):
-    """A view of the key-value pairs in a range, in key order."""
-
-    __slots__ = ("_scan",)
-
-    def __init__(self, mapping: Mapping[str, V], scan: Callable[[], Iterator[tuple[str, V]]]) -> None:
-        super().__init__(mapping)
-        self._scan = scan
-
-
-class Values(_View[V], ValuesView[V], Generic[V]):
-    """A view of the values in a range, in key order."""
-
-    __slots__ = ("_scan",)
-
-    def __init__(self, mapping: Mapping[str, V], scan: Callable[[], Iterator[V]]) -> None:
-        super().__init__(mapping)
-        self._scan = scan

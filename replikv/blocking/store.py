@@ -26,7 +26,7 @@ from replikv import (
     TypedEntry,
 )
 from replikv.blocking.base import HeldWrapper, LeaseBase, Wrapper, unwrap
-from replikv.blocking.mapping import Items, Keys, Map, Values
+from replikv.blocking.mapping import Map
 from replikv.blocking.watches import Watch
 from replikv.bridge.blocks import in_context
 from replikv.store.arguments import RAISE, Upgrade
@@ -35,6 +35,7 @@ from replikv.store.contenders import Rule
 from replikv.store.entry import Absent
 from replikv.store.leases import HeldLease, Keep
 from replikv.store.reads import LocalMap
+from replikv.store.views import Items, Keys, Values
 
 __all__ = ["Claim", "Contenders", "Lease", "Store", "TypedStore"]
 D = TypeVar("D")
@@ -130,10 +131,16 @@ class Store(Map[replikv.Store, Any]):
     ) -> Keys:
         """Return a view of the local replica's keys, in sorted order.
 
-        Each iteration over the view starts a new scan of a single revision, which later changes do not affect. Errors
-        are raised when the view is used. Starting the scan and fetching each batch take O(log n) time, and each key
-        takes O(1). A scan pins its revision in memory until it finishes, even if the history is compacted, and raises
-        CompactedError if that would take more than 64 MiB.
+        Like a dict's view, it supports ``len``, ``in``, set operations and repeated iteration. It also supports
+        ``next``, after which a loop continues with the remaining keys. Internal keys are left out, unless ``prefix``,
+        ``start`` or the scope begins with ``_replikv/``.
+
+        The view follows the map. Each iteration starts a new scan of a single revision, which later changes do not
+        affect. An unavailable revision is reported when the view is used.
+
+        Starting a scan and fetching each batch take O(log n) time, and each key takes O(1). A scan pins its revision in
+        memory until it finishes, even if the history is compacted, and raises CompactedError if that would take more
+        than 64 MiB.
 
         A scan does not yield to an event loop, so iterating over a very large range in one go blocks that loop. So does
         a long-lived scan that has to skip over a very large number of keys added since it started.
@@ -155,11 +162,10 @@ class Store(Map[replikv.Store, Any]):
             CompactedError: ``revision`` is older than the retained history.
             FutureRevisionError: This replica has not reached ``revision`` yet.
         """
-        return Keys(
-            self,
+        return Keys.live(
             lambda: self._for_read().keys(
                 prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision
-            ),
+            )
         )
 
     def items(
@@ -181,11 +187,10 @@ class Store(Map[replikv.Store, Any]):
         feature/dark-mode True
         feature/search beta
         """
-        return Items(
-            self,
+        return Items.live(
             lambda: self._for_read().items(
                 prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision
-            ),
+            )
         )
 
     def values(
@@ -203,11 +208,10 @@ class Store(Map[replikv.Store, Any]):
         >>> list(store.values("feature/", reverse=True))
         ['beta', True]
         """
-        return Values(
-            self,
+        return Values.live(
             lambda: self._for_read().values(
                 prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision
-            ),
+            )
         )
 
     def entries(
@@ -219,8 +223,8 @@ class Store(Map[replikv.Store, Any]):
         reverse: bool = False,
         limit: int | None = None,
         revision: int | None = None,
-    ) -> Iterator[Entry]:
-        """Return an iterator over each key's :meth:`entry`, in key order and all from the same revision.
+    ) -> Values[Entry]:
+        """Return a view of each key's :meth:`entry`, in key order and all from the same revision.
 
         Takes the same arguments as :meth:`keys`.
 
@@ -401,9 +405,13 @@ class Store(Map[replikv.Store, Any]):
     def delete_prefix(self, prefix: str, *, timeout_s: float | None = None) -> int:
         """Delete every key that starts with ``prefix``, and return the number of keys deleted.
 
-        An empty prefix deletes all keys. Up to ``settings.operations_per_command_max`` keys are deleted atomically.
-        Larger ranges are deleted in key order in several atomic batches, each with its own revision. If a batch fails,
-        the earlier batches remain in effect; call the method again to finish.
+        An empty prefix clears the map or scope, but spares the keys of locks and similar claims that are in use. It may
+        also miss keys that are created during the call. Internal keys are deleted only if the prefix or the scope
+        begins with ``_replikv/``.
+
+        Up to ``settings.operations_per_command_max`` keys are deleted atomically. Larger ranges are deleted in key
+        order in several atomic batches, each with its own revision. If a batch fails, the earlier batches remain in
+        effect; call the method again to finish.
 
         ``timeout_s`` is the maximum number of seconds to wait before raising TimeoutError. If the call times out or is
         interrupted, it may still take effect.
@@ -431,6 +439,7 @@ class Store(Map[replikv.Store, Any]):
         The available operations are Put, Delete, DeleteRange, Get, GetRange and Txn. They run in order, reads see the
         transaction's earlier writes, and all changes share one revision. All comparisons, including those in a nested
         Txn, are evaluated against the state before the transaction. A key cannot be put twice, or both put and deleted.
+        A range covers every key in it, including locks and the internal keys under ``_replikv/``.
 
         The comparisons, the operations and the keys in their ranges together must not exceed
         ``settings.operations_per_command_max``. A transaction can read at most 2 MiB, unless it reads only a single
@@ -915,10 +924,16 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
     ) -> Keys:
         """Return a view of the local replica's keys, in sorted order.
 
-        Each iteration over the view starts a new scan of a single revision, which later changes do not affect. Errors
-        are raised when the view is used. Starting the scan and fetching each batch take O(log n) time, and each key
-        takes O(1). A scan pins its revision in memory until it finishes, even if the history is compacted, and raises
-        CompactedError if that would take more than 64 MiB.
+        Like a dict's view, it supports ``len``, ``in``, set operations and repeated iteration. It also supports
+        ``next``, after which a loop continues with the remaining keys. Internal keys are left out, unless ``prefix``,
+        ``start`` or the scope begins with ``_replikv/``.
+
+        The view follows the map. Each iteration starts a new scan of a single revision, which later changes do not
+        affect. An unavailable revision is reported when the view is used.
+
+        Starting a scan and fetching each batch take O(log n) time, and each key takes O(1). A scan pins its revision in
+        memory until it finishes, even if the history is compacted, and raises CompactedError if that would take more
+        than 64 MiB.
 
         A scan does not yield to an event loop, so iterating over a very large range in one go blocks that loop. So does
         a long-lived scan that has to skip over a very large number of keys added since it started.
@@ -940,11 +955,10 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
             CompactedError: ``revision`` is older than the retained history.
             FutureRevisionError: This replica has not reached ``revision`` yet.
         """
-        return Keys(
-            self,
+        return Keys.live(
             lambda: self._for_read().keys(
                 prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision
-            ),
+            )
         )
 
     def items(
@@ -963,11 +977,10 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
         Values that do not match the schema are skipped and reported to ``on_error``, but still count towards ``limit``.
         Without ``on_error``, the first such value raises SchemaError and ends the iteration.
         """
-        return Items(
-            self,
+        return Items.live(
             lambda: self._for_read().items(
                 prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision, on_error=on_error
-            ),
+            )
         )
 
     def values(
@@ -982,11 +995,10 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
         on_error: Callable[[SchemaError], object] | None = None,
     ) -> Values[T]:
         """Return a view of the values in key order. Takes the same arguments as :meth:`items`."""
-        return Values(
-            self,
+        return Values.live(
             lambda: self._for_read().values(
                 prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision, on_error=on_error
-            ),
+            )
         )
 
     def entries(
@@ -999,8 +1011,8 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
         limit: int | None = None,
         revision: int | None = None,
         on_error: Callable[[SchemaError], object] | None = None,
-    ) -> Iterator[TypedEntry[T]]:
-        """Return an iterator over each key's :meth:`entry`, in key order. Takes the same arguments as :meth:`items`."""
+    ) -> Values[TypedEntry[T]]:
+        """Return a view of each key's :meth:`entry`, in key order. Takes the same arguments as :meth:`items`."""
         return self._for_read().entries(
             prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision, on_error=on_error
         )
@@ -1320,14 +1332,16 @@ class Contenders(Wrapper[replikv.Contenders]):
 
     Args:
         store: The map, or a scope of it.
-        prefix: The prefix of the contenders' keys, which no other keys may share. End it with a separator.
+        prefix: The prefix of the contenders' keys. End it with a separator.
         ttl_s: How many seconds an unresponsive contender keeps its position in the queue.
+        joined_only: Count only the keys that are named after a lease, as those of :meth:`join` and of etcd's locks are.
+            By default, every key under the prefix is a contender, including any that you put yourself.
     """
 
     __slots__ = ()
 
-    def __init__(self, store: Store, prefix: str, ttl_s: float) -> None:
-        made = replikv.Contenders(unwrap(store, replikv.Store), prefix, ttl_s)
+    def __init__(self, store: Store, prefix: str, ttl_s: float, *, joined_only: bool = False) -> None:
+        made = replikv.Contenders(unwrap(store, replikv.Store), prefix, ttl_s, joined_only=joined_only)
         super().__init__(store._caller, made)
 
     @property

@@ -28,6 +28,8 @@ T = TypeVar("T")
 
 def in_context(function: Callable[P, T]) -> Callable[P, T]:
     """Bind the function to the current context variables, so that it still sees them when run in the peer loop."""
+    if not callable(function):
+        return function  # the trio API reports the mistake
     context = contextvars.copy_context()
 
     @functools.wraps(function)

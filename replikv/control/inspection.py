@@ -85,8 +85,8 @@ async def holders(store: Store) -> list[dict[str, Any]]:
         queues: dict[str, list[tuple[int, str, Any]]] = {}
         for key, record in _contenders(store, prefix):
             name, _, contender = key.removeprefix(prefix).rpartition("/")
-            value, created, _, _, lease = unpack_record(record)
-            if name and lease and value is not None:
+            value, created, *_ = unpack_record(record)
+            if name and value is not None and store._is_claim(key):
                 owner = to_json(decode_value(value)) if len(value) <= INLINE_VALUE_BYTES else None
                 queues.setdefault(name, []).append((created, contender, owner))
         await trio.lowlevel.checkpoint()

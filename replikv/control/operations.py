@@ -300,7 +300,7 @@ class Operations:
     async def _hold(
         self, name: str, prefix: str, ttl_s: float, value: Any, wait: bool, heartbeat_s: float | None
     ) -> None:
-        contenders = Contenders(self._cluster.store, prefix, ttl_s)
+        contenders = Contenders(self._cluster.store, prefix, ttl_s, joined_only=not prefix.startswith(RESERVED_PREFIX))
         held = False
         while True:
             try:

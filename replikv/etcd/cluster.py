@@ -184,7 +184,7 @@ class MaintenanceService:
         response = HashKVResponse(
             header=backend.header(), compact_revision=backend.compacted or -1, hash_revision=revision
         )
-        async for part in backend.slices(self._store.entries(revision=revision)):
+        async for part in backend.slices(iter(self._store.entries(revision=revision))):
             for entry in part:
                 if not backend.hides(entry.key):
                     response.hash = zlib.crc32(backend.key_value(entry).SerializeToString(), response.hash)

@@ -66,7 +66,7 @@ def read_records(
     """
 
     def scan_store(part: KeyRange, reverse: bool) -> Iterator[tuple[str, Record]]:
-        return backend.store._scan("", part.start, part.stop, reverse, None, _revision_of(request))
+        return backend.store._scan("", part.start, part.stop, reverse, None, _revision_of(request)).items()
 
     limit = request.limit if is_key_ordered(request) and request.limit > 0 else None
     reverse = is_key_ordered(request) and request.sort_order == SortOrder.DESCEND

@@ -42,6 +42,7 @@ from replikv.machine.record import (
     mod_revision_of,
     pack_record,
 )
+from replikv.machine.reserved_keys import RESERVED_END, RESERVED_PREFIX
 from replikv.machine.sorted_keys import SortedKeys
 from replikv.machine.value_cache import Cell
 
@@ -193,6 +194,8 @@ class Keyspace:
 
         Every put needs this number, and reading an attribute costs half as much as calling ``len``.
         """
+        self.reserved_count = 0
+        """How many of those keys are replikv's own."""
         self._live = SortedKeys()
         """The keys that currently exist, in sorted order."""
         self._dead = SortedKeys()
@@ -566,10 +569,14 @@ class Keyspace:
                 elif twin is not None and key in twin:
                     key = twin._live.find(key) or key  # noqa: PLW2901  # an equal object
                 added.append(key)
+                if RESERVED_PREFIX <= key < RESERVED_END:
+                    self.reserved_count += 1
             if value is None:
                 record, checksum, attaching = pack_record(None, 0, revision, 0, lease), 0, 0
                 self._live.remove(key)
                 self._dead.add(key)
+                if RESERVED_PREFIX <= key < RESERVED_END:
+                    self.reserved_count -= 1
             else:
                 record = _pack_header(created, revision, version + 1, lease, 1) + value  # type: ignore[assignment]  # inlined
                 checksum, attaching = _crc32(record, seed), lease
@@ -630,6 +637,7 @@ class Keyspace:
             shards[hash(key) >> _SHARD_SHIFT][key] = record
         self._live.update(keys)
         self.key_count += len(keys)
+        self.reserved_count += bisect.bisect_left(keys, RESERVED_END) - bisect.bisect_left(keys, RESERVED_PREFIX)
         self.state_bytes += _KEY_BYTES * len(keys) + sum(map(len, keys)) + sum(map(len, records))
         for key, lease in itertools.compress(zip(keys, leases, strict=True), leases) if any(leases) else ():
             self.attachments.move(key, 0, lease)
@@ -705,15 +713,16 @@ class Keyspace:
         self.sequence += 1
         return self.revision
 
-    def pin(self, revision: int | None = None, *, breakable: bool = False) -> Pin:
+    def pin(self, revision: int | None = None, *, breakable: bool = False, compacted: bool = False) -> Pin:
         """Keep a revision (by default the current one) readable until the pin is released.
 
         Raises the same exceptions as :meth:`get_at`. A pin taken in another thread is valid only if ``sequence`` was
-        even before the call and is unchanged after it.
+        even before the call and is unchanged after it. A compacted revision can be pinned with ``compacted``, but
+        only while another pin keeps it in memory.
         """
         if revision is None:
             revision = self.revision
-        else:
+        elif not compacted or revision < self._trim_target:
             self._require(revision)
         return Pin(self, revision, self._breakable_pins if breakable else self._firm_pins)
 
@@ -762,7 +771,7 @@ class Keyspace:
         if self.trim(changes_max):
             return True
         self.sequence += 1
-        self.key_count = 0
+        self.key_count = self.reserved_count = 0
         more = self._shards_freed < _SHARDS
         if more:
             self._records[self._shards_freed] = {}

@@ -50,8 +50,9 @@ class KeyRange:
 
     def count(self, keys: SortedKeys) -> int:
         """Return the number of keys in the range. Roughly O(log n); see :meth:`SortedKeys.bisect_left`."""
-        end = len(keys) if self.stop is None else keys.bisect_left(self.stop)
-        return max(0, end - keys.bisect_left(self.start))
+        if self.stop is None:
+            return len(keys) - keys.bisect_left(self.start)
+        return keys.count_between(self.start, self.stop) if self.start < self.stop else 0
 
 
 def _after_prefix(prefix: str) -> str | None:

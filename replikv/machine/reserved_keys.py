@@ -2,7 +2,9 @@
 
 from typing import Final
 
-__all__ = ["HISTORY_PREFIX", "RESERVED_PREFIX"]
+from replikv.machine.ranges import KeyRange
+
+__all__ = ["HISTORY_PREFIX", "RESERVED_END", "RESERVED_PREFIX", "hides_reserved", "visible_parts"]
 
 RESERVED_PREFIX: Final = "_replikv/"
 """The prefix of replikv's internal keys, such as those used by ``cluster.leading``.
@@ -10,5 +12,21 @@ RESERVED_PREFIX: Final = "_replikv/"
 An etcd gateway stores such keys under its own prefix, so this can also appear in the middle of a key.
 """
 
+RESERVED_END: Final = "_replikv0"
+"""The first string that sorts after all internal keys."""
+
 HISTORY_PREFIX: Final = RESERVED_PREFIX + "history/"
 """The prefix of the history of settings (see ``store/bound/history.py``)."""
+
+
+def hides_reserved(keys: KeyRange) -> bool:
+    """Return whether a range covers internal keys without naming them, which it would do by starting among them."""
+    return keys.start < RESERVED_PREFIX and (keys.stop is None or keys.stop > RESERVED_PREFIX)
+
+
+def visible_parts(keys: KeyRange) -> list[KeyRange]:
+    """Return the parts of a range that an application sees, in order."""
+    if not hides_reserved(keys):
+        return [keys]
+    before = KeyRange(keys.start, RESERVED_PREFIX)
+    return [before, KeyRange(RESERVED_END, keys.stop)] if RESERVED_END in keys else [before]

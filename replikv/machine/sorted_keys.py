@@ -198,6 +198,15 @@ class SortedKeys:
         before = sum(page.count for page in islice(self._pages, number))
         return before + sum(map(len, islice(self._pages[number].blocks, block))) + at
 
+    def count_between(self, start: str, stop: str) -> int:
+        """Return the number of keys in [``start``, ``stop``), where ``start < stop``. A short range takes O(log n)."""
+        page, first, skipped = self._locate(start, after=False)
+        last_page, last, included = self._locate(stop, after=False)
+        if page != last_page:
+            return self.bisect_left(stop) - self.bisect_left(start)
+        between = 0 if first == last else sum(map(len, islice(self._pages[page].blocks, first, last)))
+        return between + included - skipped
+
     def _locate(self, key: str, *, after: bool) -> tuple[int, int, int]:
         """Return a key's insertion point as (page index, block index, offset within the block)."""
         number = bisect_right(self._fences, key) - 1

@@ -47,7 +47,7 @@ class Holders:
 
     def __init__(self, store: Store, prefix: str, ttl_s: float) -> None:
         check_seconds("ttl_s", ttl_s)
-        self.contenders = Contenders(store, prefix, ttl_s)
+        self.contenders = Contenders(store, prefix, ttl_s, joined_only=True)
         self._store = store
         # The tasks that have acquired this object or are waiting to. They are tracked because a task that acquired it
         # twice would deadlock.

@@ -79,6 +79,9 @@ BACKOFF_MAX_S: Final = 600.0
 ERROR_CHARACTERS_MAX: Final = 500
 """The maximum length of the error message stored with a dead item."""
 
+PADDING: Final = "0" * 7
+"""How every NUMBER below 10**13 begins. Scans include it in their prefix, so they skip the application's own keys."""
+
 PAGE_SIZE: Final = 64
 """The batch size when scanning for a free item. The scan may first have to skip many items that are already claimed."""
 
@@ -452,7 +455,7 @@ class Queue:
         store, length = self._store, len(self._items)
         start = self._items + start
         while True:
-            page = list(store.keys(self._items, start=start, limit=PAGE_SIZE))
+            page = list(store.keys(self._items + PADDING, start=start, limit=PAGE_SIZE))
             for key in page:
                 number = key[length:]
                 if number not in self._reserved and self._claims + number not in store:
@@ -600,26 +603,26 @@ class Queue:
 
     def statistics(self) -> QueueStatistics:
         """Return the item counts from the local replica. Takes O(log n) time, plus O(1) per held or delayed item."""
-        claimed = [count is not None for count in self._store.values(self._claims)]
+        claimed = [count is not None for count in self._store.values(self._claims + PADDING)]
         delayed = sum(claimed)
         return QueueStatistics(self.size - len(claimed), len(claimed) - delayed, self._count(self._dead), delayed)
 
     def peek(self, default: Any = None) -> Any:
         """Return the next deliverable item without removing it, or ``default`` if the local replica has none."""
-        for key, item in self._store.items(self._items):
+        for key, item in self._store.items(self._items + PADDING):
             if self._claims + key[len(self._items) :] not in self._store:
                 return item
         return default
 
     def _count(self, prefix: str) -> int:
-        return len(self._store.scoped(prefix))
+        return self._store.count(prefix + PADDING)
 
     # -- dead items ----------------------------------------------------------------------------------------------------
 
     def dead_items(self) -> list[DeadItem]:
         """Return the dead-lettered items in queue order, according to the local replica."""
         found = []
-        for key, item in self._store.items(self._dead):
+        for key, item in self._store.items(self._dead + PADDING):
             number = key[len(self._dead) :]
             failures = self._store.local.get(self._failures + number, {})
             found.append(DeadItem(int(number), item, failures.get("deliveries"), failures.get("error")))

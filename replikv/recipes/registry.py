@@ -12,6 +12,7 @@ import bisect
 import contextlib
 import dataclasses
 import math
+import re
 from collections.abc import AsyncGenerator
 from typing import Any
 
@@ -22,6 +23,7 @@ from replikv import (
     Compare,
     ConfigurationError,
     EncodingError,
+    Entry,
     Lease,
     LeaseExpiredError,
     Put,
@@ -147,11 +149,12 @@ class ServiceRegistry:
         return [
             Endpoint(name, entry.key[len(prefix) :], entry.value, entry.lease or 0)
             for entry in self._store.entries(prefix)
+            if _is_endpoint(entry)
         ]
 
     def services(self) -> list[str]:
         """Return the names of all services that have endpoints, according to the local replica."""
-        return sorted({key.split("/", 2)[1] for key in self._store.keys("services/")})
+        return sorted({entry.key.split("/")[1] for entry in self._store.entries("services/") if _is_endpoint(entry)})
 
     def watch(self, service: str) -> EndpointWatch:
         """Return an iterator that yields a service's current list of endpoints, and a new list after each change.
@@ -407,6 +410,22 @@ class Balancer:
             self.report_failure(endpoint)
             raise
         self.report_success(endpoint)
+
+
+def _is_endpoint(entry: Entry) -> bool:
+    """Return whether a key under ``services/`` is an endpoint, as opposed to the application's own data.
+
+    A registration has a lease and a dict, which an etcd client may store as text. etcd clients can also register
+    without a lease, and are then recognized by a port or URL in the key, by empty metadata, or by the ``Addr`` field of
+    etcd's gRPC resolver.
+    """
+    address, value = entry.key.split("/", 2)[2:], entry.value
+    return bool(address) and (
+        (entry.lease is not None and isinstance(value, dict | str | bytes))
+        or re.search(r":\d+(/|$)|://", address[0]) is not None
+        or (isinstance(value, dict) and (not value or "Addr" in value))
+        or (isinstance(value, str) and '"Addr"' in value)
+    )
 
 
 def _name(endpoint: Endpoint) -> tuple[str, int]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import reprlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, TypeAlias
 
 from replikv.errors import (
@@ -17,7 +17,17 @@ from replikv.errors import (
 from replikv.machine.envelope import ResultStatus
 from replikv.machine.ranges import KeyRange
 
-__all__ = ["RAISE", "Upgrade", "check_count", "check_key", "check_text", "range_of", "refusal", "short_repr"]
+__all__ = [
+    "RAISE",
+    "Upgrade",
+    "check_count",
+    "check_key",
+    "check_mapping",
+    "check_text",
+    "range_of",
+    "refusal",
+    "short_repr",
+]
 
 RAISE: Final = object()
 """The sentinel default for ``pop``, meaning that a missing key raises KeyError."""
@@ -38,6 +48,18 @@ def check_text(name: str, text: str) -> str:
     if not isinstance(text, str):
         raise EncodingError(f"{name} must be a str, not {type(text).__qualname__}: {short_repr(text)}")
     return str.__str__(text)
+
+
+def check_mapping(items: Mapping[str, Any] | Iterable[tuple[str, Any]]) -> Mapping[str, Any]:
+    """Return the argument of ``update`` as a mapping. Raise EncodingError if it is neither a mapping nor pairs."""
+    if isinstance(items, Mapping):
+        return items
+    try:
+        return dict(items)
+    except (TypeError, ValueError) as exc:
+        if type(exc) not in (TypeError, ValueError):  # raised by the caller's iterator
+            raise
+        raise EncodingError(f"update takes a mapping or pairs, like dict(), not {short_repr(items)}: {exc}") from exc
 
 
 def short_repr(value: object) -> str:

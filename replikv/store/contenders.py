@@ -97,11 +97,13 @@ class Contenders:
 
     Args:
         store: The map, or a scope of it.
-        prefix: The prefix of the contenders' keys, which no other keys may share. End it with a separator.
+        prefix: The prefix of the contenders' keys. End it with a separator.
         ttl_s: How many seconds an unresponsive contender keeps its position in the queue.
+        joined_only: Count only the keys that are named after a lease, as those of :meth:`join` and of etcd's locks are.
+            By default, every key under the prefix is a contender, including any that you put yourself.
     """
 
-    def __init__(self, store: Store, prefix: str, ttl_s: float) -> None:
+    def __init__(self, store: Store, prefix: str, ttl_s: float, *, joined_only: bool = False) -> None:
         if not isinstance(store, Store):
             raise ConfigurationError(
                 f"Contenders needs the store of a replikv.Cluster, not {store!r:.100}; if you use replikv.aio or"
@@ -110,6 +112,7 @@ class Contenders:
         self._store = store
         self._prefix = check_text("prefix", prefix)
         self._ttl_s = ttl_s
+        self._joined_only = joined_only
 
     @property
     def prefix(self) -> str:
@@ -120,7 +123,9 @@ class Contenders:
 
     def all(self) -> list[Entry]:
         """Return all contenders in the local replica, in order of arrival. Takes O(n log n) time."""
-        return sorted(self._store.entries(self._prefix), key=lambda entry: entry.create_revision)
+        store = self._store
+        found = [entry for entry in store.entries(self._prefix) if not self._joined_only or store._is_claim(entry.key)]
+        return sorted(found, key=lambda entry: entry.create_revision)
 
     def ahead_of(self, claim: Claim) -> list[Entry]:
         """Return the contenders ahead of a claim, in order. Raise LeaseExpiredError if the claim has been lost."""

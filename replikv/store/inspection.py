@@ -9,7 +9,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from replikv.machine.record import Record
-from replikv.store.arguments import check_count, check_text
+from replikv.store.arguments import check_count, check_text, range_of
+from replikv.store.scans import Scan
 from replikv.store.store import Store
 
 __all__ = ["newest_changes", "records", "versions"]
@@ -19,8 +20,8 @@ REVISIONS_MAX: Final = 2000
 
 
 def records(store: Store, prefix: str = "", start: str | None = None) -> Iterator[tuple[str, Record]]:
-    """Iterate over the keys and their records, beginning at ``start``, in the same way as :meth:`Store.entries`."""
-    return store._scan(prefix, start, None, False, None, None)
+    """Iterate over the keys and their records, beginning at ``start``, including the internal keys."""
+    return Scan(store._replicator, [range_of("", prefix, start, None)], False, None, None).items()
 
 
 def versions(store: Store, key: str, limit: int) -> list[Record]:

@@ -7,6 +7,7 @@ from typing import Any
 
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import Record, value_of
+from replikv.machine.reserved_keys import visible_parts
 from replikv.machine.value_cache import fill_cell, reserve_cell
 from replikv.machine.values import decode_value
 from replikv.process.forks import ProcessLocal
@@ -14,7 +15,9 @@ from replikv.store.arguments import RAISE, check_count, check_key, range_of
 from replikv.store.entry import Entry, entry_of
 from replikv.store.hints import Hints
 from replikv.store.replicator import Replicator
-from replikv.store.seqlock import count_at, count_slowly, read_consistent, record_during_change, scan, wait_for_writer
+from replikv.store.scans import Scan, count_all, count_slowly
+from replikv.store.seqlock import read_consistent, record_during_change, wait_for_writer
+from replikv.store.views import Items, Keys, Values
 
 __all__ = ["LocalMap", "LocalReads"]
 
@@ -70,7 +73,7 @@ class LocalReads(Hints, ProcessLocal):
 
     def __len__(self) -> int:
         """Return the number of keys in the local replica. Takes O(1) time, or O(log n) in a scope."""
-        return self.count() if self._prefix else read_consistent(self._replicator, len, count_slowly)
+        return self.count() if self._prefix else read_consistent(self._replicator, count_all, count_slowly)
 
     def count(
         self, prefix: str = "", *, start: str | None = None, stop: str | None = None, revision: int | None = None
@@ -83,20 +86,24 @@ class LocalReads(Hints, ProcessLocal):
         >>> store.count("feature/")
         2
         """
-        keys = range_of(self._prefix, prefix, start, stop)
-        if revision is None:
-            return read_consistent(
-                self._replicator, lambda keyspace: keyspace.count(keys), lambda keyspace: count_slowly(keyspace, keys)
-            )
-        return count_at(self._replicator, keys, check_count("revision", revision, 0))
+        if revision is not None:
+            return len(self._scan(prefix, start, stop, False, None, revision))
+        if not (self._prefix or prefix) and start is None and stop is None:
+            return len(self)
+        parts = visible_parts(range_of(self._prefix, prefix, start, stop))
+        return read_consistent(
+            self._replicator,
+            lambda keyspace: sum(map(keyspace.count, parts)),
+            lambda keyspace: count_slowly(keyspace, parts),
+        )
 
     def __iter__(self) -> Iterator[str]:
         """Iterate over the local replica's keys in ascending order."""
-        return self.keys()
+        return iter(self.keys())
 
     def __reversed__(self) -> Iterator[str]:
         """Iterate over the local replica's keys in descending order."""
-        return self.keys(reverse=True)
+        return iter(self.keys(reverse=True))
 
     def keys(
         self,
@@ -107,12 +114,19 @@ class LocalReads(Hints, ProcessLocal):
         reverse: bool = False,
         limit: int | None = None,
         revision: int | None = None,
-    ) -> Iterator[str]:
-        """Return an iterator over the local replica's keys, in sorted order.
+    ) -> Keys:
+        """Return a view of the local replica's keys, in sorted order.
 
-        The iterator reads the map as of this call, so later changes do not affect it. Starting the scan and fetching
-        each batch take O(log n) time, and each key takes O(1). A scan pins its revision in memory until it finishes,
-        even if the history is compacted, and raises CompactedError if that would take more than 64 MiB.
+        Like a dict's view, it supports ``len``, ``in``, set operations and repeated iteration. It also supports
+        ``next``, after which a loop continues with the remaining keys. Internal keys are left out, unless ``prefix``,
+        ``start`` or the scope begins with ``_replikv/``.
+
+        The view shows the map as of this call, so later changes do not affect it. Once you have read it to the end, it
+        stays usable for as long as its revision is in the history.
+
+        Starting a scan and fetching each batch take O(log n) time, and each key takes O(1). A scan pins its revision in
+        memory until it finishes, even if the history is compacted, and raises CompactedError if that would take more
+        than 64 MiB.
 
         A scan does not yield to an event loop, so iterating over a very large range in one go blocks that loop. So
         does a long-lived scan that has to skip over a very large number of keys added since it started.
@@ -135,7 +149,8 @@ class LocalReads(Hints, ProcessLocal):
             FutureRevisionError: This replica has not reached ``revision`` yet.
         """
         length = len(self._prefix)
-        return (key[length:] for key, _ in self._scan(prefix, start, stop, reverse, limit, revision))
+        scan = self._scan(prefix, start, stop, reverse, limit, revision)
+        return Keys(scan, self._prefix, lambda rows: (key[length:] for key, _ in rows))
 
     def items(
         self,
@@ -146,8 +161,8 @@ class LocalReads(Hints, ProcessLocal):
         reverse: bool = False,
         limit: int | None = None,
         revision: int | None = None,
-    ) -> Iterator[tuple[str, Any]]:
-        """Return an iterator over ``(key, value)`` pairs in key order. Takes the same arguments as :meth:`keys`.
+    ) -> Items[Any]:
+        """Return a view of ``(key, value)`` pairs in key order. Takes the same arguments as :meth:`keys`.
 
         Values are decoded lazily during iteration.
 
@@ -158,7 +173,9 @@ class LocalReads(Hints, ProcessLocal):
         """
         length = len(self._prefix)
         scan = self._scan(prefix, start, stop, reverse, limit, revision)
-        return ((key[length:], decode_value(value_of(record))) for key, record in scan)
+        return Items(
+            scan, self._prefix, lambda rows: ((key[length:], decode_value(value_of(record))) for key, record in rows)
+        )
 
     def values(
         self,
@@ -169,14 +186,14 @@ class LocalReads(Hints, ProcessLocal):
         reverse: bool = False,
         limit: int | None = None,
         revision: int | None = None,
-    ) -> Iterator[Any]:
-        """Return an iterator over the values in key order. Takes the same arguments as :meth:`keys`.
+    ) -> Values[Any]:
+        """Return a view of the values in key order. Takes the same arguments as :meth:`keys`.
 
         >>> list(store.values("feature/", reverse=True))
         ['beta', True]
         """
         scan = self._scan(prefix, start, stop, reverse, limit, revision)
-        return (decode_value(value_of(record)) for _, record in scan)
+        return Values(scan, self._prefix, lambda rows: (decode_value(value_of(record)) for _, record in rows))
 
     def entries(
         self,
@@ -187,8 +204,8 @@ class LocalReads(Hints, ProcessLocal):
         reverse: bool = False,
         limit: int | None = None,
         revision: int | None = None,
-    ) -> Iterator[Entry]:
-        """Return an iterator over each key's :meth:`entry`, in key order and all from the same revision.
+    ) -> Values[Entry]:
+        """Return a view of each key's :meth:`entry`, in key order and all from the same revision.
 
         Takes the same arguments as :meth:`keys`.
 
@@ -197,7 +214,7 @@ class LocalReads(Hints, ProcessLocal):
         """
         length = len(self._prefix)
         scan = self._scan(prefix, start, stop, reverse, limit, revision)
-        return (entry_of(key[length:], record) for key, record in scan)
+        return Values(scan, self._prefix, lambda rows: (entry_of(key[length:], record) for key, record in rows))
 
     # -- the replica ---------------------------------------------------------------------------------------------------
 
@@ -268,14 +285,14 @@ class LocalReads(Hints, ProcessLocal):
 
     def _scan(
         self, prefix: str, start: str | None, stop: str | None, reverse: bool, limit: int | None, revision: int | None
-    ) -> Iterator[tuple[str, Record]]:
+    ) -> Scan:
         # Start the scan now, so that it reads the current revision even if the caller starts iterating later.
         keys = range_of(self._prefix, prefix, start, stop)
         if limit is not None:
             check_count("limit", limit, 0)
         if revision is not None:
             check_count("revision", revision, 0)
-        return scan(self._replicator, keys, reverse, limit, revision)
+        return Scan(self._replicator, visible_parts(keys), reverse, limit, revision)
 
 
 class LocalMap(Mapping[str, Any]):
@@ -307,40 +324,15 @@ class LocalMap(Mapping[str, Any]):
 
     def keys(self) -> KeysView[str]:
         """Return a view of the keys in sorted order."""
-        return KeysView(self)
+        return Keys.live(self._reads.keys)
 
     def items(self) -> ItemsView[str, Any]:
         """Return a view of the ``(key, value)`` pairs in key order. Each iteration sees a single revision."""
-        return _Items(self._reads, self)
+        return Items.live(self._reads.items)
 
     def values(self) -> ValuesView[Any]:
         """Return a view of the values in key order. Each iteration sees a single revision."""
-        return _Values(self._reads, self)
+        return Values.live(self._reads.values)
 
     def __repr__(self) -> str:
         return f"<{len(self)} keys at revision {self._reads.revision}>"
-
-
-class _Items(ItemsView[str, Any]):
-    """An ItemsView whose iterator reads a single revision of the map.
-
-    The default iterator would fail if a key were deleted during iteration.
-    """
-
-    def __init__(self, reads: LocalReads, mapping: Mapping[str, Any]) -> None:
-        super().__init__(mapping)
-        self._reads = reads
-
-    def __iter__(self) -> Iterator[tuple[str, Any]]:
-        return self._reads.items()
-
-
-class _Values(ValuesView[Any]):
-    """A ValuesView that scans a single revision, for the same reason as :class:`_Items`."""
-
-    def __init__(self, reads: LocalReads, mapping: Mapping[str, Any]) -> None:
-        super().__init__(mapping)
-        self._reads = reads
-
-    def __iter__(self) -> Iterator[Any]:
-        return self._reads.values()

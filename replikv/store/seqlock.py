@@ -13,22 +13,18 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Final, TypeVar
 
 from replikv.errors import ConfigurationError, WrongThreadError
-from replikv.machine.keyspace import SCAN_KEYS_MAX, SCAN_KEYS_MIN, Keyspace, Pin
-from replikv.machine.ranges import KeyRange
-from replikv.machine.record import Record, is_live
+from replikv.machine.keyspace import Keyspace
+from replikv.machine.record import Record
 from replikv.store.replicator import Replicator
 
 __all__ = [
     "check_interpreter_lock",
-    "count_at",
-    "count_slowly",
     "read_consistent",
     "record_during_change",
-    "scan",
     "wait_for_writer",
 ]
 
@@ -110,81 +106,3 @@ def record_during_change(replicator: Replicator, key: str) -> Record | None:
         return keyspace.version_at(key, keyspace.revision)
 
     return read_consistent(replicator, read, read)
-
-
-def scan(
-    replicator: Replicator, keys: KeyRange, reverse: bool, limit: int | None, revision: int | None
-) -> Iterator[tuple[str, Record]]:
-    """Scan a range like :meth:`Keyspace.scan`, returning an iterator that any thread may use or discard."""
-
-    def begin(keyspace: Keyspace) -> tuple[Keyspace, Pin]:
-        return keyspace, keyspace.pin(revision, breakable=True)
-
-    keyspace, pin = read_consistent(replicator, begin, begin)
-    return _scan(replicator, keyspace, pin, keys, reverse, sys.maxsize if limit is None else limit)
-
-
-def count_slowly(keyspace: Keyspace, keys: KeyRange | None = None) -> int:
-    """Count the keys in a range, or in the whole map, from a signal handler or finalizer that interrupted a write."""
-    return len(keyspace.search(keys or KeyRange(), keyspace.revision))
-
-
-def count_at(replicator: Replicator, keys: KeyRange, revision: int) -> int:
-    """Count the keys in a range at a past revision, by adjusting the current count for the changes since then.
-
-    Raises the same errors as :meth:`Keyspace.get_at`.
-    """
-
-    def begin(keyspace: Keyspace) -> tuple[Keyspace, Pin, int, int, int]:
-        pin = keyspace.pin(revision, breakable=True)
-        return keyspace, pin, keyspace.revision, keyspace.count(keys), keyspace.count_retained(keys)
-
-    begun = read_consistent(replicator, begin, lambda _: None)
-    if begun is None:
-        return sum(1 for _ in scan(replicator, keys, False, None, revision))
-    keyspace, pin, newest, count, retained = begun
-    if retained < newest - revision:
-        return sum(1 for _ in _scan(replicator, keyspace, pin, keys, False, sys.maxsize))
-    for _, changes in keyspace.changes_pinned(pin, newest):
-        for key, record, replaced in changes:
-            if key in keys:
-                count += (replaced is not None) - is_live(record)
-    pin.release()
-    return count
-
-
-def _scan(
-    replicator: Replicator, keyspace: Keyspace, pin: Pin, keys: KeyRange, reverse: bool, limit: int
-) -> Iterator[tuple[str, Record]]:
-    if not limit:
-        return
-    after: str | None = None
-    block = min(limit, SCAN_KEYS_MIN)
-
-    def read(keyspace: Keyspace) -> tuple[list[tuple[str, Record]], str | None]:
-        # If a write interrupts this attempt, read fewer keys next time. Otherwise a large batch might never finish
-        # between two writes, because each change to a key since the scan started makes that key slower to read.
-        nonlocal block
-        count, block = block, max(1, block // 2)
-        return keyspace.run(pin, keys, after, reverse, count)
-
-    def read_rest(keyspace: Keyspace) -> tuple[list[tuple[str, Record]], str | None]:
-        if not pin.held:  # the interrupted write may be freeing the pinned revision
-            raise keyspace.compacted(pin.revision)
-        rest = keyspace.search(keys, pin.revision)
-        if after is not None:
-            rest = [item for item in rest if (item[0] < after if reverse else item[0] > after)]
-        return rest[::-1] if reverse else rest, None
-
-    while True:
-        run, after = read_consistent(replicator, read, read_rest, keyspace)
-        for item in run:
-            if keyspace.physical_floor > pin.revision:
-                raise keyspace.compacted(pin.revision)
-            yield item
-            limit -= 1
-            if not limit:
-                return
-        if after is None:
-            return
-        block = min(4 * block, SCAN_KEYS_MAX)

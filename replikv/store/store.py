@@ -27,11 +27,24 @@ from replikv.machine.commands import encode_key, encode_put
 from replikv.machine.envelope import CommandKind
 from replikv.machine.keyvalue import no_lease
 from replikv.machine.leases import ID_MAX, NUMBERS, TTL_MS_MAX
+from replikv.machine.ranges import KeyRange
 from replikv.machine.record import mod_revision_of, value_of
+from replikv.machine.reserved_keys import RESERVED_PREFIX, hides_reserved
 from replikv.machine.txn import TransactResult, decode_transact_result, encode_transact
 from replikv.machine.values import decode_value, encode_value
-from replikv.store.arguments import RAISE, Upgrade, check_count, check_key, check_text, refusal, short_repr
+from replikv.store.arguments import (
+    RAISE,
+    Upgrade,
+    check_count,
+    check_key,
+    check_mapping,
+    check_text,
+    refusal,
+    short_repr,
+)
 from replikv.store.change import Change, Kind
+from replikv.store.claim_keys import is_claim
+from replikv.store.clearing import clear
 from replikv.store.entry import ABSENT, Absent
 from replikv.store.equality import equals_itself, same_values
 from replikv.store.leases import KEEP, HeldLease, Keep, Lease, LeaseStatus, lease_id
@@ -193,7 +206,7 @@ class Store(LocalReads):
             raise KeyError(key)
         return default
 
-    async def setdefault(self, key: str, value: Any, *, lease: HeldLease | int | None = None) -> Any:
+    async def setdefault(self, key: str, value: Any = None, *, lease: HeldLease | int | None = None) -> Any:
         """Set a key only if it does not exist. Return the value that a read of the key would then return.
 
         ``lease`` applies only if the key is created. An existing key keeps its current lease.
@@ -276,7 +289,9 @@ class Store(LocalReads):
 
     # -- multi-key writes ----------------------------------------------------------------------------------------------
 
-    async def update(self, mapping: Mapping[str, Any], *, lease: HeldLease | int | Keep | None = None) -> int:
+    async def update(
+        self, mapping: Mapping[str, Any] | Iterable[tuple[str, Any]], *, lease: HeldLease | int | Keep | None = None
+    ) -> int:
         """Set several keys atomically, and return the revision of the change. Readers never see a partial update.
 
         An empty mapping changes nothing and returns this replica's latest revision. ``lease`` works as in :meth:`put`
@@ -286,8 +301,7 @@ class Store(LocalReads):
             ValueTooLargeError: There are more than ``settings.operations_per_command_max`` keys (a third of that with
                 ``replikv.KEEP``), or the keys and values exceed ``settings.command_bytes_max`` bytes.
         """
-        if not isinstance(mapping, Mapping):
-            raise EncodingError(f"update takes a mapping, not {type(mapping).__qualname__}; convert it to a dict")
+        mapping = check_mapping(mapping)
         self._check_count(len(mapping))
         if lease is KEEP:
             if mapping:
@@ -312,11 +326,18 @@ class Store(LocalReads):
     async def delete_prefix(self, prefix: str) -> int:
         """Delete every key that starts with ``prefix``, and return the number of keys deleted.
 
-        An empty prefix deletes all keys. Up to ``settings.operations_per_command_max`` keys are deleted atomically.
-        Larger ranges are deleted in key order in several atomic batches, each with its own revision. If a batch fails,
-        the earlier batches remain in effect; call the method again to finish.
+        An empty prefix clears the map or scope, but spares the keys of locks and similar claims that are in
+        use. It may also miss keys that are created during the call. Internal keys are deleted only if the prefix or
+        the scope begins with ``_replikv/``.
+
+        Up to ``settings.operations_per_command_max`` keys are deleted atomically. Larger ranges are deleted in key
+        order in several atomic batches, each with its own revision. If a batch fails, the earlier batches remain in
+        effect; call the method again to finish.
         """
         data = self._key(check_text("prefix", prefix))
+        full = data.decode()
+        if hides_reserved(KeyRange(prefix=full)) or not (prefix or full.startswith(RESERVED_PREFIX)):
+            return await clear(self._replicator, self._run, full)
         payload = commands.encode_delete_prefix(data, self._operations_max())
         deleted = 0
         while True:
@@ -343,6 +364,7 @@ class Store(LocalReads):
         The available operations are Put, Delete, DeleteRange, Get, GetRange and Txn. They run in order, reads see the
         transaction's earlier writes, and all changes share one revision. All comparisons, including those in a nested
         Txn, are evaluated against the state before the transaction. A key cannot be put twice, or both put and deleted.
+        A range covers every key in it, including locks and the internal keys under ``_replikv/``.
 
         The comparisons, the operations and the keys in their ranges together must not exceed
         ``settings.operations_per_command_max``. A transaction can read at most 2 MiB, unless it reads only a single
@@ -837,6 +859,9 @@ class Store(LocalReads):
             return encode_value(value, self._value_bytes_max)
         except EncodingError as exc:
             raise type(exc)(f"a value for {key!r:.100} cannot be stored: {exc}") from exc
+
+    def _is_claim(self, key: str) -> bool:
+        return is_claim(self._replicator.replica, self._prefix + key)
 
     def _operations_max(self) -> int:
         """Return the cluster-wide limit on changes per command, which may differ from this peer's settings."""

@@ -23,6 +23,7 @@ from replikv.machine.envelope import CommandKind
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import Record, lease_of, mod_revision_of, value_of
+from replikv.machine.reserved_keys import visible_parts
 from replikv.machine.txn import Comparison, RawTxn, Relation, Target, decode_transact_result, encode_transact
 from replikv.machine.values import decode_value
 from replikv.process.results import Raised, Result, Returned
@@ -32,6 +33,7 @@ from replikv.store.entry import Entry, entry_of
 from replikv.store.leases import KEEP, HeldLease, Keep
 from replikv.store.replicator import Propose, Replicator
 from replikv.store.txn import Lowering, nothing_to_keep
+from replikv.store.views import Items, Keys, Values
 
 __all__ = ["Transaction", "run_transaction"]
 
@@ -108,14 +110,15 @@ class Transaction:
         stop: str | None = None,
         reverse: bool = False,
         limit: int | None = None,
-    ) -> Iterator[str]:
-        """Iterate over the keys in order, like ``store.keys``. Later writes do not affect the iterator.
+    ) -> Keys:
+        """Return a view of the keys in order, like ``store.keys``. Later writes do not affect the view.
 
         This counts as a read of the whole range or, with a ``limit``, of the range up to the last key returned. The
         transaction is retried if another writer puts or deletes a key in that range before it commits.
         """
         length = len(self._scope)
-        return iter([key[length:] for key, _ in self._scan(prefix, start, stop, reverse, limit)])
+        found = self._scan(prefix, start, stop, reverse, limit)
+        return Keys(found, self._scope, lambda rows: (key[length:] for key, _ in rows))
 
     def items(
         self,
@@ -125,11 +128,11 @@ class Transaction:
         stop: str | None = None,
         reverse: bool = False,
         limit: int | None = None,
-    ) -> Iterator[tuple[str, Any]]:
+    ) -> Items[Any]:
         """Like :meth:`keys`, but yield key-value pairs. Each value is decoded when the iterator reaches it."""
         length = len(self._scope)
         found = self._scan(prefix, start, stop, reverse, limit)
-        return ((key[length:], decode_value(value)) for key, value in found)
+        return Items(found, self._scope, lambda rows: ((key[length:], decode_value(value)) for key, value in rows))
 
     def values(
         self,
@@ -139,13 +142,14 @@ class Transaction:
         stop: str | None = None,
         reverse: bool = False,
         limit: int | None = None,
-    ) -> Iterator[Any]:
+    ) -> Values[Any]:
         """Like :meth:`items`, but yield only the values."""
-        return (value for _, value in self.items(prefix, start=start, stop=stop, reverse=reverse, limit=limit))
+        found = self._scan(prefix, start, stop, reverse, limit)
+        return Values(found, self._scope, lambda rows: (decode_value(value) for _, value in rows))
 
     def __iter__(self) -> Iterator[str]:
         """Iterate over all keys in order. This counts as a read of the whole map or scope."""
-        return self.keys()
+        return iter(self.keys())
 
     # -- writes --------------------------------------------------------------------------------------------------------
 
@@ -219,11 +223,17 @@ class Transaction:
 
     def _scan(
         self, prefix: str, start: str | None, stop: str | None, reverse: bool, limit: int | None
-    ) -> list[tuple[str, bytes]]:
+    ) -> dict[str, bytes]:
         self._check_open()
-        keys = range_of(self._scope, prefix, start, stop)
+        parts = visible_parts(range_of(self._scope, prefix, start, stop))
         if limit is not None:
             check_count("limit", limit, 0)
+        found: dict[str, bytes] = {}
+        for keys in reversed(parts) if reverse else parts:
+            found.update(self._read_range(keys, reverse, None if limit is None else limit - len(found)))
+        return found
+
+    def _read_range(self, keys: KeyRange, reverse: bool, limit: int | None) -> list[tuple[str, bytes]]:
         held = (
             (key, value_of(record))
             for key, record in self._keyspace.scan(keys, reverse=reverse)

@@ -11,7 +11,9 @@ def outcome(function: Callable[[Any], Any], mapping: Any) -> Any:
     try:
         value = function(mapping)
     except Exception as exc:
-        return type(exc)
+        return (
+            (TypeError, ValueError) if isinstance(exc, TypeError | ValueError) else type(exc)
+        )  # EncodingError is both
     return [*value] if isinstance(value, KeysView | ItemsView | ValuesView | Iterator) else value
 
 

@@ -164,8 +164,9 @@ def test_a_command_runs_while_its_lock_is_held(store, asked, what, prefix):
         assert [] == list(store.keys(prefix))
     assert (128 + signal.SIGKILL, "") == asked(what, "x", "--", "sh", "-c", "kill -9 $$")
     assert (127, "") == asked(what, "x", "--", "there-is-no-such-command")
-    store[f"{prefix}x/1"] = "somebody"
-    assert (Exit.NOT_HELD, "") == asked(what, "x", "--no-wait", "--", "echo", "never")
+    with store.lease() as lease:
+        store.put(f"{prefix}x/{lease.id:x}", "somebody", lease=lease)
+        assert (Exit.NOT_HELD, "") == asked(what, "x", "--no-wait", "--", "echo", "never")
 
 
 def test_a_lost_lock_ends_its_command(store, capfd, tmp_path):

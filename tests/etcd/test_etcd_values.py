@@ -95,4 +95,4 @@ async def test_invalid_json_is_refused(text):
     async with Cluster("a") as cluster, connected(cluster, json=["j/"]) as client:
         with pytest.raises(GrpcError, match=r"must be JSON, but .+ is not valid JSON"):
             await client.put(b"j/a", text)
-        assert [FIRST_REVISION_KEY] == list(cluster.store)
+        assert [FIRST_REVISION_KEY] == list(cluster.store.keys(start="_replikv/"))

@@ -169,7 +169,7 @@ async def test_keys_of_replikv_itself_are_out_of_reach():
                 await client.call("KV/DeleteRange", DeleteRangeRequest(key=b"\0", range_end=b"\0", prev_kv=True))
             ).deleted
         )
-        assert [leadership.key] == list(cluster.store)
+        assert ([leadership.key], []) == (list(cluster.store.keys("_replikv/")), list(cluster.store))
 
 
 # -- the cluster -------------------------------------------------------------------------------------------------------
@@ -235,13 +235,15 @@ async def test_urls_are_in_the_map_while_a_member_reads_no_announcements(autojum
         await peers.leader()
         await trio.sleep(3)
         url = f"http://{gateway.address}"
-        assert {f"_replikv/gateways/read-write/ca978112ca1bbdca/{url}": url} == dict(peers["b"].store.local)
+        assert {f"_replikv/gateways/read-write/ca978112ca1bbdca/{url}": url} == dict(
+            peers["b"].store.items("_replikv/")
+        )
         assert [] == list((await client.call("Lease/LeaseLeases", LeaseLeasesRequest())).leases)
         with pytest.raises(GrpcError, match="upgrade all members"):
             await client.call("Lease/LeaseGrant", LeaseGrantRequest(ttl=5, id=-1))
         await peers["a"].change_members(remove=["b", "c"])
         await trio.sleep(3)
-        assert ([], [url]) == (list(peers["a"].store), urls_of(client.backend, "a"))
+        assert ([], [url]) == (list(peers["a"].store.keys("_replikv/")), urls_of(client.backend, "a"))
 
 
 async def test_an_isolated_leader_fails_calls_that_require_a_leader_at_once(autojump_clock):

@@ -170,7 +170,7 @@ async def test_no_call_depends_on_hidden_keys_or_changes_them(autojump_clock):
                 else:
                     response.ClearField("header")
                     found.append(response)
-            assert {key: key} == dict(cluster.store.local)
+            assert {key: key} == dict(cluster.store.items(start="_replikv/"))
         return found
 
     assert await answers(hidden.decode()) == await answers("_replikv/y")

@@ -179,7 +179,7 @@ def breaches(promised: inspect.Signature, kept: inspect.Signature) -> list[str]:
         elif parameter.default is ...:
             if actual.default is inspect.Parameter.empty:
                 found.append(f"{name} has no default")
-        elif actual.default != parameter.default:
+        elif parameter.default not in (inspect.Parameter.empty, actual.default):
             found.append(f"{name} is {actual.default!r} by default")
     optional = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
     return found + [

@@ -237,9 +237,8 @@ async def test_update_with_a_bad_item_changes_nothing(store: Store) -> None:
     assert len(store) == 0
 
 
-@pytest.mark.parametrize("mapping", [None, 5, [("a", 1)], "ab"])
-async def test_update_takes_a_mapping_only(store: Store, mapping: Any) -> None:
-    """For pairs, the error advises to make a dict."""
+@pytest.mark.parametrize("mapping", [None, 5, [("a", 1, 2)], "ab"])
+async def test_update_rejects_what_dict_rejects(store: Store, mapping: Any) -> None:
     with pytest.raises(EncodingError, match="dict"):
         await store.update(mapping)
 

@@ -20,7 +20,7 @@ from replikv.cli.client.values import read_value
 from replikv.cli.comments import attach_comment
 from replikv.control.client import ControlClient
 from replikv.errors import SchemaError
-from replikv.machine.reserved_keys import HISTORY_PREFIX, RESERVED_PREFIX
+from replikv.machine.reserved_keys import RESERVED_PREFIX
 
 __all__ = ["delete", "get", "ls", "put", "watch"]
 
@@ -62,17 +62,14 @@ def get(peer: ControlClient, key: str, prefix: bool, revision: int | None, local
 
 
 def _is_hidden(key: str, prefix: str) -> bool:
-    """Return whether to leave a key out. The history of settings would outnumber the application's own keys.
-
-    It is shown only for a prefix within ``_replikv/``.
-    """
-    return key.startswith(HISTORY_PREFIX) and not prefix.startswith(RESERVED_PREFIX)
+    """Return whether to leave out an internal key. Peers that run an earlier release send them unasked."""
+    return key.startswith(RESERVED_PREFIX) and not prefix.startswith(RESERVED_PREFIX)
 
 
 def _entries(peer: ControlClient, prefix: str, limit: int | None = None, **options: Any) -> Iterator[dict[str, Any]]:
     """Return the entries under a prefix, without the hidden ones."""
-    # The peer would count hidden keys towards the limit, so apply it here if the prefix covers any.
-    own_limit = limit if limit and limit > 0 and HISTORY_PREFIX.startswith(prefix) else None
+    # Such a peer counts hidden keys towards the limit, so apply it here if the prefix covers any.
+    own_limit = limit if limit and limit > 0 and RESERVED_PREFIX.startswith(prefix) else None
     pages = peer.items("list", prefix=prefix, limit=None if own_limit else limit, **options)
     entries = (entry for page in pages for entry in page if not _is_hidden(entry["key"], prefix))
     return itertools.islice(entries, own_limit and min(own_limit, sys.maxsize))
@@ -168,7 +165,7 @@ def put(
 @command("del", "del flags/dark-mode", "del sessions/ --prefix")
 @click.argument("keys", nargs=-1, metavar="KEY...")
 @click.option("--prefix", is_flag=True, help="Delete all keys that start with KEY.")
-@click.option("--all", "everything", is_flag=True, help="Delete all keys.")
+@click.option("--all", "everything", is_flag=True, help="Delete all keys, except internal keys and those of locks.")
 @comment_option
 def delete(
     peer: ControlClient, keys: tuple[str, ...], prefix: bool, everything: bool, comment: str | None, as_json: bool
@@ -206,8 +203,7 @@ def ls(
 ) -> None:
     """List the keys that start with PREFIX, in order. With --json, each line also includes the value and revisions.
 
-    The history of bound settings is stored under _replikv/history/. ls, get and watch omit those keys unless the prefix
-    starts with _replikv/, but "del --all" deletes them too.
+    ls, get, watch and del leave out replikv's internal keys, unless the prefix starts with _replikv/.
     """
     found = False
     for entry in _entries(peer, prefix, limit, reverse=reverse, revision=revision, local=local, values=as_json):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import json
 from collections.abc import Iterator
 from typing import Any, Final
@@ -12,7 +13,7 @@ from replikv.control.protocol import LINE_BYTES_MAX
 from replikv.errors import ConfigurationError, EncodingError, ValueTooLargeError
 from replikv.machine.commands import ITEM, UPDATE
 from replikv.machine.json_values import from_json, to_json
-from replikv.machine.reserved_keys import HISTORY_PREFIX
+from replikv.machine.reserved_keys import HISTORY_PREFIX, RESERVED_PREFIX
 from replikv.machine.values import decode_value
 
 __all__ = ["Difference", "compare", "fit_to_settings", "write"]
@@ -68,10 +69,10 @@ def compare(peer: ControlClient, items: dict[str, bytes]) -> Difference:
     A leased key always counts as changed, because importing it detaches the lease.
     """
     found = Difference()
-    if not items:
-        return found
-    for page in peer.items("list", start=min(items), stop=max(items) + "\0"):
-        for entry in page:
+    # A range includes internal keys only if it starts among them.
+    for _, group in itertools.groupby(sorted(items), lambda key: key.startswith(RESERVED_PREFIX)):
+        keys = list(group)
+        for entry in itertools.chain.from_iterable(peer.items("list", start=keys[0], stop=keys[-1] + "\0")):
             key = entry["key"]
             if key not in items:
                 continue

@@ -6,16 +6,20 @@ import dataclasses
 import inspect
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 
-from replikv.errors import ConfigurationError, EncodingError, SchemaError
+from replikv.errors import ConfigurationError, SchemaError
 from replikv.lazy_dataclass import dataclass
-from replikv.store.arguments import RAISE
+from replikv.machine.record import Record, value_of
+from replikv.machine.values import decode_value
+from replikv.store.arguments import RAISE, check_mapping
 from replikv.store.change import Change, Kind
-from replikv.store.entry import ABSENT, Absent, Entry
+from replikv.store.entry import ABSENT, Absent, Entry, entry_of
 from replikv.store.equality import same_values
 from replikv.store.leases import HeldLease, Keep
 from replikv.store.reads import LocalReads
+from replikv.store.views import Convert, Items, Values
 from replikv.store.watches.subscriptions import Relay, Subscription
 from replikv.store.watches.watch import Watch
 
@@ -27,7 +31,6 @@ __all__ = ["TypedChange", "TypedEntry", "TypedStore", "TypedWatch"]
 
 T = TypeVar("T")
 D = TypeVar("D")
-Stored = TypeVar("Stored")
 Typed = TypeVar("Typed")
 
 _MISSING: Final = object()
@@ -143,18 +146,16 @@ class TypedStore(LocalReads, Generic[T]):
         limit: int | None = None,
         revision: int | None = None,
         on_error: Callable[[SchemaError], object] | None = None,
-    ) -> Iterator[tuple[str, T]]:
-        """Return an iterator over ``(key, value)`` pairs in key order. See :meth:`Store.keys` for the arguments.
+    ) -> Items[T]:
+        """Return a view of ``(key, value)`` pairs in key order. See :meth:`Store.keys` for the arguments.
 
         Values that do not match the schema are skipped and reported to ``on_error``, but still count towards ``limit``.
         Without ``on_error``, the first such value raises SchemaError and ends the iteration.
         """
-        _check_on_error(on_error)
-        pairs = self._store.items(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
-        return _decoded(pairs, self._typed_pair, on_error)
-
-    def _typed_pair(self, pair: tuple[str, Any]) -> tuple[str, T]:
-        return pair[0], self._schema.decode(*pair)
+        scan = self._scan(prefix, start, stop, reverse, limit, revision)
+        return Items(
+            scan, self._prefix, *self._decoders(lambda key, record: (key, self._decode(key, record)), on_error)
+        )
 
     def values(
         self,
@@ -166,12 +167,10 @@ class TypedStore(LocalReads, Generic[T]):
         limit: int | None = None,
         revision: int | None = None,
         on_error: Callable[[SchemaError], object] | None = None,
-    ) -> Iterator[T]:
-        """Return an iterator over the values in key order. Takes the same arguments as :meth:`items`."""
-        pairs = self.items(
-            prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision, on_error=on_error
-        )
-        return (value for _, value in pairs)
+    ) -> Values[T]:
+        """Return a view of the values in key order. Takes the same arguments as :meth:`items`."""
+        scan = self._scan(prefix, start, stop, reverse, limit, revision)
+        return Values(scan, self._prefix, *self._decoders(self._decode, on_error))
 
     def entries(
         self,
@@ -183,11 +182,22 @@ class TypedStore(LocalReads, Generic[T]):
         limit: int | None = None,
         revision: int | None = None,
         on_error: Callable[[SchemaError], object] | None = None,
-    ) -> Iterator[TypedEntry[T]]:
-        """Return an iterator over each key's :meth:`entry`, in key order. Takes the same arguments as :meth:`items`."""
+    ) -> Values[TypedEntry[T]]:
+        """Return a view of each key's :meth:`entry`, in key order. Takes the same arguments as :meth:`items`."""
+        scan = self._scan(prefix, start, stop, reverse, limit, revision)
+        decoders = self._decoders(lambda key, record: self._typed_entry(entry_of(key, record)), on_error)
+        return Values(scan, self._prefix, *decoders)
+
+    def _decoders(
+        self, decode: Callable[[str, Record], Typed], on_error: Callable[[SchemaError], object] | None
+    ) -> tuple[Convert[Typed], Convert[Typed] | None]:
+        """Return the ``convert`` and ``convert_quietly`` arguments of a view."""
         _check_on_error(on_error)
-        entries = self._store.entries(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
-        return _decoded(entries, self._typed_entry, on_error)
+        decoded = partial(_decoded, len(self._prefix), decode)
+        return partial(decoded, on_error), None if on_error is None else partial(decoded, lambda _: None)
+
+    def _decode(self, key: str, record: Record) -> T:
+        return self._schema.decode(key, decode_value(value_of(record)))
 
     def _typed_entry(self, entry: Entry) -> TypedEntry[T]:
         fields = _fields(entry)
@@ -256,13 +266,14 @@ class TypedStore(LocalReads, Generic[T]):
         """
         return await self._store.replace(key, self._schema.encode(key, value), revision=revision, lease=lease)
 
-    async def update(self, mapping: Mapping[str, T], *, lease: HeldLease | int | Keep | None = None) -> int:
+    async def update(
+        self, mapping: Mapping[str, T] | Iterable[tuple[str, T]], *, lease: HeldLease | int | Keep | None = None
+    ) -> int:
         """Set several keys atomically, and return the revision of the change.
 
         If any value does not match the schema, nothing is written. See :meth:`Store.update`.
         """
-        if not isinstance(mapping, Mapping):
-            raise EncodingError(f"update takes a mapping, not {type(mapping).__qualname__}; convert it to a dict")
+        mapping = check_mapping(mapping)
         self._store._check_count(len(mapping))
         plain = {key: self._schema.encode(key, value) for key, value in mapping.items()}
         return await self._store.update(plain, lease=lease)
@@ -447,12 +458,15 @@ class TypedWatch(Generic[T]):
 
 
 def _decoded(
-    stored: Iterator[Stored], decode: Callable[[Stored], Typed], on_error: Callable[[SchemaError], object] | None
+    scope_length: int,
+    decode: Callable[[str, Record], Typed],
+    on_error: Callable[[SchemaError], object] | None,
+    rows: Iterable[tuple[str, Record]],
 ) -> Iterator[Typed]:
     """Decode each item. Pass each SchemaError to ``on_error``, or raise the first one if there is no callback."""
-    for each in stored:
+    for key, record in rows:
         try:
-            typed = decode(each)
+            typed = decode(key[scope_length:], record)
         except SchemaError as exc:
             if on_error is None:
                 raise

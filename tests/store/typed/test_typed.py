@@ -110,7 +110,7 @@ async def test_nothing_is_proposed_that_does_not_fit(store: Store, users: TypedS
         with pytest.raises(SchemaError, match=r"'k' cannot be stored: User\.name: expected str, found int 5"):
             await attempt
     with pytest.raises(EncodingError, match="update takes a mapping"):
-        await users.update([])  # type: ignore[arg-type]  # the point
+        await users.update(5)  # type: ignore[arg-type]  # the point
     assert 0 == store.revision
 
 
