@@ -204,6 +204,7 @@ class Cluster(Runner):
             ConfigurationError: A variable has an invalid value. The message names the variable.
         """
         with arguments_from_env(
+            transport,
             node_id=node_id,
             members=members,
             address=address,

@@ -12,9 +12,11 @@ from replikv.machine.base import StateMachine
 from replikv.peer.membership.messages import NODE_ID_BYTES_MAX
 from replikv.settings import Settings
 from replikv.storage.locations import BackupLocation
+from replikv.transport.addresses import Address, parse_address
 from replikv.transport.base import Transport
+from replikv.transport.tcp import TcpTransport
 
-__all__ = ["ClusterConfig", "check_address", "check_node_id"]
+__all__ = ["ClusterConfig", "check_address", "check_node_id", "host_and_port"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -153,3 +155,15 @@ def check_address(node_id: str, address: object) -> None:
         raise ConfigurationError(
             f"the address of {node_id!r} must be a str, as in '10.0.0.1:7001', not {address!r:.100}"
         )
+
+
+def host_and_port(address: str, transport: Transport | None, *, listening: bool = False) -> Address | None:
+    """Parse ``host:port``, or return None for an address in the transport's own format. Raises ConfigurationError."""
+    try:
+        return parse_address(address, listening=listening)
+    except ConfigurationError:
+        if transport is None or (listening and isinstance(transport, TcpTransport)):
+            raise
+    if not listening:  # a listen address may be a wildcard, which only Transport.run can validate
+        transport.check_address(address)
+    return None

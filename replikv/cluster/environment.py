@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
-from replikv.cluster.config import check_node_id
+from replikv.cluster.config import check_node_id, host_and_port
 from replikv.control.project import LOCAL_NODE_DIR, STATE_DIR, parse_data_dir, state_dir
 from replikv.control.sandbox import current_sandbox
 from replikv.errors import ConfigurationError
 from replikv.process.logs import get_logger
 from replikv.storage.locations import BackupLocation
-from replikv.transport.addresses import parse_address
+from replikv.transport.base import Transport
 
 __all__ = ["arguments_from_env", "can_create", "has_data_dir", "is_sandboxed", "jobs_enabled"]
 
@@ -37,19 +37,19 @@ def _unbracketed(text: str) -> str:
     return re.sub(r"^\[([0-9]+(?:\.[0-9]+){3})\]:", r"\1:", text)
 
 
-def _address(text: str) -> str:
+def _address(text: str, transport: Transport | None) -> str:
     text = _unbracketed(text)
-    parse_address(text)
+    host_and_port(text, transport)
     return text
 
 
-def _listen(text: str) -> str:
+def _listen(text: str, transport: Transport | None) -> str:
     text = _unbracketed(text)
-    parse_address(text, listening=True)
+    host_and_port(text, transport, listening=True)
     return text
 
 
-def _members(text: str) -> dict[str, str]:
+def _members(text: str, transport: Transport | None) -> dict[str, str]:
     members: dict[str, str] = {}
     for member in text.replace(",", " ").split():
         name, equals, address = member.partition("=")
@@ -57,7 +57,7 @@ def _members(text: str) -> dict[str, str]:
             raise ConfigurationError(f"{member!r} has no node id; use the form a=10.0.0.1:7001,b=10.0.0.2:7001")
         if name in members:
             raise ConfigurationError(f"{name!r} is listed twice")
-        members[_node_id(name)] = _address(address)
+        members[_node_id(name)] = _address(address, transport)
     return members
 
 
@@ -70,10 +70,10 @@ def _boolean(text: str) -> bool:
     return _BOOLEANS[text.lower()]
 
 
-def _join(text: str) -> list[str] | bool:
+def _join(text: str, transport: Transport | None) -> list[str] | bool:
     if (truth := _BOOLEANS.get(text.lower())) is not None:
         return truth
-    return [_address(address) for address in text.replace(",", " ").split()]
+    return [_address(address, transport) for address in text.replace(",", " ").split()]
 
 
 def _expect(text: str) -> int:
@@ -99,7 +99,7 @@ def _directory(text: str) -> Path:
     return path
 
 
-VARIABLES: Final[Mapping[str, tuple[str, Callable[[str], object]]]] = {
+VARIABLES: Final[Mapping[str, tuple[str, Callable[..., object]]]] = {
     "NODE": ("node_id", _node_id),
     "MEMBERS": ("members", _members),
     "JOIN": ("join", _join),
@@ -115,7 +115,7 @@ function that parses it. REPLIKV_SECRET and REPLIKV_JOBS are not listed, because
 
 
 @contextlib.contextmanager
-def arguments_from_env(**given: Any) -> Iterator[dict[str, Any]]:
+def arguments_from_env(transport: Transport | None, **given: Any) -> Iterator[dict[str, Any]]:
     """Yield the arguments for a Cluster. Explicit values override environment variables, which override defaults.
 
     Raises ConfigurationError. If the ``with`` block raises a ConfigurationError, the environment variables that were
@@ -126,11 +126,13 @@ def arguments_from_env(**given: Any) -> Iterator[dict[str, Any]]:
     arguments, origins = dict(given), []
     for name, (argument, read) in VARIABLES.items():
         if arguments[argument] is None and (text := os.environ.get(PREFIX + name, "").strip()):
+            has_addresses = name in ("MEMBERS", "JOIN", "ADDRESS", "LISTEN")
             try:
-                arguments[argument] = read(text)
+                arguments[argument] = read(text, transport) if has_addresses else read(text)
             except ConfigurationError as exc:
-                has_login = name in ("MEMBERS", "JOIN", "ADDRESS", "LISTEN") and "@" in text
-                reason = "an address must be host:port, without a user name or a password" if has_login else exc
+                has_login = has_addresses and "@" in text
+                form = "host:port" if transport is None else f"valid for {type(transport).__name__}"
+                reason = f"an address must be {form}, without a user name or a password" if has_login else exc
                 raise ConfigurationError(f"{PREFIX}{name}: {reason}") from None
             origins.append(f"{argument} is {PREFIX}{name}")
     _add_defaults(arguments)

@@ -14,13 +14,13 @@ from typing import Final
 
 import trio
 
-from replikv.cluster.config import ClusterConfig
+from replikv.cluster.config import ClusterConfig, host_and_port
 from replikv.cluster.workers.slots import copy_transport
 from replikv.errors import RemovedError, ReplikvError
 from replikv.peer.peer import Peer
 from replikv.process.exception_groups import sole_error
 from replikv.raft.membership import ChangeKind, MemberChange
-from replikv.transport.addresses import Address, parse_address
+from replikv.transport.addresses import Address
 
 __all__ = ["guest_config", "run_guest"]
 
@@ -32,12 +32,13 @@ def guest_config(config: ClusterConfig) -> ClusterConfig | None:
     address = config.address or (config.members or {}).get(config.node_id or "")
     if not address:
         return None
-    host, listen = parse_address(address).host, parse_address(config.listen or address, listening=True).host
-    port = _free_port(listen) if config.transport is None else secrets.choice(EPHEMERAL_PORTS)
+    listen, suffix = config.listen or address, f".guest-{secrets.token_hex(3)}"
+    dialed, bound = host_and_port(address, config.transport), host_and_port(listen, config.transport, listening=True)
+    port = _free_port(bound.host) if bound and config.transport is None else secrets.choice(EPHEMERAL_PORTS)
     return ClusterConfig(
-        node_id=f"{config.node_id or 'host':.40}.guest-{secrets.token_hex(3)}",
-        address=str(Address(host, port)),
-        listen=str(Address(listen, port)),
+        node_id=f"{config.node_id or 'host':.40}{suffix}",
+        address=str(Address(dialed.host, port)) if dialed else address + suffix,
+        listen=str(Address(bound.host, port)) if bound else listen + suffix,
         join=(address, *config.other_addresses),
         learner=True,
         transport=copy_transport(config.transport),

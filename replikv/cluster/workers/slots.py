@@ -36,7 +36,7 @@ from typing import Final
 
 import trio
 
-from replikv.cluster.config import ClusterConfig
+from replikv.cluster.config import ClusterConfig, host_and_port
 from replikv.cluster.startup import Startup
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.lazy_dataclass import dataclass
@@ -49,7 +49,7 @@ from replikv.process.threads import run_in_thread
 from replikv.raft.membership import ChangeKind, MemberChange
 from replikv.storage.filesystem import File
 from replikv.storage.lease_notes import LeaseNotes
-from replikv.transport.addresses import Address, parse_address
+from replikv.transport.addresses import Address
 from replikv.transport.base import Transport
 
 __all__ = [
@@ -102,7 +102,7 @@ class WorkerSlots:
             raise ConfigurationError(
                 "workers=True needs a node_id, an address and a data_dir, which all workers on this host share"
             )
-        parse_address(address)
+        host_and_port(address, config.transport)
         self._config = config
         self._node_id = config.node_id
         self._address = address
@@ -130,11 +130,11 @@ class WorkerSlots:
 
     def _startup(self, number: int, notes: LeaseNotes) -> Startup:
         """Create the Startup for the peer in the given slot."""
-        host, shift = self._config, self._shift(number)
+        host = self._config
         config = ClusterConfig(
             node_id=f"{self._node_id}.{number}",
-            address=_shifted(self._address, shift),
-            listen=None if host.listen is None else _shifted(host.listen, shift),
+            address=self._slot_address(self._address, number),
+            listen=None if host.listen is None else self._slot_address(host.listen, number),
             join=tuple(dict.fromkeys([self._address, *(host.members or {}).values(), *host.join])),
             learner=True,
             transport=copy_transport(host.transport),
@@ -144,15 +144,22 @@ class WorkerSlots:
         )
         return Startup(config, lease_notes=notes, host=HostPeer(self._node_id, self._address, self._directory.parent))
 
+    def _slot_address(self, address: str, number: int) -> str:
+        """Derive a slot's address from the host's. An address without a port gets the same suffix as the node id."""
+        parsed = host_and_port(address, self._config.transport, listening=True)
+        return str(Address(parsed.host, parsed.port + self._shift(number))) if parsed else f"{address}.{number}"
+
     def _shift(self, number: int) -> int:
         """Return the number to add to the port of the host's peer to get a worker slot's port.
 
         This is the slot number, unless the workers' ports would collide with another member's port on this host.
         """
-        host, own = parse_address(self._address)
-        ports = sorted(
-            {own, *(port for at, port in map(parse_address, (self._config.members or {}).values()) if at == host)}
-        )
+        addresses = (self._address, *(self._config.members or {}).values())
+        parsed = [host_and_port(address, self._config.transport) for address in addresses]
+        if parsed[0] is None:
+            return number
+        host, own = parsed[0]
+        ports = sorted({each.port for each in parsed if each and each.host == host})
         if not any(own < port <= own + number for port in ports):
             return number
         return ports[-1] + SPARE_PORTS * (ports.index(own) + 1) + number - own
@@ -260,9 +267,3 @@ async def is_taken_over(data_dir: Path) -> bool:
     ):
         return not lock.try_lock()
     return False
-
-
-def _shifted(address: str, number: int) -> str:
-    """Return the address with ``number`` added to its port."""
-    host, port = parse_address(address, listening=True)
-    return str(Address(host, port + number))
