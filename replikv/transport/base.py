@@ -2,7 +2,7 @@
 
 Each frame is delivered at most once, and in order for the lifetime of a connection. This is enough for Raft, which
 retransmits lost messages. A transport never blocks its caller, and a slow peer never delays frames for other peers.
-Each peer's queue has a size limit in bytes.
+Each peer's queue has a size limit in bytes. An empty frame is valid, and is delivered like any other.
 """
 
 from __future__ import annotations
@@ -148,6 +148,10 @@ class Transport(abc.ABC):
         ``listen`` is the address to bind. ``started`` receives the bound address, with the actual port if port 0 was
         requested.
 
+        When this method exits, it releases the address and closes all connections, including the channels that it was
+        serving and those from :meth:`open_channel`. A pending ``receive`` on either end raises trio.BrokenResourceError
+        or trio.EndOfChannel. Only channels that this transport opened with :meth:`call` stay open.
+
         Raises ConfigurationError if the address is invalid, and AddressError if it cannot be bound.
         """
 
@@ -157,6 +161,8 @@ class Transport(abc.ABC):
 
         Passing None also closes all inbound connections and channels from the peer, so that it notices. If it redials,
         ``admit`` is called again. Channels opened with :meth:`call` stay open, because they do not belong to a member.
+
+        Raises ConfigurationError if the address is invalid, which an empty string always is.
         """
 
     def dial_rarely(self, node_id: str, rarely: bool) -> None:  # noqa: B027  # optional: only saves work
@@ -174,7 +180,11 @@ class Transport(abc.ABC):
 
     @abc.abstractmethod
     def send(self, node_id: str, frame: bytes) -> bool:
-        """Queue a frame. Return False if it was dropped because the peer is unknown, disconnected or backlogged."""
+        """Queue a frame. Return False if it was dropped because the peer is unknown, disconnected or backlogged.
+
+        A peer is backlogged if the frame would take its queue above ``settings.outbox_bytes_max``. Empty frames must
+        fill the queue too, so count at least one byte for each frame.
+        """
 
     @abc.abstractmethod
     async def open_channel(self, node_id: str) -> Channel:
@@ -189,7 +199,8 @@ class Transport(abc.ABC):
         cluster id, or a node id that is already taken.
 
         Raises ConfigurationError if the address is invalid, and OSError if no process responds in time or the call is
-        rejected. The OSError subclass AuthenticationError means that one side failed to authenticate.
+        rejected. If nothing is listening, the error message must contain ``address``. The OSError subclass
+        AuthenticationError means that one side failed to authenticate.
         """
 
     async def resolve(self, address: str) -> Sequence[str]:
