@@ -225,7 +225,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> bool:
+    ) -> bool | None:  # a plain bool would tell type checkers that exceptions may be suppressed
         block = self._blocks.find(asyncio_task())
         self._blocks.remove(block)
         if block is None:

@@ -444,7 +444,7 @@ class Runner(ProcessLocal):
     @trio.lowlevel.enable_ki_protection
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> bool:
+    ) -> bool | None:  # a plain bool would tell type checkers that exceptions may be suppressed
         if self._forked:
             exit_child(error)
         task = trio.lowlevel.current_task()

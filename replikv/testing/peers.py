@@ -240,7 +240,7 @@ class Peers(Mapping[str, Cluster]):
     @trio.lowlevel.enable_ki_protection
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> bool:
+    ) -> bool | None:  # a plain bool would tell type checkers that exceptions may be suppressed
         assert self._nursery is not None
         assert self._manager is not None
         for host in self._hosts.values():

@@ -52,16 +52,42 @@ async def use(cluster: aio.Cluster) -> None:
         assert_type(settings, ValueError)
 """
 
+RETURNS_IN_BLOCKS = """
+import replikv
+from replikv import aio, blocking
+from replikv.testing.peers import Peers
+from replikv.testing.thread_peers import ThreadPeers
+
+async def on_trio() -> int:
+    async with replikv.Cluster("a") as cluster, cluster.connect(), cluster.lock("a"), cluster.store.watch():
+        return 1
+
+async def on_asyncio() -> int:
+    async with aio.Cluster("a") as cluster, cluster.connect(), cluster.lock("a"), cluster.store.watch():
+        return 1
+
+def on_threads() -> int:
+    with blocking.Cluster("a") as cluster, cluster.connect(), cluster.lock("a"), cluster.store.watch():
+        return 1
+
+async def in_tests() -> int:
+    async with Peers():
+        with ThreadPeers():
+            return 1
+"""
+
 
 @pytest.mark.slow
 def test_objects_and_functions_keep_their_types(tmp_path):
-    """On all three faces. A function that cannot be a job is an error."""
+    """On all three faces. A function that cannot be a job is an error, but returning inside ``with`` is not."""
     pytest.importorskip("mypy")
     files = {face: tmp_path / f"on_{face[-3:]}.py" for face in ("replikv", "replikv.aio", "replikv.blocking")}
     for face, file in files.items():
         file.write_text(PROGRAM.replace("FACE", face))
     files["both"] = tmp_path / "both.py"
     files["both"].write_text(BOTH_APIS)
+    files["returns"] = tmp_path / "returns.py"
+    files["returns"].write_text(RETURNS_IN_BLOCKS)
     options = ["--strict", "--follow-imports=silent", f"--cache-dir={tmp_path / 'cache'}"]
     command = [sys.executable, "-m", "mypy", *options, *files.values()]
     done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False)
