@@ -6,7 +6,6 @@ Each component keeps its own counters, and updates them once per batch or fsync 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from types import MappingProxyType
 
 from replikv.lazy_dataclass import dataclass
 from replikv.peer.driver import Driver
@@ -109,11 +108,9 @@ def metrics_of(storage: Storage, driver: Driver, *, watches: int, failing_backup
         voters=len(membership.voters),
         learners=len(membership.learners),
         unreachable_voters=len(unreachable_voters(driver)),
-        lags=MappingProxyType(
-            {
-                node_id: max(0, last_index - progress.match)
-                for node_id, progress in raft.tracker.progress.items()
-                if raft.role is Role.LEADER and node_id != driver.node_id
-            }
-        ),
+        lags={
+            node_id: max(0, last_index - progress.match)
+            for node_id, progress in raft.tracker.progress.items()
+            if raft.role is Role.LEADER and node_id != driver.node_id
+        },
     )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from types import MappingProxyType
 
 from replikv.lazy_dataclass import dataclass
 from replikv.peer.driver import Driver
@@ -94,23 +93,19 @@ def status_of(identity: Identity, driver: Driver, *, leader_for_s: float) -> Sta
         applied_index=driver.applier.index,
         first_index=raft.log.first_index(),
         last_index=raft.log.last_index(),
-        members=MappingProxyType(
-            {
-                node_id: Member(
-                    record.address,
-                    "voter" if membership.is_voter(node_id) else "learner",
-                    record.attributes.get(ZONE, ""),
-                    node_id not in unreachable,
-                )
-                for node_id, record in membership.members.items()
-            }
-        ),
-        progress=MappingProxyType(
-            {
-                node_id: Progress(each.match, each.next, each.state.name.lower(), node_id in active)
-                for node_id, each in progress.items()
-            }
-        ),
+        members={
+            node_id: Member(
+                record.address,
+                "voter" if membership.is_voter(node_id) else "learner",
+                record.attributes.get(ZONE, ""),
+                node_id not in unreachable,
+            )
+            for node_id, record in membership.members.items()
+        },
+        progress={
+            node_id: Progress(each.match, each.next, each.state.name.lower(), node_id in active)
+            for node_id, each in progress.items()
+        },
         commands_version=driver.replica.cluster_settings.versions.commands,
         machine_version=driver.replica.cluster_settings.versions.machine,
         leader_for_s=leader_for_s,
