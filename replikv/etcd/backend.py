@@ -396,8 +396,8 @@ def requires_leader(context: Context) -> bool:
 def is_map_full(error: ReplikvError) -> bool:
     """Return whether a write was rejected for exceeding ``keys_max`` or ``state_bytes_max``.
 
-    All limits share one result status, so only the message tells them apart. The message is part of the replicated
-    result, which peers compare with each other, so it never changes.
+    All limits share one result status, so only the message tells them apart. ``refusal`` starts these two messages,
+    and no others, with the same words.
     """
     return isinstance(error, QuotaExceededError) and str(error).startswith("the map ")
 

@@ -95,13 +95,39 @@ _ERRORS: dict[int, type[ReplikvError]] = {
     ResultStatus.RANGE_TOO_LARGE: RangeTooLargeError,
 }
 
+_QUOTA_MESSAGES: Final = {
+    "the map has ": "the map has {:,} keys, and {:,} more would exceed the limit of {:,}; delete some keys, or raise"
+    " Settings.keys_max on every peer",
+    "the map takes ": "the map uses {:,} bytes, and {:,} more would exceed the limit of {:,}; delete some keys, or"
+    " raise Settings.state_bytes_max on every peer",
+    "(leases_max)": "the cluster has reached its limit of {:,} leases; attach several keys to one lease, or raise"
+    " Settings.leases_max on every peer",
+    "changes in one command": "the update changes more than {} keys; split it, or raise"
+    " Settings.operations_per_command_max on every peer",
+    "or comes across": "the transaction has more than {} operations, counting comparisons and each key in its ranges;"
+    " split it, or raise Settings.operations_per_command_max on every peer",
+    "the ranges of the transaction": "the transaction's ranges contain too many keys: counting each key, it has more"
+    " than {} operations; use smaller ranges, or raise Settings.operations_per_command_max on every peer",
+    "the transaction reads": "the transaction reads more than {:,} bytes; read fewer keys, or read them outside the"
+    " transaction",
+}
+"""Maps a phrase in a stored result to the message for the application, which takes the same numbers in the same order.
+
+Replicas hash the stored text, so it never changes. The etcd gateway recognizes a full map by the prefix "the map ".
+"""
+
 
 def refusal(result: bytes) -> ReplikvError:
     """Return the exception to raise for a command that the state machine rejected.
 
     Whether a command is rejected depends on the state it is applied to, so this cannot be checked before proposing it.
     """
-    return _ERRORS.get(result[0], EncodingError)(result[1:].decode(errors="replace"))
+    error, stored = _ERRORS.get(result[0], EncodingError), result[1:].decode(errors="replace")
+    if issubclass(error, QuotaExceededError):
+        for phrase, message in _QUOTA_MESSAGES.items():
+            if phrase in stored:
+                return error(message.format(*(int(word) for word in stored.split() if word.isdecimal())))
+    return error(stored)
 
 
 Upgrade: TypeAlias = Callable[[dict[str, Any]], dict[str, Any]]

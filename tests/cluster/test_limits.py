@@ -45,7 +45,7 @@ async def test_the_size_of_the_state_is_limited(autojump_clock: trio.abc.Clock, 
             for number in range(20):
                 await store.put(f"k{number}", number)
             revision = store.revision
-            with pytest.raises(QuotaExceededError, match=r"at most 8000 \(state_bytes_max\): delete some"):
+            with pytest.raises(QuotaExceededError, match=r"limit of 8,000; delete some keys, .*state_bytes_max"):
                 await WRITES[name](store)
             assert revision == store.revision
             assert await store.delete("k19")
@@ -96,7 +96,7 @@ async def test_the_number_of_keys_is_limited(autojump_clock: trio.abc.Clock) -> 
             await store.update({"a": 1, "b": 1, "c": 1})
             for write in (store.put("d", 1), store.update({"a": 2, "d": 1}), store.increment("d")):
                 with pytest.raises(
-                    QuotaExceededError, match=r"3 keys, and no room for 1 more with at most 3 \(keys_max\)"
+                    QuotaExceededError, match=r"3 keys, and 1 more would exceed the limit of 3; .*keys_max"
                 ):
                     await write
             await store.update({"a": 3, "b": 3})
@@ -115,7 +115,7 @@ async def test_the_number_of_leases_is_limited(autojump_clock: trio.abc.Clock) -
             peer, replica = peer_of(cluster), peer_of(cluster).replica
             while (result := await peer.propose(CommandKind.MAP, encode_grant(60_000)))[0] == 0:
                 assert len(replica.map.leases) <= 2
-            with pytest.raises(QuotaExceededError, match=r"there are 2 leases already \(leases_max\)"):
+            with pytest.raises(QuotaExceededError, match=r"its limit of 2 leases; .*leases_max"):
                 raise refusal(result)
         await peers.converge()
 
