@@ -160,9 +160,10 @@ class CompactedError(ReplikvError, LookupError):
 
 
 class LaggedError(ReplikvError):
-    """A watcher fell so far behind that its buffer overflowed.
+    """A watcher exceeded the ``buffer`` that it asked for, or fell behind the retained history.
 
     ``revision`` is the last revision that was delivered completely. Resume with ``watch(since=error.revision)``.
+    If the history no longer has the changes, the error is also a CompactedError; start again from a snapshot instead.
     """
 
     def __init__(self, message: str, revision: int) -> None:

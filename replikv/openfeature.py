@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 import replikv
-from replikv import ClusterClosedError, CompactedError, ConfigurationError, LaggedError, ReplikvError
+from replikv import ClusterClosedError, CompactedError, ConfigurationError, ReplikvError
 from replikv.process import uwsgi
 from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
@@ -228,7 +228,7 @@ class ReplikvProvider(AbstractProvider):
         self._failed_to_start, self._closing_store = False, None
         flags, known = store.scoped(self._prefix), set[str]()
         while True:
-            with contextlib.suppress(LaggedError, CompactedError):
+            with contextlib.suppress(CompactedError):
                 async with flags.watch(previous=False) as changes:
                     previously_known, known = known, set(flags)
                     await self._in_thread(self._report_status)

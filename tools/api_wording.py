@@ -35,11 +35,11 @@ TIMEOUTS: Final = {
     "call": "The maximum number of seconds to wait before raising TimeoutError.",
     "block": (
         "The maximum number of seconds to wait when entering the ``with`` block before raising TimeoutError. It does"
-        " not limit how long the body runs."
+        " not limit how long the body runs. With 0, entering waits only for the cluster to respond."
     ),
     "iterator": (
         "The maximum number of seconds to wait for each item before raising TimeoutError. You can keep iterating after"
-        " a timeout."
+        " a timeout. With 0, you get only the items that are already available."
     ),
 }
 """The description of ``timeout_s`` in the threads API, for each kind of callable."""
@@ -50,8 +50,8 @@ TIMEOUT_SIDE_EFFECTS: Final = "If the call times out or is interrupted, it may s
 It is omitted if the trio docstring already describes the effects of cancelling the call.
 """
 
-# Every API raises trio.WouldBlock, so that name is allowed.
-_TRIO_WORDS: Final = r"\btrio\b(?!\.WouldBlock)|\bnurser(?:y|ies)\b|\bcancel scope\b"
+# Every API raises trio.WouldBlock and trio.ClosedResourceError, so those names are allowed.
+_TRIO_WORDS: Final = r"\btrio\b(?!\.WouldBlock|\.ClosedResourceError)|\bnurser(?:y|ies)\b|\bcancel scope\b"
 
 # Async vocabulary that is forbidden in the threads API. ``cancel()`` is allowed because subscriptions have that method
 # in every API, and "cannot be cancelled" is allowed so that a docstring can explain how threads differ.

@@ -376,6 +376,8 @@ class Writer:
         doc = self.docstring(f"{name}.{member}", function.__doc__, self.method_timeout(function)) + "\n"
         doc += self.fast_path(name, member)
         body = f"{self.def_line(member, function)}\n{doc}    return {self.forwarding_call(name, member, function)}"
+        if (value := self.context_value(function)) is not None and not is_watch(value):
+            body = f"@{self.use('replikv.process.unentered', 'must_enter')}\n{body}"
         return "\n\n".join([*overloads, body])
 
     def fast_path(self, name: str, member: str) -> str:
@@ -413,7 +415,7 @@ class Writer:
         """Return the type that the function's context manager yields, or None if it does not return one."""
         returns = inspect.signature(function).return_annotation
         found = re.fullmatch(r"(?:AsyncGenerator|AbstractAsyncContextManager)\[(.*)\]", str(returns))
-        return found[1] if found else None
+        return found[1] if found else returns if is_watch(str(returns)) else None
 
     @staticmethod
     def returns_iterator(function: Any) -> bool:
@@ -425,7 +427,7 @@ class Writer:
         if value is None:
             return self.annotation(inspect.signature(function).return_annotation, function)
         if is_watch(value):
-            change = self.annotation("Change" if value == "Watch" else "TypedChange[T]", function)
+            change = self.annotation("Change" if value == "Watch[Change]" else "TypedChange[T]", function)
             return f"{self.use(f'replikv.{self.api.name}.watches', 'Watch')}[{change}]"
         return f"{self.use('contextlib', self.api.manager_type)}[{self.annotation(value, function)}]"
 
@@ -447,9 +449,9 @@ class Writer:
             method = "_wait" if f"{name}.{member}" in NO_TIMEOUT else "_call"
             return f"{self.api.await_prefix}self.{method}({timeout}{target}{', ' if passed else ''}{passed})"
         if value is not None and is_watch(value):
-            typed = value != "Watch"
+            typed = value != "Watch[Change]"
             passed = passed.replace(", on_error=on_error", "")
-            return f"Watch(self._caller, {timeout}lambda: {target}({passed}){', on_error' if typed else ''})"
+            return f"Watch(self._caller, {timeout}{target}({passed}){', on_error' if typed else ''})"
         if value is not None:
             return self.block(f"lambda: {target}({passed})" if passed else target, value, timeout)
         if f"{name}.{member}" in IN_LOOP:
@@ -528,7 +530,7 @@ class Writer:
 
 def is_watch(annotation: str) -> bool:
     """Return whether a type annotation names a watch, typed or untyped."""
-    return annotation == "Watch" or annotation.startswith("TypedWatch")
+    return annotation.startswith(("Watch[", "TypedWatch["))
 
 
 def exports(names: Iterable[str]) -> str:

@@ -26,6 +26,7 @@ from replikv.errors import ConfigurationError, ReplikvError, WrongThreadError
 from replikv.process.forked import forked_error, unstarted_error
 from replikv.process.logs import get_logger
 from replikv.process.sigpipe import without_sigpipe
+from replikv.process.unentered import MustEnter
 from replikv.settings import Settings
 from replikv.store.watches.subscriptions import Relay, as_failure, log_exit
 
@@ -406,7 +407,7 @@ class Cancellation:
         return self.cancelled_caught
 
 
-class AsyncioBlock(AbstractAsyncContextManager[T], Generic[T]):
+class AsyncioBlock(MustEnter, AbstractAsyncContextManager[T], Generic[T]):
     """An async context manager that runs in the peer loop while its body runs in an asyncio task.
 
     Whenever trio would cancel the body, the asyncio task is cancelled instead, just as ``asyncio.timeout`` would do
@@ -433,6 +434,7 @@ class AsyncioBlock(AbstractAsyncContextManager[T], Generic[T]):
         self.mailbox: Mailbox
 
     async def __aenter__(self) -> T:
+        self._mark_used()
         mailbox = self.mailbox = self._caller.check()
         block = self._block = Block(mailbox.peer_loop, self._manager, lambda: mailbox.deliver(self._lose))
         self._entry, self._cancellation, self._lost = BlockEntry("task"), None, False

@@ -15,6 +15,7 @@ from replikv.aio.base import Wrapper
 from replikv.aio.lifecycle import ClusterBase
 from replikv.aio.store import Lease
 from replikv.cluster.callbacks import CallbackFunction
+from replikv.process.unentered import must_enter
 
 __all__ = ["Cluster", "Leadership"]
 T = TypeVar("T")
@@ -389,6 +390,7 @@ class Cluster(ClusterBase):
         """
         return await self._wait(self._wrapped.wait_ready)
 
+    @must_enter
     def leading(self, name: str, *, ttl_s: float = 10.0) -> AbstractAsyncContextManager[Leadership]:
         """Return a context manager that holds a named leadership, which only one process can hold at a time.
 

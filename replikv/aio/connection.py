@@ -7,6 +7,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from replikv.aio.calls import AsyncioBlock, check_asyncio
+from replikv.process.unentered import MustEnter
 
 if TYPE_CHECKING:
     from replikv.aio.lifecycle import ClusterBase
@@ -16,7 +17,7 @@ __all__ = ["Connection"]
 ClusterT = TypeVar("ClusterT", bound="ClusterBase")
 
 
-class Connection(Generic[ClusterT]):
+class Connection(MustEnter, Generic[ClusterT]):
     """Supports a plain ``with`` as well, because the commands of an asyncio application are often synchronous."""
 
     def __init__(self, cluster: ClusterT, timeout_s: float) -> None:
@@ -26,6 +27,7 @@ class Connection(Generic[ClusterT]):
         self._async_stack = contextlib.AsyncExitStack()
 
     def __enter__(self) -> ClusterT:
+        self._mark_used()
         self._stack.enter_context(self._cluster.blocking.connect(timeout_s=self._timeout_s))
         return self._cluster
 
@@ -35,6 +37,7 @@ class Connection(Generic[ClusterT]):
         self._stack.__exit__(kind, error, traceback)
 
     async def __aenter__(self) -> ClusterT:
+        self._mark_used()
         check_asyncio()
         caller, run = self._cluster._caller, self._cluster._run
         self._cluster._for_read()  # in a forked worker, the cluster has to outlast the block

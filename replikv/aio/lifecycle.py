@@ -22,6 +22,7 @@ from replikv.cluster.instances import created_from_env, instances
 from replikv.errors import ClusterClosedError
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import asyncio_task
+from replikv.process.unentered import must_enter
 from replikv.store.leadership import LeadershipRound
 
 if TYPE_CHECKING:
@@ -107,6 +108,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
             self._pair_with(cluster.Cluster._from_trio(self._wrapped, caller, self._run))
         return cast("blocking.Cluster", self._blocking)
 
+    @must_enter
     def connect(self, *, timeout_s: float = 10.0) -> Connection[Self]:
         """Use the existing cluster from a command or a script, for settings, the map and locks.
 
@@ -157,7 +159,9 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         """
         from replikv.aio.recipes import Lock  # noqa: PLC0415  # avoids a circular import
 
-        return Lock(self.store, name, ttl_s=ttl_s, owner=owner)
+        lock = Lock(self.store, name, ttl_s=ttl_s, owner=owner)
+        lock._wrapped._expect_use("lock", at_exit=False)
+        return lock
 
     async def lead(
         self,

@@ -17,6 +17,7 @@ from replikv.bridge.changes import Inbox, next_item
 from replikv.bridge.entries import BlockEntry, OpenBlocks
 from replikv.bridge.wrappers import BaseWrapper
 from replikv.errors import ConfigurationError, ReplikvError
+from replikv.process.unentered import discardable
 
 if TYPE_CHECKING:
     from replikv import etcd, recipes  # noqa: F401  # named in the quoted base classes below
@@ -93,6 +94,7 @@ class Wrapper(BaseWrapper[Caller, WrappedT]):
 
         If ``wrap`` is given, it converts the value that the context manager yields.
         """
+        self._mark_used()
         return ThreadBlock(self._caller, timeout_s, manager, wrap)
 
 
@@ -130,6 +132,7 @@ class HeldWrapper(Wrapper[WrappedT]):
             return
         with contextlib.suppress(TimeoutError):
             self._call(0.0, function)
+        self.lost.set()
 
 
 class LeaseBase(HeldWrapper[replikv.Lease]):
@@ -252,7 +255,7 @@ class QueueBase(RecipeWrapper["recipes.Queue"]):
         return self
 
     def __next__(self) -> AbstractContextManager[Any]:
-        return self.take()
+        return discardable(self.take())
 
 
 class GatewayBase(Wrapper["etcd.EtcdGateway"]):

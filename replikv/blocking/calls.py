@@ -28,10 +28,12 @@ from replikv.errors import (
     WrongThreadError,
 )
 from replikv.process import uwsgi
+from replikv.process.callers import without_waiting
 from replikv.process.expiring import STEP_S
 from replikv.process.forked import forked_error, unstarted_error
 from replikv.process.loop_thread import in_trio
 from replikv.process.threads import try_in_thread
+from replikv.process.unentered import MustEnter
 from replikv.settings import Settings
 from replikv.store.watches.subscriptions import Relay, as_failure
 
@@ -144,8 +146,13 @@ class Caller(BaseCaller):
         After ``timeout_s``, the call is cancelled and TimeoutError is raised. The call is also cancelled if a signal
         handler raises an exception such as KeyboardInterrupt. After a cancellation, or once ``stall_timeout_s`` has
         elapsed, stop waiting if the peer loop is stalled.
+
+        With a timeout of 0, the function has the request timeout for its round trips, but must not wait for others.
         """
         self.check(timeout_s)
+        if timeout_s == 0:
+            function, args = _call_without_waiting, (function, *args)
+            timeout_s, stall_timeout_s = self.settings.request_timeout_s, 0.0
         peer_loop = self.peer_loop
         peer_loop.check_running()
         call = _ThreadCall(function, args, kwargs, stall_timeout_s)
@@ -211,6 +218,11 @@ class Caller(BaseCaller):
         return Relay(call_back)
 
 
+async def _call_without_waiting(function: Callable[..., Awaitable[T]], /, *args: Any, **kwargs: Any) -> T:
+    with without_waiting():
+        return await function(*args, **kwargs)
+
+
 class _ThreadCall(Call):
     """A call whose caller blocks on a lock that is released when the call finishes."""
 
@@ -252,7 +264,7 @@ class _ThreadCall(Call):
         return None
 
 
-class ThreadBlock(AbstractContextManager[T], Generic[T]):
+class ThreadBlock(MustEnter, AbstractContextManager[T], Generic[T]):
     """A context manager that runs in the peer loop while its body runs in an application thread.
 
     A thread cannot be cancelled, so at the point where trio would cancel the body, ``lost`` is set instead. The context
@@ -277,6 +289,7 @@ class ThreadBlock(AbstractContextManager[T], Generic[T]):
         self._entry: BlockEntry
 
     def __enter__(self) -> T:
+        self._mark_used()
         caller = self._caller
         caller.check(self._timeout_s)
         lost = self._lost or LostEvent(lambda: block.remaining_s())  # noqa: PLW0108  # block is assigned below

@@ -15,6 +15,7 @@ from replikv.blocking.base import HeldWrapper
 from replikv.blocking.lifecycle import ClusterBase
 from replikv.blocking.store import Lease
 from replikv.cluster.callbacks import CallbackFunction
+from replikv.process.unentered import must_enter
 
 __all__ = ["Cluster", "Leadership"]
 T = TypeVar("T")
@@ -404,6 +405,7 @@ class Cluster(ClusterBase):
         """
         return self._wait(timeout_s, self._wrapped.wait_ready)
 
+    @must_enter
     def leading(
         self, name: str, *, ttl_s: float = 10.0, timeout_s: float | None = None
     ) -> AbstractContextManager[Leadership]:
@@ -432,7 +434,8 @@ class Cluster(ClusterBase):
             name: The name of the leadership, shared by all candidates.
             ttl_s: How long the leadership outlives a holder that has died, in seconds. See :meth:`Store.lease`.
             timeout_s: The maximum number of seconds to wait when entering the ``with`` block before raising
-                TimeoutError. It does not limit how long the body runs.
+                TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to
+                respond.
 
         Raises:
             ConfigurationError: An argument is invalid.

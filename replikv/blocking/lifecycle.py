@@ -27,6 +27,7 @@ from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.process import uwsgi
 from replikv.process.logs import get_logger
 from replikv.process.roles import Role, current_role, is_command
+from replikv.process.unentered import must_enter
 from replikv.store.leadership import LeadershipRound
 
 if TYPE_CHECKING:
@@ -61,6 +62,8 @@ class _ClusterBlock(ThreadBlock[object]):
 
     def __init__(self, peer: ClusterBase, timeout_s: float | None) -> None:
         caller, run, enter = peer._caller, peer._run, peer._run.entry()
+        if timeout_s == 0:  # starting always takes time
+            timeout_s = caller.settings.request_timeout_s
         super().__init__(caller, timeout_s, lambda: enter(caller.peer_loop), lambda *_: peer, lost=peer.lost)
         self._once = threading.Lock()
         if run.has_ended:
@@ -191,6 +194,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
             aio.Cluster._beside(cast("Cluster", self))
         return cast("aio.Cluster", self._aio)
 
+    @must_enter
     @contextlib.contextmanager
     def connect(self, *, timeout_s: float = 10.0) -> Iterator[Self]:
         """Use the existing cluster from a command or a script, for settings, the map and locks.
@@ -261,7 +265,8 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
                 faster failover, but makes it more likely that a brief network failure loses the lock.
             owner: plain data that describes the holder to other processes; see ``Lock.owners``.
             timeout_s: how long the ``with`` statement waits for the lock before raising TimeoutError. None means no
-                limit. It also limits the startup of a cluster that starts on first use.
+                limit, and 0 acquires the lock only if it is free. It also limits the startup of a cluster that starts
+                on first use.
 
         Raises:
             ClusterClosedError: the cluster has not been started.
@@ -269,7 +274,9 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         from replikv.blocking.recipes import Lock  # noqa: PLC0415  # avoids a circular import
 
         self._caller.ensure_started(timeout_s)
-        return Lock(self.store, name, ttl_s=ttl_s, owner=owner, timeout_s=timeout_s)
+        lock = Lock(self.store, name, ttl_s=ttl_s, owner=owner, timeout_s=timeout_s)
+        lock._wrapped._expect_use("lock", at_exit=False)
+        return lock
 
     def lead(self, name: str, function: Callable[[Leadership], T] | Callable[[], T], *, ttl_s: float = 10.0) -> T:
         """Run a function whenever this process holds the named leadership, restarting it on re-election.

@@ -94,10 +94,13 @@ class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]
     def popitem(self) -> tuple[str, V]:
         """Delete the last key in sort order and return it as a ``(key, value)`` pair.
 
-        If another caller deletes that key first, the key before it is tried. Raises KeyError if the map is empty.
+        If another caller deletes that key first, the key before it is tried. Like :meth:`clear`, this spares the
+        keys of locks. Raises KeyError if there are no other keys.
         """
         missing = object()
         for key in reversed(cast("Any", self)):
+            if cast("Any", self._wrapped)._is_claim(key):
+                continue
             value = self.pop(key, missing)
             if value is not missing:  # otherwise another caller deleted it first
                 return key, cast("V", value)

@@ -29,6 +29,7 @@ from replikv.blocking.base import HeldWrapper, LeaseBase, Wrapper, unwrap
 from replikv.blocking.mapping import Map
 from replikv.blocking.watches import Watch
 from replikv.bridge.blocks import in_context
+from replikv.process.unentered import must_enter
 from replikv.store.arguments import RAISE, Upgrade
 from replikv.store.change import Kind
 from replikv.store.contenders import Rule
@@ -558,7 +559,7 @@ class Store(Map[replikv.Store, Any]):
         coalesce: bool = False,
         since: int | None = None,
         snapshot: bool = False,
-        buffer: int = 1024,
+        buffer: int | None = None,
         timeout_s: float | None = None,
     ) -> Watch[Change]:
         """Watch the keys that start with ``prefix``, receiving each committed change once, in order and without gaps.
@@ -575,7 +576,8 @@ class Store(Map[replikv.Store, Any]):
         and closes when it is garbage collected.
 
         Args:
-            prefix: Watch only keys with this prefix. The default matches every key in the scope.
+            prefix: Watch only keys with this prefix. The default matches every key in the scope. Internal keys are left
+                out, as in :meth:`keys`.
             key: Watch only this key. Cannot be combined with a prefix or range.
             start: Watch only keys greater than or equal to this one. If combined with ``stop`` or ``prefix``, a key
                 must satisfy every condition.
@@ -594,22 +596,23 @@ class Store(Map[replikv.Store, Any]):
                 keys never make the reader lag. A coalesced change has its own revision, but takes ``previous`` and
                 ``created`` from the oldest change it replaces. Revisions still increase, but the reader may see only
                 part of an ``update`` if its other keys have changed again. A key that was created and then deleted is
-                reported as a deletion with no previous value. The watch lags only if more than ``buffer`` distinct keys
-                are pending.
+                reported as a deletion with no previous value. Only distinct keys count towards ``buffer``.
             since: Start after this revision, replaying changes from the retained history. If this replica has not
                 reached the revision yet, starting the watch waits until it has. By default, only new changes are
                 reported.
             snapshot: First report the state at the start of the watch, as puts in key order that have no previous value
                 and all carry that state's revision. Later changes follow. Cannot be combined with ``since``.
-            buffer: The maximum number of changes waiting to be read. A single revision may exceed this limit.
+            buffer: Raise LaggedError if more than this many changes are waiting to be read. A single revision may
+                exceed the limit. By default, a reader that falls behind catches up from the history.
             timeout_s: The maximum number of seconds to wait for each item before raising TimeoutError. You can keep
-                iterating after a timeout.
+                iterating after a timeout. With 0, you get only the items that are already available.
 
         Raises:
             CompactedError: At the start, if ``since`` is older than the retained history. During iteration, if the
                 reader fell so far behind that the next changes have been compacted.
-            LaggedError: During iteration, if the buffer overflowed. Open a new watch with ``since=error.revision`` to
-                resume without a gap.
+            LaggedError: During iteration, if ``buffer`` was exceeded. Open a new watch with ``since=error.revision`` to
+                resume without a gap. Without ``buffer``, it is raised only if the history no longer has the changes,
+                and is then a CompactedError too.
             ConfigurationError: The arguments conflict or, at the start, this process already has
                 ``settings.watches_max`` open watches.
             FutureRevisionError: At the start, if the revision ``since`` does not exist yet.
@@ -620,7 +623,7 @@ class Store(Map[replikv.Store, Any]):
         return Watch(
             self._caller,
             timeout_s,
-            lambda: self._wrapped.watch(
+            self._wrapped.watch(
                 prefix,
                 key=key,
                 start=start,
@@ -649,7 +652,7 @@ class Store(Map[replikv.Store, Any]):
         coalesce: bool = False,
         since: int | None = None,
         snapshot: bool = False,
-        buffer: int = 1024,
+        buffer: int | None = None,
         on_error: Callable[[Exception], object] | None = None,
     ) -> Subscription:
         """Call ``callback(change)`` for every change from now on. The options are the same as for :meth:`watch`.
@@ -659,11 +662,16 @@ class Store(Map[replikv.Store, Any]):
         and passed to ``on_error``, and delivery continues with the next change; a change is never redelivered. With
         ``snapshot=True``, the current state is delivered first.
 
-        If the callback falls behind, ``on_error`` receives a LaggedError, and the subscription catches up from the
-        retained history. If that part of the history has been compacted, ``on_error`` receives a CompactedError, and
-        some changes are missed. The subscription then resumes from the oldest retained revision, ``error.revision``.
-        With ``snapshot=True``, it delivers the current state again instead, so ``on_error`` should discard any state
-        received earlier.
+        If the callback falls behind, the subscription catches up from the retained history. ``on_error`` receives a
+        LaggedError if ``buffer`` was exceeded.
+
+        If that part of the history has been compacted, the callback receives one put or deletion for each key that
+        differs from what it last saw, all with the same revision. ``on_error`` then receives a CompactedError, because
+        intermediate changes were missed, and delivery resumes from ``error.revision``. With ``snapshot=True``, the
+        callback receives the deletions, and after the error the whole current state again.
+
+        Deletions can be missed only if the subscription covers more than 256 keys, including recently deleted ones, and
+        falls more than 64 MiB of changes behind the history. The CompactedError then says so.
 
         The subscription lasts until you call its ``cancel()`` method or the cluster shuts down.
 
@@ -696,6 +704,7 @@ class Store(Map[replikv.Store, Any]):
             on_error=self._caller.relay(on_error),
         )
 
+    @must_enter
     def lease(self, ttl_s: float = 10.0, *, timeout_s: float | None = None) -> AbstractContextManager[Lease]:
         """Return a context manager that holds a lease. Its keys are deleted when the block exits or the process dies.
 
@@ -728,7 +737,8 @@ class Store(Map[replikv.Store, Any]):
                 intervals. If it is less than three times ``settings.election_timeout_s``, the lease may be lost during
                 a leader change.
             timeout_s: The maximum number of seconds to wait when entering the ``with`` block before raising
-                TimeoutError. It does not limit how long the body runs.
+                TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to
+                respond.
         """
         return self._block(timeout_s, lambda: self._wrapped.lease(ttl_s), Lease)
 
@@ -1168,7 +1178,7 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
         coalesce: bool = False,
         since: int | None = None,
         snapshot: bool = False,
-        buffer: int = 1024,
+        buffer: int | None = None,
         on_error: Callable[[SchemaError], object] | None = None,
         timeout_s: float | None = None,
     ) -> Watch[TypedChange[T]]:
@@ -1178,12 +1188,12 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
         iterator raises SchemaError for such a change, and you can keep iterating to get the next one.
 
         ``timeout_s`` is the maximum number of seconds to wait for each item before raising TimeoutError. You can keep
-        iterating after a timeout.
+        iterating after a timeout. With 0, you get only the items that are already available.
         """
         return Watch(
             self._caller,
             timeout_s,
-            lambda: self._wrapped.watch(
+            self._wrapped.watch(
                 prefix,
                 key=key,
                 start=start,
@@ -1213,7 +1223,7 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
         coalesce: bool = False,
         since: int | None = None,
         snapshot: bool = False,
-        buffer: int = 1024,
+        buffer: int | None = None,
         on_error: Callable[[Exception], object] | None = None,
     ) -> Subscription:
         """Call ``callback(change)`` with a typed change for every change from now on. See :meth:`Store.subscribe`.
@@ -1361,6 +1371,7 @@ class Contenders(Wrapper[replikv.Contenders]):
         """Return the entry for a claim's key. Raise LeaseExpiredError if the claim has been lost."""
         return self._for_read().entry_of(unwrap(claim, replikv.Claim))
 
+    @must_enter
     def join(
         self, value: Any = None, *, kind: str = "", timeout_s: float | None = None
     ) -> AbstractContextManager[Claim]:
@@ -1379,10 +1390,12 @@ class Contenders(Wrapper[replikv.Contenders]):
             value: The value to store in the contender's key.
             kind: A label that is inserted into the key's name, directly after the prefix.
             timeout_s: The maximum number of seconds to wait when entering the ``with`` block before raising
-                TimeoutError. It does not limit how long the body runs.
+                TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to
+                respond.
         """
         return self._block(timeout_s, lambda: self._wrapped.join(value, kind=kind), Claim)
 
+    @must_enter
     def guard(self, claim: Claim, *, timeout_s: float | None = None) -> AbstractContextManager[Subscription]:
         """Return a context manager that monitors a claim's key, and yields the subscription that watches it.
 
@@ -1394,7 +1407,7 @@ class Contenders(Wrapper[replikv.Contenders]):
         key yourself.
 
         ``timeout_s`` is the maximum number of seconds to wait when entering the ``with`` block before raising
-        TimeoutError. It does not limit how long the body runs.
+        TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to respond.
         """
         return self._block(timeout_s, lambda: self._wrapped.guard(unwrap(claim, replikv.Claim)))
 

@@ -17,7 +17,7 @@ import trio
 from replikv.bridge.entries import BlockEntry
 from replikv.bridge.loop import PeerLoop
 from replikv.errors import ClusterClosedError, OutcomeUnknownError, ReplikvError, UnavailableError
-from replikv.recipes.acquiring import current_user
+from replikv.process.callers import current_user, may_wait, without_waiting
 from replikv.store.leases import Lease, held_leases
 
 __all__ = ["Block", "BodyEnd", "in_context", "run_as"]
@@ -98,7 +98,7 @@ class Block:
         If this call raises or is cancelled, the caller does not need to call :meth:`leave`.
         """
         self._running = True
-        self.peer_loop.nursery.start_soon(self._run, user)
+        self.peer_loop.nursery.start_soon(self._run, user, may_wait())
         try:
             await self._started.wait()
         except trio.Cancelled:
@@ -202,11 +202,14 @@ class Block:
         with trio.CancelScope(shield=True):
             await self._ended.wait()
 
-    async def _run(self, user: BlockEntry | None) -> None:
+    async def _run(self, user: BlockEntry | None, waits: bool) -> None:
         current_user.set(user)
         try:
-            with self._scope:
+            with self._scope, contextlib.ExitStack() as entering:
+                if not waits:
+                    entering.enter_context(without_waiting())
                 async with self._manager() as self._value:
+                    entering.close()
                     self._leases = tuple(held_leases().get(trio.lowlevel.current_task(), ()))
                     self._started.set()
                     await self._run_body()

@@ -10,6 +10,7 @@ from typing import Any, Final, Protocol
 import trio
 
 from replikv.errors import SchemaError
+from replikv.process.callers import check_may_wait
 
 __all__ = ["BATCH_S", "Changes", "Inbox", "next_changes", "next_item"]
 
@@ -36,11 +37,17 @@ class Inbox:
         self.items: deque[Any] = deque()
         self._filling = trio.Lock()
 
+    @property
+    def is_filling(self) -> bool:
+        """Whether a caller is waiting for items."""
+        return self._filling.locked()
+
     async def fill(self, next_items: Callable[[Any], Awaitable[list[Any]]], source: Any) -> None:
         """Wait until the inbox contains at least one item. Runs in the peer loop."""
         try:
             self._filling.acquire_nowait()  # avoids a checkpoint
         except trio.WouldBlock:
+            check_may_wait()
             await self._filling.acquire()
         try:
             if not self.items:

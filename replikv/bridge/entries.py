@@ -35,11 +35,12 @@ class BlockEntry:
     holds that lock.
     """
 
-    __slots__ = ("_frame", "_runner", "enclosing", "kind")
+    __slots__ = ("_frame", "_runner", "enclosing", "has_begun", "kind")
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
         """The application's unit of concurrency: "thread" or "task"."""
+        self.has_begun = False
         stack = list(_stack(sys._getframe(1)))
         # The frame that contains the body, or None once the body has exited.
         self._frame = next((frame for frame in stack if not _enters_for_caller(frame)), None)
@@ -62,6 +63,7 @@ class BlockEntry:
 
     def begin(self) -> None:
         """Record that the body has started."""
+        self.has_begun = True
         _entries.set((*self.enclosing, self))
 
     def end(self) -> None:

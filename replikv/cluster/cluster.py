@@ -39,6 +39,7 @@ from replikv.peer.requests.outcomes import Outcome
 from replikv.peer.snapshots.backup import back_up
 from replikv.process.forked import forked_error
 from replikv.process.logs import get_logger
+from replikv.process.unentered import must_enter
 from replikv.raft.membership import ChangeKind, MemberChange
 from replikv.settings import Settings
 from replikv.storage.backups import Backup
@@ -255,6 +256,7 @@ class Cluster(Runner):
             self._stops_server = True
             yield
 
+    @must_enter
     @contextlib.asynccontextmanager
     async def connect(self, *, timeout_s: float = 10.0) -> AsyncGenerator[Self]:
         """Use the existing cluster from a command or a script, for settings, the map and locks.
@@ -579,6 +581,7 @@ class Cluster(Runner):
         """
         await self._open_peer().wait_ready()
 
+    @must_enter
     def leading(self, name: str, *, ttl_s: float = 10.0) -> AbstractAsyncContextManager[Leadership]:
         """Return a context manager that holds a named leadership, which only one process can hold at a time.
 
@@ -633,7 +636,7 @@ class Cluster(Runner):
         """Return a named distributed lock for use with ``async with``. Shorthand for ``Lock(cluster.store, name)``."""
         from replikv.recipes import Lock  # noqa: PLC0415  # the recipes import this class
 
-        return Lock(self.store, name, ttl_s=ttl_s, owner=owner)
+        return Lock(self.store, name, ttl_s=ttl_s, owner=owner)._expect_use("lock", at_exit=False)
 
     async def transfer_leadership(self, to: str | None = None) -> None:
         """Transfer Raft leadership to the voter ``to``, and return once that voter is the leader.

@@ -12,7 +12,17 @@ from typing import Final
 
 import trio
 
-from replikv import Compare, Contenders, Delete, Entry, Get, LaggedError, LeaseExpiredError, Put, ReplikvError
+from replikv import (
+    CompactedError,
+    Compare,
+    Contenders,
+    Delete,
+    Entry,
+    Get,
+    LeaseExpiredError,
+    Put,
+    ReplikvError,
+)
 from replikv.etcd.backend import Backend
 from replikv.etcd.grpc import GrpcError, Method, Send, Status
 from replikv.etcd.keys import decode_key, decode_lease, encode_key, encode_lease
@@ -134,7 +144,7 @@ class ElectionService:
         queue = _WaitQueue(self._backend, request.name)
         sent: Entry | None = None
         while True:
-            with contextlib.suppress(LaggedError):
+            with contextlib.suppress(CompactedError):
                 async with self._store.watch(queue.prefix, previous=False, coalesce=True, snapshot=True) as changes:
                     async for _ in changes:
                         leader = queue.first()

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, Protocol
 
 import trio
 
-from replikv import Change, LaggedError, ReplikvError, Watch
+from replikv import Change, ReplikvError, Watch
 from replikv.etcd.backend import Backend
 from replikv.etcd.grpc import EncodedChunks
 from replikv.etcd.keys import KeyRange, encode_key
@@ -70,26 +70,22 @@ class BatchReader:
     async def read(self, on_batch: Callable[[Batch], Awaitable[bool]]) -> None:
         """Call ``on_batch`` with each batch until it returns False.
 
-        Errors from the underlying watch propagate, except for LaggedError.
+        Errors from the underlying watch propagate.
         """
         keys, previous, store = self._filter.keys, self._filter.previous, self._backend.store
         key, start, stop = (keys.start, None, None) if keys.is_single else (None, keys.start, keys.stop)
-        while True:
-            with contextlib.suppress(LaggedError):
-                async with store.watch(
-                    key=key, start=start, stop=stop, since=self.revision, previous=previous
-                ) as changes:
-                    self._changes = changes
-                    changes.request_progress()  # in case progress was requested before this watch was opened
-                    try:
-                        async for change in changes:
-                            async with self._backend.time_slice:
-                                batch = self._collect_batch(change, changes)
-                            self.revision = batch.revision
-                            if not await on_batch(batch):
-                                return
-                    finally:
-                        self._changes = None
+        async with store.watch(key=key, start=start, stop=stop, since=self.revision, previous=previous) as changes:
+            self._changes = changes
+            changes.request_progress()  # in case progress was requested before this watch was opened
+            try:
+                async for change in changes:
+                    async with self._backend.time_slice:
+                        batch = self._collect_batch(change, changes)
+                    self.revision = batch.revision
+                    if not await on_batch(batch):
+                        return
+            finally:
+                self._changes = None
 
     def _collect_batch(self, change: Change, changes: Watch) -> Batch:
         """Build a batch from this change and those queued behind it.

@@ -375,8 +375,8 @@ class _Watch:
                     nursery.start_soon(self._notify_progress)
                 try:
                     await self._follow(feed)
-                except CompactedError as exc:
-                    self._stream.end(self, COMPACTED, exc.revision + 1)  # see Backend.compacted
+                except CompactedError:
+                    self._stream.end(self, COMPACTED, self._stream.backend.compacted)
                 except ConfigurationError as exc:  # too many watches
                     self._stream.end(self, f"replikv: {exc}")
                 finally:

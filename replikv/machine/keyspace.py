@@ -390,7 +390,7 @@ class Keyspace:
     def _scan(self, pin: Pin, keys: KeyRange, reverse: bool, limit: int) -> Iterator[tuple[str, Record]]:
         if not limit:
             return
-        for run in self._runs(pin, keys, reverse, min(limit, SCAN_KEYS_MIN)):
+        for run in self.runs(pin, keys, reverse, min(limit, SCAN_KEYS_MIN)):
             for item in run:
                 if self.physical_floor > pin.revision:
                     raise self.compacted(pin.revision)
@@ -399,7 +399,8 @@ class Keyspace:
                 if not limit:
                     return
 
-    def _runs(self, pin: Pin, keys: KeyRange, reverse: bool, block: int) -> Iterator[list[tuple[str, Record]]]:
+    def runs(self, pin: Pin, keys: KeyRange, reverse: bool, block: int) -> Iterator[list[tuple[str, Record]]]:
+        """Iterate over the batches of :meth:`run`, starting with about ``block`` keys."""
         after: str | None = None
         while True:
             run, after = self.run(pin, keys, after, reverse, block)

@@ -61,6 +61,7 @@ from replikv.peer.snapshots.continuous import ContinuousBackup
 from replikv.peer.snapshots.references import ReferenceLoader
 from replikv.peer.snapshots.taking import call_storage
 from replikv.peer.system import SYSTEM, System
+from replikv.process.callers import check_may_wait, may_wait
 from replikv.process.exception_groups import is_cancellation, sole_error
 from replikv.process.forks import register_at_fork
 from replikv.process.logs import get_logger
@@ -543,6 +544,8 @@ class Supervisor:
         term, so the barrier covers everything that earlier leaders committed.
         """
         while True:
+            if not may_wait() and not self.driver.node.raft.leader:
+                check_may_wait()
             with contextlib.suppress(UnavailableError):
                 await self.barrier()
                 if leader := self.driver.node.raft.leader:

@@ -8,6 +8,8 @@ from typing import Final
 
 import trio
 
+from replikv.process.callers import check_may_wait
+
 __all__ = ["Switch"]
 
 POLL_INTERVAL_S: Final = 0.01
@@ -69,5 +71,6 @@ class Switch:
         """Wait until the cancelled functions in this event loop have finished, or the switch is turned on again."""
         token = trio.lowlevel.current_trio_token()
         await trio.lowlevel.checkpoint()
-        while not self._is_on and any(one.is_on and one.token is token for one in self._followers.copy()):  # noqa: ASYNC110
+        while not self._is_on and any(one.is_on and one.token is token for one in self._followers.copy()):
+            check_may_wait()
             await trio.sleep(POLL_INTERVAL_S)

@@ -6,37 +6,19 @@ import contextlib
 import sys
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
-from contextvars import ContextVar
 from types import FrameType, TracebackType
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, TypeVar
 
 import trio
 
 from replikv import Claim, Contenders, Entry, Store
+from replikv.process.callers import check_may_wait, current_user, holder_and_enclosing, may_wait
+from replikv.process.unentered import WarnsIfUnused, must_enter
 from replikv.recipes.arguments import check_seconds
 
-__all__ = ["Acquirable", "Holders", "current_user"]
+__all__ = ["Acquirable", "Holders"]
 
 T = TypeVar("T")
-
-
-class User(Protocol):
-    """One use of a recipe by an asyncio or threaded application: either a ``with`` block or a single call.
-
-    The recipe itself runs in a trio task on the application's behalf.
-    """
-
-    kind: str
-    """Either "thread" or "task"."""
-
-    @property
-    def enclosing(self) -> Sequence[object]:
-        """The :class:`User` objects of the ``with`` blocks that enclose this block or call."""
-        ...
-
-
-current_user: Final[ContextVar[User | None]] = ContextVar("current_user", default=None)
-"""The asyncio or threaded caller on whose behalf this trio task runs, or None if the application uses trio directly."""
 
 
 class Holders:
@@ -60,10 +42,9 @@ class Holders:
     def non_reentrant(self) -> Iterator[None]:
         """Guard against reentry: raise RuntimeError if the current task already holds or is waiting for the recipe."""
         self._store.check_thread()
-        user = current_user.get()
-        task = user or trio.lowlevel.current_task()
-        if not self._tasks.isdisjoint([task] if user is None else user.enclosing):
-            kind = "task" if user is None else user.kind
+        task, enclosing = holder_and_enclosing()
+        if not self._tasks.isdisjoint(enclosing):
+            kind = user.kind if (user := current_user.get()) else "task"
             raise RuntimeError(
                 f"this {kind} already holds or is waiting for {self.contenders.prefix.rstrip('/')}, so acquiring it"
                 " again would deadlock; pass the result of the outer block to the code that needs it"
@@ -114,6 +95,10 @@ class Holders:
             if nowait:
                 await self._store.barrier()
                 _check_free(rule(self.contenders.all()))  # fail early if possible, to avoid the cost of a lease
+            elif not may_wait():
+                await self._store.barrier()
+                if rule(self.contenders.all()):
+                    check_may_wait()
             async with self.contenders.join(value, kind=kind) as claim:
                 if nowait:
                     _check_free(rule(self.contenders.ahead_of(claim)))
@@ -121,7 +106,7 @@ class Holders:
                 yield claim
 
 
-class Acquirable:
+class Acquirable(WarnsIfUnused):
     """Base class for locks and semaphores, which admit the first ``limit`` contenders in the queue."""
 
     def __init__(self, store: Store, prefix: str, limit: int, ttl_s: float, owner: Any) -> None:
@@ -131,6 +116,7 @@ class Acquirable:
         self._owner = owner
 
     async def __aenter__(self) -> Claim:
+        self._mark_used()
         return await self._holders.enter(self._holders.hold(self._blockers, self._owner))
 
     async def __aexit__(
@@ -138,6 +124,7 @@ class Acquirable:
     ) -> bool | None:
         return await self._holders.pop_block().__aexit__(kind, error, traceback)
 
+    @must_enter
     def acquire_nowait(self) -> AbstractAsyncContextManager[Claim]:
         """Return a context manager that acquires the lock or semaphore, or raises trio.WouldBlock if it is taken.
 
@@ -152,10 +139,12 @@ class Acquirable:
         This does not wait for other holders, but it does wait for the cluster to respond. A failed attempt may briefly
         join the queue, which can cause a concurrent attempt to fail too.
         """
+        self._mark_used()
         return self._holders.hold(self._blockers, self._owner, nowait=True)
 
     def owners(self) -> list[Any]:
         """Return the ``owner`` value of each current holder in order of arrival, according to the local replica."""
+        self._mark_used()
         return [entry.value for entry in self._holders.contenders.all()[: self._limit]]
 
     def _blockers(self, ahead: Sequence[Entry]) -> Sequence[Entry]:

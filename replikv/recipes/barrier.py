@@ -7,7 +7,7 @@ import dataclasses
 from collections.abc import AsyncGenerator, Sequence
 from types import TracebackType
 
-from replikv import Claim, CompactedError, Compare, Entry, LaggedError, Put, Store
+from replikv import Claim, CompactedError, Compare, Entry, Put, Store
 from replikv.recipes.acquiring import Holders
 from replikv.recipes.arguments import check_count
 from replikv.recipes.names import recipe_prefix
@@ -112,7 +112,7 @@ class Barrier:
 
     async def _pass(self, claim: Claim) -> Passage:
         while True:
-            with contextlib.suppress(LaggedError, CompactedError):  # reopen the watch and check again
+            with contextlib.suppress(CompactedError):  # reopen the watch and check again
                 async with self._store.watch(self._contenders.prefix, previous=False) as changes:
                     while True:
                         own_entry = self._contenders.entry_of(claim)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from replikv import Change, CompactedError, LaggedError, Store
+from replikv import Change, CompactedError, Store
 
 __all__ = ["wait_changed"]
 
@@ -28,5 +28,5 @@ async def wait_changed(
             async for change in changes:
                 if wanted(change):
                     return
-    except (CompactedError, LaggedError):
+    except CompactedError:
         return

@@ -9,7 +9,9 @@ from typing import Any
 
 import trio
 
-from replikv import Claim, CompactedError, Contenders, LaggedError, LeaseExpiredError, Put, Store
+from replikv import Claim, CompactedError, Contenders, LeaseExpiredError, Put, Store
+from replikv.process.callers import check_may_wait
+from replikv.process.unentered import must_enter
 from replikv.recipes.acquiring import Holders
 from replikv.recipes.names import recipe_prefix
 
@@ -67,6 +69,8 @@ class Elected:
         """
         self._store.check_thread()
         self._scope.cancel()
+        if not self._ended.is_set():
+            check_may_wait()
         await self._ended.wait()
 
 
@@ -92,7 +96,7 @@ class Leaders:
         self._store.check_thread()
         await trio.lowlevel.checkpoint()
         while True:
-            with contextlib.suppress(LaggedError, CompactedError):
+            with contextlib.suppress(CompactedError):
                 async with self._store.watch(self._contenders.prefix, previous=False) as changes:
                     while (leader := leader_of(self._contenders)) == self._last_yielded and self._begun:
                         await anext(changes)
@@ -126,6 +130,7 @@ class Election:
         self._store = store
         self._holders = Holders(store, recipe_prefix(store, "elections", name), ttl_s)
 
+    @must_enter
     @contextlib.asynccontextmanager
     async def campaign(self, value: Any = None) -> AsyncGenerator[Elected]:
         """Return a context manager that waits to be elected, publishes ``value``, and resigns on exit.

@@ -7,7 +7,8 @@ A queue named "mails" stores these keys under ``queues/mails/``, where NUMBER is
 - ``claims/NUMBER``: marks the item as held by a consumer. The key has the value None and is attached to the consumer's
   lease, so it is deleted with that lease. After a failure, the claim remains without a consumer: its value becomes the
   delivery count, and it is attached to a lease that is never renewed and whose TTL is the backoff delay.
-- ``deliveries/NUMBER``: a key whose version counts the item's deliveries.
+- ``deliveries/NUMBER``: a key whose version counts the item's deliveries. If its value is a number, that many versions
+  do not count, because the consumer gave up before it received the item. Earlier releases count those too.
 - ``dead/NUMBER``: an item that was dead-lettered after too many deliveries.
 - ``failures/NUMBER``: a dead item's delivery count and last error. Earlier releases do not write this key.
 
@@ -60,7 +61,9 @@ from replikv import (
     UnavailableError,
     ValueTooLargeError,
 )
+from replikv.process.callers import current_user, may_wait
 from replikv.process.logs import get_logger
+from replikv.process.unentered import discardable, must_enter
 from replikv.recipes.arguments import check_count, check_seconds
 from replikv.recipes.changes import wait_changed
 from replikv.recipes.names import recipe_prefix
@@ -127,8 +130,9 @@ class _Plan(NamedTuple):
     number: str
     item: Any
     deliveries: int
-    is_dead_letter: bool
     txn: Txn
+    undo: Txn | None
+    """Reverts the claim if it was made. None if the item is dead-lettered instead."""
 
 
 class Delivery:
@@ -140,6 +144,7 @@ class Delivery:
         "_lost",
         "_manual_ack",
         "_queue",
+        "_undo",
         "acknowledged",
         "count",
         "fence",
@@ -147,7 +152,8 @@ class Delivery:
         "number",
     )
 
-    def __init__(self, queue: Queue, claim: Claim, number: int, item: Any, count: int) -> None:
+    def __init__(self, queue: Queue, claim: Claim, number: int, item: Any, count: int, undo: Txn) -> None:
+        self._undo = undo
         self._queue = queue
         self._claim = claim
         self.number = number
@@ -325,6 +331,7 @@ class Queue:
 
     # -- consumers -----------------------------------------------------------------------------------------------------
 
+    @must_enter
     @contextlib.asynccontextmanager
     async def take(self) -> AsyncGenerator[Any]:
         """Return a context manager that waits for an item, yields it, and acknowledges it if the block exits cleanly.
@@ -336,7 +343,7 @@ class Queue:
 
         If the body raises an exception, the exception propagates unchanged, and the item is retried after a backoff
         delay. If the body is cancelled, the item is requeued, with no delay if this was its first delivery. If the call
-        is cancelled while waiting for an item, it leaves nothing behind.
+        is cancelled before the body starts, that does not count as a delivery.
 
         If this process cannot renew its lease, the body is cancelled before another consumer can receive the item, and
         the block raises LeaseExpiredError. The block raises the same error if the claim's key is deleted.
@@ -352,6 +359,7 @@ class Queue:
         async with self.receive() as delivery:
             yield delivery.item
 
+    @must_enter
     @contextlib.asynccontextmanager
     async def take_nowait(self) -> AsyncGenerator[Any]:
         """Like :meth:`take`, but raise trio.WouldBlock if no item is available.
@@ -362,10 +370,12 @@ class Queue:
         async with self.receive_nowait() as delivery:
             yield delivery.item
 
+    @must_enter
     def receive(self) -> AbstractAsyncContextManager[Delivery]:
         """Like :meth:`take`, but yield a :class:`Delivery`, which adds the item's number, count and fence."""
         return self._receive(wait=True)
 
+    @must_enter
     def receive_nowait(self) -> AbstractAsyncContextManager[Delivery]:
         """Like :meth:`take_nowait`, but yield a :class:`Delivery` instead of the bare item."""
         return self._receive(wait=False)
@@ -384,14 +394,17 @@ class Queue:
     async def __anext__(self) -> AbstractAsyncContextManager[Any]:
         self._store.check_thread()
         await trio.lowlevel.checkpoint()
-        return self.take()
+        return discardable(self.take())
 
     @contextlib.asynccontextmanager
     async def _receive(self, *, wait: bool) -> AsyncGenerator[Delivery]:
         self._store.check_thread()
         while True:
             # Granting a lease costs a write, so wait until there is an item to claim before requesting one.
-            number = await (self._reserve() if wait else self._reserve_or_raise())
+            number = await (self._reserve() if wait and may_wait() else self._reserve_if_available())
+            if number is None:
+                kind = TimeoutError if wait else trio.WouldBlock
+                raise kind(f"queue {self.name!r} has no item that can be taken now")
             try:
                 async with self._store.lease(self._visibility_s) as lease:
                     delivery = await self._claim(number, lease)
@@ -404,7 +417,10 @@ class Queue:
                             elif not delivery.acknowledged:
                                 await self._fail(delivery, None)
                         except BaseException as exc:
-                            await self._fail(delivery, exc)
+                            if (user := current_user.get()) is None or user.has_begun:
+                                await self._fail(delivery, exc)
+                            else:
+                                await self._give_back([delivery._undo], lease)
                             raise
                         return
             finally:
@@ -423,14 +439,12 @@ class Queue:
                 self._waiting = None
         return number
 
-    async def _reserve_or_raise(self) -> str:
+    async def _reserve_if_available(self) -> str | None:
         await trio.lowlevel.checkpoint()
         number = self._reserve_nowait()
         if number is None:
             await self._store.barrier()
             number = self._reserve_nowait()
-        if number is None:
-            raise trio.WouldBlock(f"queue {self.name!r} has no item that can be taken now")
         return number
 
     def _reserve_nowait(self) -> str | None:
@@ -497,14 +511,17 @@ class Queue:
                 raise
             self._candidates = len(plans) // 2  # the command exceeded a limit, so use fewer candidates
             return None
+        except (trio.Cancelled, OutcomeUnknownError):
+            await self._give_back([plan.undo for plan in plans if plan.undo], lease)
+            raise
         for plan in plans:
             if result.succeeded:
                 self._candidates = max(1, self._candidates // 2) if plan is plans[0] else self._candidates
-                if plan.is_dead_letter:
+                if plan.undo is None:
                     self._log_dead_letter(plan.number, plan.deliveries, None)
                     return None
                 claim = Claim(self._claims + plan.number, result.revision, lease)
-                return Delivery(self, claim, int(plan.number), plan.item, plan.deliveries)
+                return Delivery(self, claim, int(plan.number), plan.item, plan.deliveries, plan.undo)
             result = result.results[0] if result.results else result
         self._candidates = min(2 * self._candidates, CANDIDATES_MAX)
         return None
@@ -516,19 +533,28 @@ class Queue:
         """
         store = self._store
         item, claim, deliveries = self._items + number, self._claims + number, self._deliveries + number
-        count = store.entry(deliveries).version if deliveries in store else 0
+        counter = store.entry(deliveries) if deliveries in store else None
+        uncounted = counter.value if counter and type(counter.value) is int else 0
+        count = counter.version - uncounted if counter else 0
         compares = [
             Compare.version(item, ">", 0),
             Compare.version(claim, "==", 0),
-            Compare.version(deliveries, "==", count),
+            Compare.mod_revision(deliveries, "==", counter.mod_revision if counter else 0),
         ]
         value = store[item]
         if self._max_deliveries is not None and count >= self._max_deliveries:
             return _Plan(
-                number, value, count, True, Txn(compares, self._dead_letter_operations(number, value, count, None))
+                number, value, count, Txn(compares, self._dead_letter_operations(number, value, count, None)), None
             )
-        claiming: list[Operation] = [Put(claim, None, lease), Put(deliveries, None)]
-        return _Plan(number, value, count + 1, False, Txn(compares, claiming))
+        claiming: list[Operation] = [Put(claim, None, lease), Put(deliveries, uncounted or None)]
+        restore = Put(deliveries, uncounted + 2) if count else Delete(deliveries)  # the undo adds a version too
+        undo = Txn([Compare.lease(claim, "==", lease.id)], [Delete(claim), restore])
+        return _Plan(number, value, count + 1, Txn(compares, claiming), undo)
+
+    async def _give_back(self, undos: list[Txn], lease: Lease) -> None:
+        """Revert a claim whose item never reached the caller. If that fails, the claim counts, as after a crash."""
+        with lease.cleanup(), contextlib.suppress(ReplikvError):
+            await self._store.txn((), undos)
 
     # -- failures ------------------------------------------------------------------------------------------------------
 

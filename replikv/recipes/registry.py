@@ -34,6 +34,7 @@ from replikv import (
     UnavailableError,
 )
 from replikv.process.logs import get_logger
+from replikv.process.unentered import must_enter
 from replikv.recipes.arguments import check_seconds
 from replikv.recipes.changes import wait_changed
 from replikv.recipes.names import check_store, recipe_prefix
@@ -91,6 +92,7 @@ class ServiceRegistry:
 
     # -- for servers ---------------------------------------------------------------------------------------------------
 
+    @must_enter
     @contextlib.asynccontextmanager
     async def register(
         self, service: str, address: str, *, metadata: dict[str, Any] | None = None
@@ -382,6 +384,7 @@ class Balancer:
         """Mark an endpoint as healthy, so that it can be picked again immediately even after a reported failure."""
         self._failed.pop(_name(endpoint), None)
 
+    @must_enter
     @contextlib.asynccontextmanager
     async def endpoint(self) -> AsyncGenerator[Endpoint]:
         """Return a context manager that yields the next endpoint, waiting until one is available.

@@ -22,20 +22,22 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import trio
 
 from replikv.errors import (
     CompactedError,
     ConfigurationError,
-    LaggedError,
     LeaseExpiredError,
     OutcomeUnknownError,
     ReplikvError,
     UnavailableError,
 )
 from replikv.lazy_dataclass import dataclass
+from replikv.process.callers import check_may_wait, holder_and_enclosing
+from replikv.process.logs import get_logger
+from replikv.process.unentered import must_enter
 from replikv.store.arguments import check_text
 from replikv.store.change import Change, Kind
 from replikv.store.entry import Entry
@@ -80,6 +82,10 @@ class Claim:
         fence with the same store or scope that the claim was made in.
         """
         return Compare.create_revision(self.key, "==", self.token)
+
+
+_joined: Final[dict[object, list[Claim]]] = {}
+"""The claims of each task or ``with`` block in this process that is inside :meth:`Contenders.join`."""
 
 
 class Contenders:
@@ -144,6 +150,7 @@ class Contenders:
 
     # -- joining and waiting -------------------------------------------------------------------------------------------
 
+    @must_enter
     @contextlib.asynccontextmanager
     @trio.lowlevel.enable_ki_protection
     async def join(self, value: Any = None, *, kind: str = "") -> AsyncGenerator[Claim]:
@@ -164,9 +171,17 @@ class Contenders:
         async with self._store.lease(self._ttl_s) as lease:
             key = f"{self._prefix}{check_text('kind', kind)}{lease.id:016x}"
             claim = Claim(key, await self._store.put(key, value, lease=lease), lease)
-            async with self.guard(claim):
-                yield claim
+            holder, _ = holder_and_enclosing()
+            _joined.setdefault(holder, []).append(claim)
+            try:
+                async with self.guard(claim):
+                    yield claim
+            finally:
+                _joined[holder].remove(claim)
+                if not _joined[holder]:
+                    del _joined[holder]
 
+    @must_enter
     @contextlib.asynccontextmanager
     async def guard(self, claim: Claim) -> AsyncGenerator[Subscription]:
         """Return a context manager that monitors a claim's key, and yields the subscription that watches it.
@@ -190,7 +205,7 @@ class Contenders:
                 body.cancel()
 
         def on_error(_: Exception) -> None:
-            # Some changes were missed: this replica installed a snapshot in which they had already been compacted.
+            # Some changes were missed, during which the key may have been deleted and created again.
             if not self._exists(claim):
                 losses.append(None)
                 body.cancel()
@@ -235,7 +250,17 @@ class Contenders:
         """
         self._store.check_thread()
         await trio.lowlevel.checkpoint()
-        while entries := rule(self.ahead_of(claim)):
+        own = {(each.key, each.token) for holder in holder_and_enclosing()[1] for each in _joined.get(holder, ())}
+        while entries := rule(ahead := self.ahead_of(claim)):
+            check_may_wait()
+            if any((entry.key, entry.create_revision) in own for entry in ahead):
+                own.clear()
+                get_logger("cluster").warning(
+                    "waiting for a lock that the caller holds",
+                    lock=self._prefix.rstrip("/"),
+                    hint="locks and leaderships are not reentrant, so this may wait forever; pass the result of the"
+                    " outer block to the code that needs it",
+                )
             await self.wait_gone([entry.key for entry in entries])
 
     async def wait_gone(self, keys: Collection[str]) -> None:
@@ -248,7 +273,7 @@ class Contenders:
         prefix = self._prefix if key is None else ""
         # Watches are served by the local replica, so waiting causes no network traffic, however many contenders there
         # are.
-        with contextlib.suppress(LaggedError, CompactedError):
+        with contextlib.suppress(CompactedError):
             async with self._store.watch(prefix, key=key, kinds=("delete", "expire"), previous=False) as changes:
                 if any(key not in self._store for key in keys):  # deleted before the watch started
                     return

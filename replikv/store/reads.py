@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from typing import Any
 
 from replikv.machine.keyspace import Keyspace
+from replikv.machine.ranges import KeyRange
 from replikv.machine.record import Record, value_of
 from replikv.machine.reserved_keys import visible_parts
 from replikv.machine.value_cache import fill_cell, reserve_cell
 from replikv.machine.values import decode_value
 from replikv.process.forks import ProcessLocal
 from replikv.store.arguments import RAISE, check_count, check_key, range_of
+from replikv.store.claim_keys import is_claim
 from replikv.store.entry import Entry, entry_of
 from replikv.store.hints import Hints
 from replikv.store.replicator import Replicator
@@ -90,7 +93,7 @@ class LocalReads(Hints, ProcessLocal):
             return len(self._scan(prefix, start, stop, False, None, revision))
         if not (self._prefix or prefix) and start is None and stop is None:
             return len(self)
-        parts = visible_parts(range_of(self._prefix, prefix, start, stop))
+        parts = self._parts(prefix, start, stop)
         return read_consistent(
             self._replicator,
             lambda keyspace: sum(map(keyspace.count, parts)),
@@ -245,6 +248,9 @@ class LocalReads(Hints, ProcessLocal):
         """
         self._replicator.check_thread()
 
+    def _is_claim(self, key: str) -> bool:
+        return is_claim(self._replicator.replica, self._prefix + key)
+
     def _keyspace(self) -> Keyspace:
         self._replicator.check_open()
         return self._replicator.replica.keyspace
@@ -287,12 +293,22 @@ class LocalReads(Hints, ProcessLocal):
         self, prefix: str, start: str | None, stop: str | None, reverse: bool, limit: int | None, revision: int | None
     ) -> Scan:
         # Start the scan now, so that it reads the current revision even if the caller starts iterating later.
-        keys = range_of(self._prefix, prefix, start, stop)
+        parts = self._parts(prefix, start, stop)
         if limit is not None:
             check_count("limit", limit, 0)
         if revision is not None:
             check_count("revision", revision, 0)
-        return Scan(self._replicator, visible_parts(keys), reverse, limit, revision)
+        return Scan(self._replicator, parts, reverse, limit, revision)
+
+    def _parts(self, prefix: str, start: str | None, stop: str | None) -> list[KeyRange]:
+        if start is None and stop is None and type(prefix) is str:
+            return _parts_under(self._prefix + prefix)
+        return visible_parts(range_of(self._prefix, prefix, start, stop))
+
+
+@functools.lru_cache(maxsize=128)  # building a range takes a quarter of the time of a short scan
+def _parts_under(prefix: str) -> list[KeyRange]:
+    return visible_parts(KeyRange(prefix=prefix))
 
 
 class LocalMap(Mapping[str, Any]):

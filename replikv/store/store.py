@@ -12,13 +12,10 @@ from typing import Any, Final, TypeVar, TypeVarTuple
 import trio
 
 from replikv.errors import (
-    CompactedError,
     ConfigurationError,
     EncodingError,
-    FutureRevisionError,
     LeaseExistsError,
     LeaseExpiredError,
-    UnavailableError,
     ValueTooLargeError,
     with_cli_message,
 )
@@ -32,6 +29,7 @@ from replikv.machine.record import mod_revision_of, value_of
 from replikv.machine.reserved_keys import RESERVED_PREFIX, hides_reserved
 from replikv.machine.txn import TransactResult, decode_transact_result, encode_transact
 from replikv.machine.values import decode_value, encode_value
+from replikv.process.unentered import must_enter
 from replikv.store.arguments import (
     RAISE,
     Upgrade,
@@ -43,7 +41,6 @@ from replikv.store.arguments import (
     short_repr,
 )
 from replikv.store.change import Change, Kind
-from replikv.store.claim_keys import is_claim
 from replikv.store.clearing import clear
 from replikv.store.entry import ABSENT, Absent
 from replikv.store.equality import equals_itself, same_values
@@ -450,7 +447,7 @@ class Store(LocalReads):
         if revision is None:
             await self._replicator.barrier()
             return self._read(key, default)
-        await self._reach(check_count("revision", revision, 0))
+        await self._hub.reach(check_count("revision", revision, 0))
         record = self._keyspace().get_at(self._prefix + key, revision)
         return default if record is None else decode_value(value_of(record))
 
@@ -468,7 +465,7 @@ class Store(LocalReads):
         Raises:
             FutureRevisionError: ``revision`` does not exist yet.
         """
-        await self._reach(check_count("revision", revision, 0))
+        await self._hub.reach(check_count("revision", revision, 0))
         return commands.decode_compact_result(await self._run(commands.encode_compact(revision)))
 
     async def barrier(self) -> None:
@@ -494,8 +491,8 @@ class Store(LocalReads):
         coalesce: bool = False,
         since: int | None = None,
         snapshot: bool = False,
-        buffer: int = 1024,
-    ) -> AbstractAsyncContextManager[Watch]:
+        buffer: int | None = None,
+    ) -> Watch[Change]:
         """Watch the keys that start with ``prefix``, receiving each committed change once, in order and without gaps.
 
         ::
@@ -509,7 +506,8 @@ class Store(LocalReads):
         starts when the block is entered.
 
         Args:
-            prefix: Watch only keys with this prefix. The default matches every key in the scope.
+            prefix: Watch only keys with this prefix. The default matches every key in the scope. Internal keys are
+                left out, as in :meth:`keys`.
             key: Watch only this key. Cannot be combined with a prefix or range.
             start: Watch only keys greater than or equal to this one. If combined with ``stop`` or ``prefix``, a key
                 must satisfy every condition.
@@ -528,20 +526,21 @@ class Store(LocalReads):
                 keys never make the reader lag. A coalesced change has its own revision, but takes ``previous`` and
                 ``created`` from the oldest change it replaces. Revisions still increase, but the reader may see only
                 part of an ``update`` if its other keys have changed again. A key that was created and then deleted is
-                reported as a deletion with no previous value. The watch lags only if more than ``buffer`` distinct keys
-                are pending.
+                reported as a deletion with no previous value. Only distinct keys count towards ``buffer``.
             since: Start after this revision, replaying changes from the retained history. If this replica has not
                 reached the revision yet, starting the watch waits until it has. By default, only new changes are
                 reported.
             snapshot: First report the state at the start of the watch, as puts in key order that have no previous value
                 and all carry that state's revision. Later changes follow. Cannot be combined with ``since``.
-            buffer: The maximum number of changes waiting to be read. A single revision may exceed this limit.
+            buffer: Raise LaggedError if more than this many changes are waiting to be read. A single revision may
+                exceed the limit. By default, a reader that falls behind catches up from the history.
 
         Raises:
             CompactedError: At the start, if ``since`` is older than the retained history. During iteration, if the
                 reader fell so far behind that the next changes have been compacted.
-            LaggedError: During iteration, if the buffer overflowed. Open a new watch with ``since=error.revision`` to
-                resume without a gap.
+            LaggedError: During iteration, if ``buffer`` was exceeded. Open a new watch with ``since=error.revision`` to
+                resume without a gap. Without ``buffer``, it is raised only if the history no longer has the changes,
+                and is then a CompactedError too.
             ConfigurationError: The arguments conflict or, at the start, this process already has
                 ``settings.watches_max`` open watches.
             FutureRevisionError: At the start, if the revision ``since`` does not exist yet.
@@ -549,20 +548,8 @@ class Store(LocalReads):
                 ends with an exception.
         """
         selection = select(self._prefix, prefix, key, start, stop, kinds)
-        options = WatchOptions(selection, self._prefix, check_count("buffer", buffer, 1), previous, progress, coalesce)
-        _check_beginning(since, snapshot)
-        return self._watching(options, since, snapshot)
-
-    @contextlib.asynccontextmanager
-    async def _watching(self, options: WatchOptions, since: int | None, snapshot: bool) -> AsyncGenerator[Watch]:
-        self.check_thread()
-        await self._reach_bookmark(since)
-        self._check_retained(since)
-        watch = self._hub.open(options, since=since, snapshot=snapshot)
-        try:
-            yield watch
-        finally:
-            watch.close()
+        options = WatchOptions(selection, self._prefix, buffer, previous, progress, coalesce)
+        return Watch(self._hub, options, since, snapshot)._expect_use("watch")
 
     def subscribe(
         self,
@@ -578,7 +565,7 @@ class Store(LocalReads):
         coalesce: bool = False,
         since: int | None = None,
         snapshot: bool = False,
-        buffer: int = 1024,
+        buffer: int | None = None,
         on_error: Callable[[Exception], object] | None = None,
     ) -> Subscription:
         """Call ``callback(change)`` for every change from now on. The options are the same as for :meth:`watch`.
@@ -588,11 +575,16 @@ class Store(LocalReads):
         exception is logged and passed to ``on_error``, and delivery continues with the next change; a change is never
         redelivered. With ``snapshot=True``, the current state is delivered first.
 
-        If the callback falls behind, ``on_error`` receives a LaggedError, and the subscription catches up from the
-        retained history. If that part of the history has been compacted, ``on_error`` receives a CompactedError, and
-        some changes are missed. The subscription then resumes from the oldest retained revision, ``error.revision``.
-        With ``snapshot=True``, it delivers the current state again instead, so ``on_error`` should discard any state
-        received earlier.
+        If the callback falls behind, the subscription catches up from the retained history. ``on_error`` receives a
+        LaggedError if ``buffer`` was exceeded.
+
+        If that part of the history has been compacted, the callback receives one put or deletion for each key that
+        differs from what it last saw, all with the same revision. ``on_error`` then receives a CompactedError, because
+        intermediate changes were missed, and delivery resumes from ``error.revision``. With ``snapshot=True``, the
+        callback receives the deletions, and after the error the whole current state again.
+
+        Deletions can be missed only if the subscription covers more than 256 keys, including recently deleted ones, and
+        falls more than 64 MiB of changes behind the history. The CompactedError then says so.
 
         The subscription lasts until you call its ``cancel()`` method or the cluster shuts down.
 
@@ -609,55 +601,20 @@ class Store(LocalReads):
             ClusterClosedError: The cluster is not running.
         """
         selection = select(self._prefix, prefix, key, start, stop, kinds)
-        options = WatchOptions(selection, self._prefix, check_count("buffer", buffer, 1), previous, progress, coalesce)
-        _check_beginning(since, snapshot)
+        options = WatchOptions(selection, self._prefix, buffer, previous, progress, coalesce, keeps_baseline=True)
         if not callable(callback):
             raise ConfigurationError(f"callback must be callable, not {callback!r}")
+        if on_error is not None and not callable(on_error):
+            raise ConfigurationError(f"on_error must be callable, not {on_error!r}")
         self._hub.check_open()
         self.check_thread()
-        self._check_retained(since)
-
-        def open_watch(since: int | None, snapshot: bool) -> Watch:
-            return self._hub.open(options, since=since, snapshot=snapshot)
-
-        async def reach() -> None:
-            await self._reach_bookmark(since)
-
-        subscription = Subscription(open_watch, reach, since, snapshot, callback, on_error, self._replicator)
+        subscription = Subscription(self._hub, options, since, snapshot, callback, on_error, self._replicator)
         self._replicator.start_soon(subscription._run, f"subscription to {selection}")
         return subscription
 
-    async def _reach_bookmark(self, since: int | None) -> None:
-        """Wait until this replica has reached the revision ``since``, retrying while there is no leader.
-
-        Raises FutureRevisionError if the revision does not exist.
-        """
-        while True:
-            with contextlib.suppress(UnavailableError):
-                return await self._reach(since or 0)
-
-    async def _reach(self, revision: int) -> None:
-        """Wait until this replica has reached a revision. May raise FutureRevisionError or UnavailableError."""
-        self.check_thread()
-        if revision <= self._keyspace().revision:
-            await trio.lowlevel.checkpoint()
-            return
-        await self._replicator.barrier()
-        newest = self._keyspace().revision
-        if revision > newest:
-            raise FutureRevisionError(f"revision {revision} is in the future; the latest revision is {newest}", newest)
-
-    def _check_retained(self, since: int | None) -> None:
-        floor = self._keyspace().floor
-        if since is not None and since < floor:
-            raise CompactedError(
-                f"the changes since revision {since} are no longer retained, because the history starts at revision"
-                f" {floor}; read the current state instead, for example with snapshot=True",
-                floor,
-            )
-
     # -- leases --------------------------------------------------------------------------------------------------------
 
+    @must_enter
     def lease(self, ttl_s: float = 10.0) -> AbstractAsyncContextManager[Lease]:
         """Return a context manager that holds a lease. Its keys are deleted when the block exits or the process dies.
 
@@ -860,9 +817,6 @@ class Store(LocalReads):
         except EncodingError as exc:
             raise type(exc)(f"a value for {key!r:.100} cannot be stored: {exc}") from exc
 
-    def _is_claim(self, key: str) -> bool:
-        return is_claim(self._replicator.replica, self._prefix + key)
-
     def _operations_max(self) -> int:
         """Return the cluster-wide limit on changes per command, which may differ from this peer's settings."""
         return self._replicator.replica.cluster_settings.limits.operations
@@ -886,12 +840,3 @@ class Store(LocalReads):
         if result[0]:
             raise refusal(result)
         return result[1:]
-
-
-def _check_beginning(since: int | None, snapshot: bool) -> None:
-    if since is not None:
-        check_count("since", since, 0)
-        if snapshot:
-            raise ConfigurationError(
-                "snapshot=True starts from the current state and since= from a past revision; choose one"
-            )

@@ -129,12 +129,15 @@ async def transactions(s: Scene) -> None:
 # -- watches -----------------------------------------------------------------------------------------------------------
 
 
-@case("Store.watch", "Watch.__aenter__", "Watch.__anext__", "Watch.request_progress")
+@case(
+    "Store.watch", "Watch.__aenter__", "Watch.__anext__", "Watch.request_progress", "Watch.take_nowait", "Watch.close"
+)
 async def watch(s: Scene) -> None:
     async with s.store.watch(snapshot=True) as changes:
-        assert ["a", "b"] == [(await anext(changes)).key for _ in range(2)]
+        assert ["a", "b"] == [(await anext(changes)).key, changes.take_nowait().key]
         changes.request_progress()
         assert "progress" == (await anext(changes)).kind
+        changes.close()
 
 
 @case("Store.subscribe")

@@ -103,6 +103,8 @@ def answers(things: list[Any]) -> Iterator[str]:
             # These prepare a later start, or lead to the other API.
             if name in ("from_env", "bind", "on_change", "aio", "blocking"):
                 continue
+            if (type(thing).__name__, name) == ("Watch", "close"):  # a child may leave its parent's with block
+                continue
             try:
                 if API == "aio":
 
@@ -140,6 +142,7 @@ def say(*things: object) -> None:
 
 def things_of(cluster: Any) -> list[Any]:
     store = cluster.store
+    warnings.filterwarnings("ignore", r"watch\(\) had no effect")  # only the child uses it
     return [
         *(cluster, store, store.typed("users/", User), store.watch(), store.subscribe(lambda _: None)),
         *(recipes.Lock(store, "a"), recipes.Semaphore(store, "a", 2), recipes.ReadWriteLock(store, "a")),

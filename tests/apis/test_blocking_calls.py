@@ -16,6 +16,7 @@ from types import CodeType, FrameType
 from typing import Any
 
 import pytest
+import trio
 from api_names import CLASSES, api_class, public
 from mapping_steps import outcome, steps
 
@@ -133,6 +134,8 @@ def use_watches(cluster: Cluster) -> None:
         with watched.watch(timeout_s=60) as watch:
             watched.put("a", value)
             assert value == next(watch).value
+            with pytest.raises(trio.WouldBlock):
+                watch.take_nowait()
             watch.request_progress()
             assert "progress" == next(watch).kind
         assert done.wait(60)

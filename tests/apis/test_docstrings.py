@@ -22,8 +22,8 @@ WORDINGS = {api.name: api.wording for api in generator.APIS}
 
 # Deliberately independent of the generator's own list.
 FOREIGN_WORDS = {
-    "aio": r"\btrio\b(?!\.WouldBlock)|nurser",
-    "blocking": r"\btrio\b(?!\.WouldBlock)|nurser|\bawait|\basync\b|\btask|(?<!cannot be )cancell",
+    "aio": r"\btrio\b(?!\.WouldBlock|\.Closed)|nurser",
+    "blocking": r"\btrio\b(?!\.WouldBlock|\.Closed)|nurser|\bawait|\basync\b|\btask|(?<!cannot be )cancell",
 }
 
 VARIABLES = {

@@ -18,8 +18,6 @@ MISSING = {
     *((api, "Cluster", "accompany") for api in APIS),  # for recipes, which run on trio
     *((api, "Store", "check_thread") for api in APIS),  # for recipes with locks of their own
     *((api, "TypedStore", "check_thread") for api in APIS),
-    *((api, "Watch", "close") for api in APIS),
-    *((api, "Watch", "take_nowait") for api in APIS),  # a step takes a waiting change without a hop
 }
 """Public names of trio's classes that a face does not have."""
 

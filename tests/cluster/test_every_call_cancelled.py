@@ -167,7 +167,7 @@ async def test_a_peer_can_be_cancelled_at_any_step_from_start_to_stop(
 
 
 def leave_watches_open(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Watch, "close", lambda self: None)
+    patch.setattr(Watch, "_close", lambda self: None)
 
 
 def revoke_without_a_shield(patch: pytest.MonkeyPatch) -> None:

@@ -134,6 +134,9 @@ class OneReplica:
         await trio.lowlevel.checkpoint()
         return self.propose_now(kind, payload)
 
+    def call_soon(self, function) -> None:
+        function()
+
     def check_thread(self) -> None:
         pass
 

@@ -170,7 +170,7 @@ async def test_a_slow_callback_converges_after_lag_and_compaction(shop, autojump
         await store.compact(await store.put("k/0", "last"))
         release.set()
         await settle()
-        assert [None, None] == previous  # the deletion was inferred from a snapshot
+        assert [None, 1] == previous
         assert (None, 7) == (state["gone"], state["s/discount"])
         assert dict(store.items("k/")) == {key: value for key, value in state.items() if key.startswith("k/")}
 

@@ -64,7 +64,7 @@ async def test_a_lease_with_an_unwritable_key_cannot_be_used(prefix, name, key, 
             body = {"ID": 7} if "id" in fields else fields
             status, _ = await HttpClient(client.listener.connect()).call(f"/v3/{path}", body, authorization=token)
             assert 403 == status
-        assert [key] == list(cluster.store)
+        assert [key] == [*cluster.store, *cluster.store.keys("_replikv/")]
 
 
 async def test_a_lease_with_writable_keys_can_be_used(autojump_clock):

@@ -144,6 +144,7 @@ EVENTS = [
     "the peer has failed",
     "upgrade proposed",
     "waiting for a leader",
+    "waiting for a lock that the caller holds",
     "waiting for the own address",
     "waiting thread ended with the program",
     "waiting to be ready",

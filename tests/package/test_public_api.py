@@ -178,6 +178,7 @@ def test_recipes_import_only_public_names(module: str) -> None:
         "replikv.process.uwsgi",
         "replikv.process.uwsgi.stop_signals_unblocked",
     }
+    own = {name for name in own if not name.startswith(("replikv.process.callers", "replikv.process.unentered"))}
     if module.startswith("recipes/jobs/"):  # the format of their keys is shared with doctor() and the CLI
         own = {name for name in own if not f"{name}.".startswith("replikv.control.job_state.")} - {"replikv.control"}
     assert set() == {name for name in own if not name.startswith("replikv.recipes.") and name != "replikv"} - {

@@ -70,6 +70,12 @@ def on_threads() -> int:
     with blocking.Cluster("a") as cluster, cluster.connect(), cluster.lock("a"), cluster.store.watch():
         return 1
 
+async def watches(store: replikv.Store, typed: replikv.TypedStore[Peers]) -> str:
+    bare: replikv.Watch = store.watch()
+    plain: replikv.Watch[replikv.Change] = bare
+    narrow: replikv.Watch[replikv.TypedChange[Peers]] = typed.watch()
+    return (await anext(plain)).key + (await anext(narrow)).key + next(store.keys())
+
 async def in_tests() -> int:
     async with Peers():
         with ThreadPeers():

@@ -15,6 +15,7 @@ from support.clusters import id_of, running
 
 from replikv import Cluster, Delete, EncodingError, Put, Settings
 from replikv.recipes import DeadItem, Queue, QueueStatistics
+from replikv.testing.peers import Peers
 
 CLAIM = "queues/mails/claims/" + "1".zfill(20)
 
@@ -215,3 +216,24 @@ async def test_consumers_of_earlier_versions_share_the_queue(autojump_clock: tri
         async with queue.receive_nowait() as delivery:
             assert 1 == delivery.count
         assert [] == queue.dead_items()
+
+
+@pytest.mark.parametrize("failures", [0, 1])
+async def test_a_take_that_is_cancelled_before_its_body_is_not_a_delivery(autojump_clock, failures):
+    async with Peers(3, seed=1) as peers:
+        peers.network.set_faults(delay_s=(0.002, 0.002))
+        queue = Queue(peers[await peers.leader()].store, "polled", max_deliveries=2, retry_after_s=0)
+        await queue.put("item")
+        for _ in range(failures):
+            with contextlib.suppress(KeyError):
+                async with queue.take():
+                    raise KeyError
+        counts = []
+        for step in range(60):
+            with trio.move_on_after(step * 0.0005) as scope:
+                async with queue.receive() as delivery:
+                    scope.deadline += 60
+                    counts.append(delivery.count)
+            if counts:
+                break
+        assert ([failures + 1], []) == (counts, queue.dead_items())

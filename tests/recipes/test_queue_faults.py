@@ -165,7 +165,7 @@ async def test_a_stale_replica_claims_no_item(autojump_clock: trio.abc.Clock) ->
                     scope.cancel()
                     await trio.sleep_forever()
             burial = queue._plan("1".zfill(20), lease)
-            assert [False, False, True] == [plan.is_dead_letter for plan in (first, second, burial)]
+            assert [False, False, True] == [plan.undo is None for plan in (first, second, burial)]
             await does_nothing(first, second)
             with pytest.raises(trio.WouldBlock):
                 await fail_once(queue)

@@ -29,7 +29,7 @@ async def test_a_key_deleted_during_a_gap_ends_the_block(
     store: Store, replicator: LocalReplicator, autojump_clock: trio.abc.Clock
 ) -> None:
     """The history of the snapshot begins after the deletion of the key. The holder of the claim gets the error."""
-    with trio.fail_after(5.0), pytest.raises(LeaseExpiredError, match="no longer exists"):  # noqa: PT012  # the block is the point
+    with trio.fail_after(5.0), pytest.raises(LeaseExpiredError, match="deleted by another"):  # noqa: PT012  # the block is the point
         async with Contenders(store, "line/", 60.0).join() as claim:
             await skip(replicator, commands.encode_delete(claim.key.encode()))
             await trio.sleep_forever()

@@ -13,6 +13,7 @@ import replikv.recipes
 OTHERWHERE = {
     # A peer's life: test_a_peer_can_be_cancelled_at_any_step_from_start_to_stop
     *("Cluster.run", "Cluster.shutdown", "Cluster.lifespan"),
+    *("Watch.__aenter__", "Watch.__aexit__"),  # the cases of ``Store.watch``
     "Cluster.lead",  # a loop around ``leading``
     # Transports, which applications do not call: see transport/test_cancelled_channels.py
     *("MemoryTransport.call", "MemoryTransport.open_channel", "MemoryTransport.resolve"),
@@ -59,4 +60,4 @@ def awaits(function: Callable[..., Any]) -> bool:
     if inspect.iscoroutinefunction(wrapped) or inspect.isasyncgenfunction(wrapped):
         return True
     told = str(inspect.signature(function).return_annotation)
-    return any(word in told for word in ("AsyncContextManager", "Awaitable", "Coroutine", "AsyncGenerator"))
+    return any(word in told for word in ("AsyncContextManager", "Awaitable", "Coroutine", "AsyncGenerator", "Watch["))

@@ -11,6 +11,7 @@ import replikv
 from replikv import recipes
 from replikv.aio.base import ContextManagerRecipe, RecipeWrapper, unwrap
 from replikv.aio.store import Claim, Store
+from replikv.process.unentered import must_enter
 
 __all__ = ["Lock", "ReadWriteLock", "Semaphore"]
 
@@ -60,6 +61,7 @@ class Lock(ContextManagerRecipe[recipes.Lock, Claim]):
         made = recipes.Lock(unwrap(store, replikv.Store), name, ttl_s=ttl_s, owner=owner)
         super().__init__(store._caller, made)
 
+    @must_enter
     def acquire_nowait(self) -> AbstractAsyncContextManager[Claim]:
         """Return a context manager that acquires the lock or semaphore, or raises trio.WouldBlock if it is taken.
 
@@ -122,6 +124,7 @@ class Semaphore(ContextManagerRecipe[recipes.Semaphore, Claim]):
         made = recipes.Semaphore(unwrap(store, replikv.Store), name, limit, ttl_s=ttl_s, owner=owner)
         super().__init__(store._caller, made)
 
+    @must_enter
     def acquire_nowait(self) -> AbstractAsyncContextManager[Claim]:
         """Return a context manager that acquires the lock or semaphore, or raises trio.WouldBlock if it is taken.
 
@@ -186,14 +189,17 @@ class ReadWriteLock(RecipeWrapper[recipes.ReadWriteLock]):
         made = recipes.ReadWriteLock(unwrap(store, replikv.Store), name, ttl_s=ttl_s, owner=owner)
         super().__init__(store._caller, made)
 
+    @must_enter
     def read(self) -> AbstractAsyncContextManager[Claim]:
         """Return a context manager that holds the lock in shared mode, which excludes writers."""
         return self._block(self._wrapped.read, Claim)
 
+    @must_enter
     def write(self) -> AbstractAsyncContextManager[Claim]:
         """Return a context manager that holds the lock in exclusive mode, which excludes readers and other writers."""
         return self._block(self._wrapped.write, Claim)
 
+    @must_enter
     def read_nowait(self) -> AbstractAsyncContextManager[Claim]:
         """Like :meth:`read`, but raise trio.WouldBlock if a writer holds or is waiting for the lock.
 
@@ -201,6 +207,7 @@ class ReadWriteLock(RecipeWrapper[recipes.ReadWriteLock]):
         """
         return self._block(self._wrapped.read_nowait, Claim)
 
+    @must_enter
     def write_nowait(self) -> AbstractAsyncContextManager[Claim]:
         """Like :meth:`write`, but raise trio.WouldBlock if anyone else holds or is waiting for the lock."""
         return self._block(self._wrapped.write_nowait, Claim)

@@ -12,6 +12,7 @@ import replikv
 from replikv import Compare, Operation, recipes
 from replikv.aio.base import QueueBase, RecipeWrapper, unwrap
 from replikv.aio.store import Store
+from replikv.process.unentered import must_enter
 from replikv.recipes import DeadItem, QueueStatistics
 
 __all__ = ["Delivery", "Queue"]
@@ -113,6 +114,7 @@ class Queue(QueueBase):
         """
         return await self._call(self._wrapped.put_many, items)
 
+    @must_enter
     def take(self) -> AbstractAsyncContextManager[Any]:
         """Return a context manager that waits for an item, yields it, and acknowledges it if the block exits cleanly.
 
@@ -123,7 +125,7 @@ class Queue(QueueBase):
 
         If the body raises an exception, the exception propagates unchanged, and the item is retried after a backoff
         delay. If the body is cancelled, the item is requeued, with no delay if this was its first delivery. If the call
-        is cancelled while waiting for an item, it leaves nothing behind.
+        is cancelled before the body starts, that does not count as a delivery.
 
         If this process cannot renew its lease, the body is cancelled before another consumer can receive the item, and
         the block raises LeaseExpiredError. The block raises the same error if the claim's key is deleted.
@@ -138,6 +140,7 @@ class Queue(QueueBase):
         """
         return self._block(self._wrapped.take)
 
+    @must_enter
     def take_nowait(self) -> AbstractAsyncContextManager[Any]:
         """Like :meth:`take`, but raise trio.WouldBlock if no item is available.
 
@@ -146,10 +149,12 @@ class Queue(QueueBase):
         """
         return self._block(self._wrapped.take_nowait)
 
+    @must_enter
     def receive(self) -> AbstractAsyncContextManager[Delivery]:
         """Like :meth:`take`, but yield a :class:`Delivery`, which adds the item's number, count and fence."""
         return self._block(self._wrapped.receive, Delivery)
 
+    @must_enter
     def receive_nowait(self) -> AbstractAsyncContextManager[Delivery]:
         """Like :meth:`take_nowait`, but yield a :class:`Delivery` instead of the bare item."""
         return self._block(self._wrapped.receive_nowait, Delivery)

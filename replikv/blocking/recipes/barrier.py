@@ -47,7 +47,7 @@ class Barrier(ContextManagerRecipe[recipes.Barrier, Passage]):
             single command opens the barrier for all of them.
         ttl_s: How many seconds a dead party continues to be counted as present.
         timeout_s: The maximum number of seconds to wait when entering the ``with`` block before raising TimeoutError.
-            It does not limit how long the body runs.
+            It does not limit how long the body runs. With 0, entering waits only for the cluster to respond.
 
     Raises:
         LeaseExpiredError: This process was partitioned from the cluster for too long, while waiting or inside the

@@ -11,6 +11,7 @@ import replikv
 from replikv import recipes
 from replikv.blocking.base import HeldWrapper, IteratorWrapper, RecipeWrapper, unwrap
 from replikv.blocking.store import Claim, Store
+from replikv.process.unentered import must_enter
 from replikv.recipes import Leader
 
 __all__ = ["Elected", "Election", "Leaders"]
@@ -45,6 +46,7 @@ class Election(RecipeWrapper[recipes.Election]):
         made = recipes.Election(unwrap(store, replikv.Store), name, ttl_s=ttl_s)
         super().__init__(store._caller, made)
 
+    @must_enter
     def campaign(self, value: Any = None, *, timeout_s: float | None = None) -> AbstractContextManager[Elected]:
         """Return a context manager that waits to be elected, publishes ``value``, and resigns on exit.
 
@@ -52,7 +54,7 @@ class Election(RecipeWrapper[recipes.Election]):
         thread is already campaigning.
 
         ``timeout_s`` is the maximum number of seconds to wait when entering the ``with`` block before raising
-        TimeoutError. It does not limit how long the body runs.
+        TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to respond.
         """
         return self._block(timeout_s, lambda: self._wrapped.campaign(value), Elected)
 
@@ -62,7 +64,7 @@ class Election(RecipeWrapper[recipes.Election]):
         Changes are reported as this replica applies them.
 
         ``timeout_s`` is the maximum number of seconds to wait for each item before raising TimeoutError. You can keep
-        iterating after a timeout.
+        iterating after a timeout. With 0, you get only the items that are already available.
         """
         return Leaders(self._caller, self._for_read().observe(), timeout_s)
 

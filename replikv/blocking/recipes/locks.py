@@ -12,6 +12,7 @@ from replikv import recipes
 from replikv.blocking.base import ContextManagerRecipe, RecipeWrapper, unwrap
 from replikv.blocking.calls import ThreadBlock
 from replikv.blocking.store import Claim, Store
+from replikv.process.unentered import must_enter
 
 __all__ = ["Lock", "ReadWriteLock", "Semaphore"]
 
@@ -48,7 +49,7 @@ class Lock(ContextManagerRecipe[recipes.Lock, Claim]):
             gives faster failover, but makes it more likely that a brief network outage causes the lock to be lost.
         owner: Plain data that describes the holder to other processes. See :meth:`owners`.
         timeout_s: The maximum number of seconds to wait when entering the ``with`` block before raising TimeoutError.
-            It does not limit how long the body runs.
+            It does not limit how long the body runs. With 0, entering waits only for the cluster to respond.
 
     Raises:
         LeaseExpiredError: The lock, or the position in its queue, was lost.
@@ -67,6 +68,7 @@ class Lock(ContextManagerRecipe[recipes.Lock, Claim]):
         made = recipes.Lock(unwrap(store, replikv.Store), name, ttl_s=ttl_s, owner=owner)
         super().__init__(store._caller, made, timeout_s)
 
+    @must_enter
     def acquire_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Claim]:
         """Return a context manager that acquires the lock or semaphore, or raises trio.WouldBlock if it is taken.
 
@@ -82,7 +84,7 @@ class Lock(ContextManagerRecipe[recipes.Lock, Claim]):
         join the queue, which can cause a concurrent attempt to fail too.
 
         ``timeout_s`` is the maximum number of seconds to wait when entering the ``with`` block before raising
-        TimeoutError. It does not limit how long the body runs.
+        TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to respond.
         """
         return self._block(timeout_s, self._wrapped.acquire_nowait, Claim)
 
@@ -127,7 +129,7 @@ class Semaphore(ContextManagerRecipe[recipes.Semaphore, Claim]):
         ttl_s: How many seconds the cluster waits before releasing the slot of a holder that has died.
         owner: Plain data that describes the holder to other processes.
         timeout_s: The maximum number of seconds to wait when entering the ``with`` block before raising TimeoutError.
-            It does not limit how long the body runs.
+            It does not limit how long the body runs. With 0, entering waits only for the cluster to respond.
     """
 
     __slots__ = ()
@@ -145,6 +147,7 @@ class Semaphore(ContextManagerRecipe[recipes.Semaphore, Claim]):
         made = recipes.Semaphore(unwrap(store, replikv.Store), name, limit, ttl_s=ttl_s, owner=owner)
         super().__init__(store._caller, made, timeout_s)
 
+    @must_enter
     def acquire_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Claim]:
         """Return a context manager that acquires the lock or semaphore, or raises trio.WouldBlock if it is taken.
 
@@ -160,7 +163,7 @@ class Semaphore(ContextManagerRecipe[recipes.Semaphore, Claim]):
         join the queue, which can cause a concurrent attempt to fail too.
 
         ``timeout_s`` is the maximum number of seconds to wait when entering the ``with`` block before raising
-        TimeoutError. It does not limit how long the body runs.
+        TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to respond.
         """
         return self._block(timeout_s, self._wrapped.acquire_nowait, Claim)
 
@@ -212,36 +215,40 @@ class ReadWriteLock(RecipeWrapper[recipes.ReadWriteLock]):
         made = recipes.ReadWriteLock(unwrap(store, replikv.Store), name, ttl_s=ttl_s, owner=owner)
         super().__init__(store._caller, made)
 
+    @must_enter
     def read(self, *, timeout_s: float | None = None) -> AbstractContextManager[Claim]:
         """Return a context manager that holds the lock in shared mode, which excludes writers.
 
         ``timeout_s`` is the maximum number of seconds to wait when entering the ``with`` block before raising
-        TimeoutError. It does not limit how long the body runs.
+        TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to respond.
         """
         return self._block(timeout_s, self._wrapped.read, Claim)
 
+    @must_enter
     def write(self, *, timeout_s: float | None = None) -> AbstractContextManager[Claim]:
         """Return a context manager that holds the lock in exclusive mode, which excludes readers and other writers.
 
         ``timeout_s`` is the maximum number of seconds to wait when entering the ``with`` block before raising
-        TimeoutError. It does not limit how long the body runs.
+        TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to respond.
         """
         return self._block(timeout_s, self._wrapped.write, Claim)
 
+    @must_enter
     def read_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Claim]:
         """Like :meth:`read`, but raise trio.WouldBlock if a writer holds or is waiting for the lock.
 
         See :meth:`Lock.acquire_nowait`.
 
         ``timeout_s`` is the maximum number of seconds to wait when entering the ``with`` block before raising
-        TimeoutError. It does not limit how long the body runs.
+        TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to respond.
         """
         return self._block(timeout_s, self._wrapped.read_nowait, Claim)
 
+    @must_enter
     def write_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Claim]:
         """Like :meth:`write`, but raise trio.WouldBlock if anyone else holds or is waiting for the lock.
 
         ``timeout_s`` is the maximum number of seconds to wait when entering the ``with`` block before raising
-        TimeoutError. It does not limit how long the body runs.
+        TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to respond.
         """
         return self._block(timeout_s, self._wrapped.write_nowait, Claim)

@@ -12,6 +12,7 @@ import replikv
 from replikv import Compare, Operation, recipes
 from replikv.blocking.base import HeldWrapper, QueueBase, unwrap
 from replikv.blocking.store import Store
+from replikv.process.unentered import must_enter
 from replikv.recipes import DeadItem, QueueStatistics
 
 __all__ = ["Delivery", "Queue"]
@@ -120,6 +121,7 @@ class Queue(QueueBase):
         """
         return self._call(timeout_s, self._wrapped.put_many, items)
 
+    @must_enter
     def take(self, *, timeout_s: float | None = None) -> AbstractContextManager[Any]:
         """Return a context manager that waits for an item, yields it, and acknowledges it if the block exits cleanly.
 
@@ -130,8 +132,8 @@ class Queue(QueueBase):
 
         If the body raises an exception, the exception propagates unchanged, and the item is retried after a backoff
         delay. If the body is interrupted (by KeyboardInterrupt or SystemExit, for example), the item is requeued, with
-        no delay if this was its first delivery. If the call times out or is interrupted while waiting for an item, it
-        leaves nothing behind.
+        no delay if this was its first delivery. If the call times out or is interrupted before the body starts, that
+        does not count as a delivery.
 
         If this process cannot renew its lease, the item may go to another consumer while the body is still running, and
         the block raises LeaseExpiredError on exit. The block raises the same error if the claim's key is deleted. To
@@ -139,7 +141,7 @@ class Queue(QueueBase):
         another consumer can receive the item.
 
         ``timeout_s`` is the maximum number of seconds to wait when entering the ``with`` block before raising
-        TimeoutError. It does not limit how long the body runs.
+        TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to respond.
 
         Raises:
             LeaseExpiredError: The claim was lost, or may have been lost as the block exited. The item will be
@@ -152,6 +154,7 @@ class Queue(QueueBase):
         """
         return self._block(timeout_s, self._wrapped.take)
 
+    @must_enter
     def take_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Any]:
         """Like :meth:`take`, but raise trio.WouldBlock if no item is available.
 
@@ -159,23 +162,25 @@ class Queue(QueueBase):
         replica has every item that was put before the call.
 
         ``timeout_s`` is the maximum number of seconds to wait when entering the ``with`` block before raising
-        TimeoutError. It does not limit how long the body runs.
+        TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to respond.
         """
         return self._block(timeout_s, self._wrapped.take_nowait)
 
+    @must_enter
     def receive(self, *, timeout_s: float | None = None) -> AbstractContextManager[Delivery]:
         """Like :meth:`take`, but yield a :class:`Delivery`, which adds the item's number, count and fence.
 
         ``timeout_s`` is the maximum number of seconds to wait when entering the ``with`` block before raising
-        TimeoutError. It does not limit how long the body runs.
+        TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to respond.
         """
         return self._block(timeout_s, self._wrapped.receive, Delivery)
 
+    @must_enter
     def receive_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Delivery]:
         """Like :meth:`take_nowait`, but yield a :class:`Delivery` instead of the bare item.
 
         ``timeout_s`` is the maximum number of seconds to wait when entering the ``with`` block before raising
-        TimeoutError. It does not limit how long the body runs.
+        TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to respond.
         """
         return self._block(timeout_s, self._wrapped.receive_nowait, Delivery)
 

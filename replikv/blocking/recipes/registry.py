@@ -11,6 +11,7 @@ import replikv
 from replikv import recipes
 from replikv.blocking.base import HeldWrapper, IteratorWrapper, RecipeWrapper, unwrap
 from replikv.blocking.store import Store
+from replikv.process.unentered import must_enter
 from replikv.recipes import Endpoint
 
 __all__ = ["Balancer", "EndpointWatch", "Registration", "ServiceRegistry"]
@@ -48,6 +49,7 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
         made = recipes.ServiceRegistry(unwrap(store, replikv.Store), ttl_s=ttl_s)
         super().__init__(store._caller, made)
 
+    @must_enter
     def register(
         self, service: str, address: str, *, metadata: dict[str, Any] | None = None, timeout_s: float | None = None
     ) -> AbstractContextManager[Registration]:
@@ -71,7 +73,8 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
             address: Any string that tells clients how to connect.
             metadata: Plain data to publish with the endpoint.
             timeout_s: The maximum number of seconds to wait when entering the ``with`` block before raising
-                TimeoutError. It does not limit how long the body runs.
+                TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to
+                respond.
 
         Raises:
             ConfigurationError: The name is invalid, or the address is not a str.
@@ -101,7 +104,7 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
         Iteration continues until it raises ClusterClosedError. The iterator does not need to be closed.
 
         ``timeout_s`` is the maximum number of seconds to wait for each item before raising TimeoutError. You can keep
-        iterating after a timeout.
+        iterating after a timeout. With 0, you get only the items that are already available.
         """
         return EndpointWatch(self._caller, self._for_read().watch(service), timeout_s)
 
@@ -189,6 +192,7 @@ class Balancer(RecipeWrapper[recipes.Balancer]):
         """Mark an endpoint as healthy, so that it can be picked again immediately even after a reported failure."""
         return self._call_sync(self._wrapped.report_success, endpoint)
 
+    @must_enter
     def endpoint(self, *, timeout_s: float | None = None) -> AbstractContextManager[Endpoint]:
         """Return a context manager that yields the next endpoint, waiting until one is available.
 
@@ -201,6 +205,6 @@ class Balancer(RecipeWrapper[recipes.Balancer]):
         KeyboardInterrupt and SystemExit do not count as a failure.
 
         ``timeout_s`` is the maximum number of seconds to wait when entering the ``with`` block before raising
-        TimeoutError. It does not limit how long the body runs.
+        TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to respond.
         """
         return self._block(timeout_s, self._wrapped.endpoint)

@@ -14,6 +14,7 @@ from replikv.peer.monitoring.metrics import Metrics, metrics_of
 from replikv.peer.monitoring.status import Status, status_of
 from replikv.peer.monitoring.unavailability import unreachable_voters
 from replikv.peer.supervisor import Supervisor
+from replikv.process.callers import check_may_wait, may_wait
 from replikv.process.logs import get_logger
 from replikv.raft.roles import Role
 
@@ -51,6 +52,8 @@ class Monitor:
     async def wait_ready(self) -> None:
         """Implement :meth:`Cluster.wait_ready`."""
         self._access.check()
+        if not may_wait():
+            await self._supervisor.wait_leader()  # fails at once if there is none
         warn_at, logged = trio.current_time() + self._settings.request_timeout_s, ""
         while True:
             with contextlib.suppress(UnavailableError):
@@ -63,6 +66,7 @@ class Monitor:
                 if reason != logged and trio.current_time() >= warn_at:
                     self._log.warning("waiting to be ready", reason=reason)
                     logged = reason
+            check_may_wait()
             await trio.sleep(self._settings.heartbeat_interval_s / 2)
 
     def _why_unready(self, missing: Sequence[str]) -> str:

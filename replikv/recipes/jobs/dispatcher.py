@@ -14,7 +14,6 @@ from replikv import (
     ClusterClosedError,
     CompactedError,
     Delete,
-    LaggedError,
     Lease,
     Put,
     ReplikvError,
@@ -89,7 +88,7 @@ class Dispatcher:
     @trio.lowlevel.enable_ki_protection
     async def _watch(self, prefix: str) -> None:
         while True:
-            with contextlib.suppress(CompactedError, LaggedError):
+            with contextlib.suppress(CompactedError):
                 async with self._store.watch(prefix, coalesce=True, previous=False) as changes:
                     self._touch(list(self._jobs))
                     async for change in changes:

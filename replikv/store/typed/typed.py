@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 
@@ -20,8 +19,10 @@ from replikv.store.equality import same_values
 from replikv.store.leases import HeldLease, Keep
 from replikv.store.reads import LocalReads
 from replikv.store.views import Convert, Items, Values
+from replikv.store.watches.hub import WatchHub
+from replikv.store.watches.selection import select
 from replikv.store.watches.subscriptions import Relay, Subscription
-from replikv.store.watches.watch import Watch
+from replikv.store.watches.watch import Watch, WatchOptions
 
 if TYPE_CHECKING:
     from replikv.store.store import Store
@@ -328,36 +329,18 @@ class TypedStore(LocalReads, Generic[T]):
         coalesce: bool = False,
         since: int | None = None,
         snapshot: bool = False,
-        buffer: int = 1024,
+        buffer: int | None = None,
         on_error: Callable[[SchemaError], object] | None = None,
-    ) -> AbstractAsyncContextManager[TypedWatch[T]]:
+    ) -> TypedWatch[T]:
         """Watch the keys that start with ``prefix``, receiving typed changes. See :meth:`Store.watch` for the options.
 
         Changes whose values do not match the schema are skipped and reported to ``on_error``. Without ``on_error``, the
         iterator raises SchemaError for such a change, and you can keep iterating to get the next one.
         """
         _check_on_error(on_error)
-        watching = self._store.watch(
-            prefix,
-            key=key,
-            start=start,
-            stop=stop,
-            kinds=kinds,
-            previous=previous,
-            progress=progress,
-            coalesce=coalesce,
-            since=since,
-            snapshot=snapshot,
-            buffer=buffer,
-        )
-        return self._watching(watching, on_error)
-
-    @asynccontextmanager
-    async def _watching(
-        self, watching: AbstractAsyncContextManager[Watch], on_error: Callable[[SchemaError], object] | None
-    ) -> AsyncGenerator[TypedWatch[T]]:
-        async with watching as watch:
-            yield TypedWatch(watch, self._narrow, on_error)
+        selection = select(self._prefix, prefix, key, start, stop, kinds)
+        options = WatchOptions(selection, self._prefix, buffer, previous, progress, coalesce)
+        return TypedWatch(self._store._hub, options, since, snapshot, self._narrow, on_error)._expect_use("watch")
 
     def subscribe(
         self,
@@ -373,7 +356,7 @@ class TypedStore(LocalReads, Generic[T]):
         coalesce: bool = False,
         since: int | None = None,
         snapshot: bool = False,
-        buffer: int = 1024,
+        buffer: int | None = None,
         on_error: Callable[[Exception], object] | None = None,
     ) -> Subscription:
         """Call ``callback(change)`` with a typed change for every change from now on. See :meth:`Store.subscribe`.
@@ -422,33 +405,29 @@ class TypedStore(LocalReads, Generic[T]):
         return TypedChange(**fields)
 
 
-class TypedWatch(Generic[T]):
+class TypedWatch(Watch[TypedChange[T]], Generic[T]):
     """An async iterator of typed changes, as yielded by :meth:`TypedStore.watch`. See :class:`Watch`."""
 
     def __init__(
         self,
-        watch: Watch,
+        hub: WatchHub,
+        options: WatchOptions,
+        since: int | None,
+        snapshot: bool,
         narrow: Callable[[Change], TypedChange[T]],
         on_error: Callable[[SchemaError], object] | None,
     ) -> None:
-        self._watch = watch
+        super().__init__(hub, options, since, snapshot)
         self._narrow = narrow
         self._on_error = on_error
 
-    def request_progress(self) -> None:
-        """Request a progress notification. See :meth:`Watch.request_progress`."""
-        self._watch.request_progress()
-
     def take_nowait(self) -> TypedChange[T]:
         """Like :meth:`Watch.take_nowait`, but raise SchemaError if the change's value does not match the schema."""
-        return self._narrow(self._watch.take_nowait())
-
-    def __aiter__(self) -> TypedWatch[T]:
-        return self
+        return self._narrow(super().take_nowait())
 
     async def __anext__(self) -> TypedChange[T]:
         while True:
-            change = await anext(self._watch)
+            change = await super().__anext__()
             try:
                 return self._narrow(change)
             except SchemaError as exc:

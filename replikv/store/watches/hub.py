@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import Final
 
 import trio
 
-from replikv.errors import ClusterClosedError, CompactedError, ConfigurationError
+from replikv.errors import ClusterClosedError, CompactedError, ConfigurationError, FutureRevisionError, UnavailableError
 from replikv.machine import keyspace as mvcc
 from replikv.machine.keyspace import Keyspace
 from replikv.store.replicator import Replicator
@@ -36,6 +37,7 @@ class WatchHub:
         self._watches_max = replicator.settings.watches_max
         self.progress_interval_s = replicator.settings.watch_progress_interval_s
         self.check_thread = replicator.check_thread
+        self.call_soon = replicator.call_soon
         self._closed = False
         self._open = 0
         """The number of open watches, including those that are still catching up."""
@@ -80,19 +82,47 @@ class WatchHub:
         If ``since`` is older than the retained history, the first iteration raises CompactedError. Raises
         ConfigurationError if ``settings.watches_max`` watches are already open.
         """
+        watch = Watch(self, options, since, snapshot)
+        watch._start()
+        return watch
+
+    async def reach_bookmark(self, since: int | None) -> None:
+        """Like :meth:`reach`, but keep trying while there is no leader."""
+        while True:
+            with contextlib.suppress(UnavailableError):
+                return await self.reach(since or 0)
+
+    async def reach(self, revision: int) -> None:
+        """Wait until this replica has reached a revision. May raise FutureRevisionError or UnavailableError."""
+        self.check_thread()
+        self._replicator.check_open()
+        if revision <= self.keyspace.revision:
+            await trio.lowlevel.checkpoint()
+            return
+        await self._replicator.barrier()
+        newest = self.keyspace.revision
+        if revision > newest:
+            raise FutureRevisionError(f"revision {revision} is in the future; the latest revision is {newest}", newest)
+
+    def check_retained(self, since: int | None) -> None:
+        """Raise CompactedError if the changes after a revision have left the history."""
+        self._replicator.check_open()
+        floor = self.keyspace.floor
+        if since is not None and since < floor:
+            raise CompactedError(
+                f"the changes since revision {since} are no longer retained, because the history starts at revision"
+                f" {floor}; read the current state instead, for example with snapshot=True",
+                floor,
+            )
+
+    def watch_opened(self) -> None:
+        """Count a new watch, or raise ConfigurationError if there are too many."""
         if self._open >= self._watches_max:
             raise ConfigurationError(
                 f"this process has {self._open} watches and subscriptions open, and watches_max allows"
                 f" {self._watches_max}: close some, watch a prefix instead of many keys, or raise watches_max"
             )
-        keyspace = self.keyspace
-        watch = Watch(self, options, keyspace.revision if since is None else since)
         self._open += 1
-        selection = options.selection
-        wanted = snapshot and (selection.kinds is None or "put" in selection.kinds)
-        state = keyspace.scan(selection.keys) if wanted else iter(()) if snapshot else None
-        watch._start(state)
-        return watch
 
     @trio.lowlevel.enable_ki_protection
     def watch_closed(self) -> None:
@@ -143,12 +173,12 @@ class WatchHub:
                     else:
                         batch.append(change)
         done, self._pin = self._pin, keyspace.pin()
-        done.release()
         after = done.revision
         self.spare_steps = SPARE_STEPS
         for group, batch in batches.items():
             for watch in list(group):  # iterate over a copy, because a watch that falls behind leaves the group
                 watch._offer(after, batch)
+        done.release()
 
     def _follow(self, keyspace: Keyspace) -> bool:
         """Switch to the keyspace of a newly installed snapshot, and return whether any live watches remain.
@@ -156,10 +186,12 @@ class WatchHub:
         The snapshot includes the retained history. A watch that needs older changes fails with CompactedError.
         """
         assert self._pin is not None
+        assert self._keyspace is not None
         published = self._pin.revision
         if published < keyspace.floor:
             for watch in list(self._live):
                 if watch._position < keyspace.floor:
+                    watch._keep_baseline(self._keyspace, published)
                     watch._end(
                         CompactedError(
                             f"this replica was replaced by a snapshot whose history starts at {keyspace.floor}, but"

@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Generic, TypeAlias, TypeVar
 
+from replikv.machine.reserved_keys import RESERVED_END, RESERVED_PREFIX
 from replikv.store.watches.selection import Selection
 
 if TYPE_CHECKING:
@@ -72,6 +73,8 @@ class WatchIndex:
                 found.append(group)
         if self._ranges:
             found += self._intervals.at(key)
+        if RESERVED_PREFIX <= key < RESERVED_END:  # only for the groups that name internal keys
+            return [group for group in found if key in next(iter(group))._selection]
         return found
 
     def add(self, watch: Watch) -> None:
@@ -81,6 +84,7 @@ class WatchIndex:
             group = WatchGroup()
             self._insert(watch._selection, group)
         group[watch] = None
+        assert next(iter(group))._selection.internal == watch._selection.internal
 
     def remove(self, watch: Watch) -> None:
         """Remove a watch that is in the index. O(log n)."""

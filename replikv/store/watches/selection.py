@@ -9,6 +9,7 @@ from replikv.errors import ConfigurationError
 from replikv.lazy_dataclass import dataclass
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import Record, is_live, lease_of
+from replikv.machine.reserved_keys import RESERVED_PREFIX, hides_reserved
 from replikv.store.arguments import check_text
 from replikv.store.change import Kind
 
@@ -29,9 +30,13 @@ class Selection:
     """The selected keys as a range. This is always set, whether the watch selects a key, a prefix or a range."""
     kinds: Set[str] | None = None
     """The selected kinds of change, or None for all kinds."""
+    internal: bool = False
+    """Whether to include internal keys that the range does not name. The chaos tests need the complete history."""
 
     def __contains__(self, key: str) -> bool:
-        return key in self.keys
+        return key in self.keys and (
+            not key.startswith(RESERVED_PREFIX) or self.internal or not hides_reserved(self.keys)
+        )
 
     def matches_kind(self, record: Record) -> bool:
         """Return whether the change that produced this record is of a selected kind."""

@@ -18,12 +18,18 @@ import trio
 
 from replikv.errors import ClusterClosedError, CompactedError, FutureRevisionError, LaggedError
 from replikv.lazy_dataclass import dataclass
+from replikv.machine import keyspace as mvcc
+from replikv.machine.record import is_live
 from replikv.process.exception_groups import is_cancellation
 from replikv.process.forks import ProcessLocal
 from replikv.process.logs import describe, get_logger
 from replikv.store.change import Change
+from replikv.store.entry import entry_of
 from replikv.store.replicator import Replicator
-from replikv.store.watches.watch import Watch
+from replikv.store.watches.gaps import Baseline, differences
+from replikv.store.watches.hub import WatchHub
+from replikv.store.watches.selection import kind_of
+from replikv.store.watches.watch import Watch, WatchOptions
 
 __all__ = ["Relay", "Subscription", "as_failure", "log_exit"]
 
@@ -49,31 +55,32 @@ class Relay:
 class Subscription(ProcessLocal):
     """A callback registered with ``subscribe``. It receives changes until :meth:`cancel` or until the cluster closes.
 
-    The callback is called with one change at a time, in order. If the underlying watch fails, a new one is opened.
-    After a LaggedError, no changes are lost, because the new watch replays them from the history. After a
-    CompactedError, changes are missed because the cluster no longer has them, and a subscription with ``snapshot=True``
-    restarts from the current state. ``on_error`` is called in both cases.
+    The callback is called with one change at a time, in order. If it falls behind the history, it receives the net
+    effect of the changes that it missed, so it always ends up with the current values.
     """
 
     def __init__(
         self,
-        open_watch: Callable[[int | None, bool], Watch],
-        reach: Callable[[], Awaitable[None]],
+        hub: WatchHub,
+        options: WatchOptions,
         since: int | None,
         snapshot: bool,
         callback: Callable[[Change], object],
         on_error: Callable[[Exception], object] | None,
         replicator: Replicator,
     ) -> None:
-        self._open_watch = open_watch
-        self._reach = reach
+        self._hub = hub
+        self._options = options
+        self._since = since
         self._snapshot = snapshot
         self._callback = callback
         self._on_error = on_error
         self._replicator = replicator
         self._cancelled = False
         # Open the watch here rather than in the task, so that no change is missed after subscribe() returns.
-        self._watch = open_watch(since, snapshot)
+        self._watch = Watch(hub, options, since, snapshot)
+        hub.check_retained(since)
+        self._watch._start()
         self._scope = trio.CancelScope()
         self._log = get_logger("subscriptions")
 
@@ -88,7 +95,7 @@ class Subscription(ProcessLocal):
 
     def _end(self) -> None:
         self._scope.cancel()
-        self._watch.close()
+        self._watch._close()
 
     @trio.lowlevel.enable_ki_protection
     async def _run(self) -> None:
@@ -97,10 +104,10 @@ class Subscription(ProcessLocal):
         try:
             with self._scope:
                 try:
-                    await self._reach()
+                    await self._hub.reach_bookmark(self._since)
                 except FutureRevisionError as exc:
                     self._log.warning("a subscription has ended", reason=str(exc))
-                    self._watch.close()
+                    self._watch._close()
                     await self._call_on_error(exc)
                     return
                 while True:
@@ -123,33 +130,103 @@ class Subscription(ProcessLocal):
             raise
         finally:
             self._cancelled = True  # a thread may still be working on a batch
-            self._watch.close()
+            self._watch._close()
 
     async def _deliver(self) -> None:
+        is_batched = isinstance(self._callback, Relay)
         try:
             async for change in self._watch:
-                if self._cancelled:
-                    await trio.sleep_forever()  # another thread called cancel(); wait for it to take effect
-                if isinstance(self._callback, Relay):
-                    await self._relay(self._callback, change)
-                    continue
-                try:
-                    await _call(self._callback, change)
-                except Exception as exc:
-                    await self._report(exc, change)
-        except (LaggedError, CompactedError) as exc:
-            self._log.bind(reason=str(exc), goes_on_from=exc.revision).warning("a subscription fell behind")
-            self._watch.close()  # close it before opening the next one, to stay within watches_max
-            from_snapshot = self._snapshot and isinstance(exc, CompactedError)
-            self._watch = self._open_watch(None if from_snapshot else exc.revision, from_snapshot)
-            await self._call_on_error(exc)
+                batch = deque([change])
+                if is_batched:
+                    with contextlib.suppress(trio.WouldBlock):
+                        while len(batch) < BATCH_MAX:
+                            batch.append(self._watch.take_nowait())
+                await self._call_back(batch)
+        except CompactedError:
+            await self._close_gap()
+        except LaggedError as exc:
+            await self._report_lag(exc)
+            if exc.revision < self._hub.keyspace.floor:
+                await self._close_gap()
+            else:
+                self._reopen(exc.revision)
 
-    async def _relay(self, relay: Relay, change: Change) -> None:
-        """Pass a change to the relay, in one batch with the changes that follow it in the buffer."""
-        batch = deque([change])
-        with contextlib.suppress(trio.WouldBlock):
-            while len(batch) < BATCH_MAX:
-                batch.append(self._watch.take_nowait())
+    def _reopen(self, since: int | None) -> None:
+        self._hub.check_open()
+        self._watch._close()  # close it before opening the next one, to stay within watches_max
+        self._watch = self._hub.open(self._options, since=since, snapshot=since is None)
+
+    async def _close_gap(self) -> None:
+        """Deliver the net effect of the changes that have left the history, and report the gap.
+
+        The report comes last, because ``on_error`` may discard or reload the state that these changes apply to.
+        """
+        before, selection = self._watch._baseline, self._options.selection
+        if before is None:  # the subscription was cancelled
+            raise trio.ClosedResourceError
+        while True:
+            keyspace = self._hub.keyspace
+            floor, was_lost = keyspace.floor, before.is_lost
+            self._reopen(None if self._snapshot else floor)
+            after = Baseline(keyspace, selection.keys, keyspace.revision if self._snapshot else floor)
+            missed = f"the subscription to {selection} missed the changes from revision {before.revision} to {floor}"
+            if was_lost:
+                missed += ", and is too far behind to tell which keys were deleted; read the current state"
+            else:
+                missed += ", which have been compacted; the callback receives only their net effect"
+            try:
+                await self._deliver_differences(before, after)
+            except CompactedError:  # a pin was broken
+                before.lose()
+                if was_lost:
+                    await self._report_lag(CompactedError(missed, floor))
+            else:
+                return await self._report_lag(CompactedError(missed, floor))
+
+    async def _deliver_differences(self, before: Baseline, after: Baseline) -> None:
+        options, leases = self._options, self._replicator.replica.map.leases.table
+
+        def convert(change: mvcc.Change, last: bool = False) -> Change:
+            key, record, replaced = change
+            key = key[len(options.scope) :]
+            new = entry_of(key, record) if is_live(record) else None
+            old = entry_of(key, replaced) if replaced is not None and options.previous else None
+            created = new is not None and replaced is None and (not before.is_lost or new.version == 1)
+            return Change(
+                key, new and new.value, old and old.value, after.revision, kind_of(record), created, last, new, old
+            )
+
+        pending: deque[mvcc.Change] = deque()  # the final change is held back until it is known to be the last
+        for run in differences(before, after, leases, puts=not self._snapshot):
+            pending.extend(change for change in run if options.selection.matches_kind(change[1]))
+            await trio.lowlevel.checkpoint()
+            while len(pending) > 1:
+                await self._call_back(deque([convert(pending.popleft())]))
+                await trio.lowlevel.checkpoint()
+        if pending:
+            # A snapshot that follows has the same revision, and completes it.
+            follows = self._snapshot and not self._watch._is_complete(after.revision)
+            await self._call_back(deque([convert(pending.pop(), last=not follows)]))
+
+    async def _report_lag(self, error: LaggedError | CompactedError) -> None:
+        self._log.bind(reason=str(error), goes_on_from=error.revision).warning("a subscription fell behind")
+        await self._call_on_error(error)
+
+    async def _call_back(self, batch: deque[Change]) -> None:
+        """Pass some changes to the callback, and report its exceptions."""
+        if self._cancelled:
+            await trio.sleep_forever()  # another thread called cancel(); wait for it to take effect
+        if isinstance(self._callback, Relay):
+            await self._relay(self._callback, batch)
+            return
+        for change in batch:
+            try:
+                await _call(self._callback, change)
+            except Exception as exc:
+                await self._report(exc, change)
+
+    async def _relay(self, relay: Relay, batch: deque[Change]) -> None:
+        change = batch[0]
 
         def changes() -> Iterator[Change]:
             nonlocal change

@@ -2,8 +2,8 @@
 
 A watch first replays the retained history at its reader's pace. Once it has caught up it is *live*, and the hub passes
 it the matching changes in each driver iteration. The switch is synchronous, so no change is lost between the two
-phases. A live watch whose buffer overflows fails with LaggedError, and a new watch can replay the missed changes from
-the history.
+phases. A live watch whose buffer overflows goes back to replaying the history, unless the caller chose the size of the
+buffer, in which case it fails with LaggedError.
 
 Values are decoded when the reader takes a change, never during a driver iteration.
 
@@ -15,27 +15,42 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections import OrderedDict, deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Final
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Final, Generic, Self, TypeVar
 
 import trio
 
-from replikv.errors import ClusterClosedError, CompactedError, InternalError, LaggedError
+from replikv.errors import ClusterClosedError, CompactedError, ConfigurationError, InternalError, LaggedError
 from replikv.lazy_dataclass import dataclass
 from replikv.machine import keyspace as mvcc
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import Record, is_live, mod_revision_of
+from replikv.machine.reserved_keys import visible_parts
+from replikv.process.callers import check_may_wait
 from replikv.process.forks import ProcessLocal
 from replikv.process.results import Returned, resume
+from replikv.process.unentered import WarnsIfUnused
+from replikv.store.arguments import check_count
 from replikv.store.change import Change
 from replikv.store.entry import entry_of
+from replikv.store.watches.coalesced import Coalesced
+from replikv.store.watches.gaps import Baseline
 from replikv.store.watches.selection import Selection, kind_of
 
 if TYPE_CHECKING:
+    import typing_extensions
+
     from replikv.store.watches.hub import WatchHub
 
-__all__ = ["Coalesced", "Watch", "WatchOptions"]
+    C_co = typing_extensions.TypeVar("C_co", bound=Change, covariant=True, default=Change)
+else:
+    C_co = TypeVar("C_co", covariant=True)
+
+__all__ = ["Watch", "WatchOptions", "closed_error"]
+
+BUFFER_CHANGES: Final = 1024
+"""The size of the buffer, unless the caller chooses one."""
 
 SLICE_CHANGES: Final = 1024
 """The number of historical changes read between checkpoints (about 0.2 ms of work)."""
@@ -54,20 +69,30 @@ class WatchOptions:
     selection: Selection
     scope: str = ""
     """The prefix that is stripped from the key of each change."""
-    buffer: int = 1024
-    """The maximum number of changes buffered for the reader. A single revision may exceed it."""
+    buffer: int | None = None
+    """How many unread changes cause a LaggedError, or None to replay the history instead."""
     previous: bool = True
     """Whether changes include the previous value."""
     progress: bool = False
     coalesce: bool = False
+    keeps_baseline: bool = False
+    """Whether the watch belongs to a subscription, which has to close gaps (see ``gaps.py``)."""
+
+    def __post_init__(self) -> None:
+        if self.buffer is not None:
+            check_count("buffer", self.buffer, 1)
 
 
-class Watch(ProcessLocal):
-    """An async iterator of changes, created by ``async with store.watch(...) as changes``.
+class LaggedPastHistoryError(LaggedError, CompactedError):
+    """A watch fell behind, and the history no longer has its changes. ``revision`` is that of a LaggedError."""
+
+
+class Watch(WarnsIfUnused, ProcessLocal, Generic[C_co]):
+    """An async iterator of changes, used as ``async with store.watch(...) as changes``.
 
     Iteration only stops with an error: LaggedError, CompactedError, ClusterClosedError, or trio.ClosedResourceError
-    once the ``async with`` block has exited. Several tasks may iterate over the same watch, and each change is
-    delivered to exactly one of them. A cancelled ``__anext__`` does not consume a change.
+    once the watch is closed. Several tasks may iterate over the same watch, and each change is delivered to exactly one
+    of them. A cancelled ``__anext__`` does not consume a change.
 
     Each iteration is a checkpoint. However, if a change is already buffered, the reader may continue for up to a
     millisecond without yielding to other tasks. All of a peer's readers share a limit on how many changes they can take
@@ -77,13 +102,19 @@ class Watch(ProcessLocal):
 
     __slots__ = (
         "_abort",
+        "_baseline",
+        "_beginning",
+        "_capacity",
         "_check_thread",
         "_closed",
         "_delivered",
         "_error",
+        "_has_lagged",
         "_hub",
+        "_is_open",
         "_kinds",
         "_live",
+        "_opening",
         "_options",
         "_pause_at",
         "_position",
@@ -99,7 +130,15 @@ class Watch(ProcessLocal):
         "_state",
     )
 
-    def __init__(self, hub: WatchHub, options: WatchOptions, since: int) -> None:
+    def __init__(self, hub: WatchHub, options: WatchOptions, since: int | None, snapshot: bool = False) -> None:
+        if since is not None:
+            check_count("since", since, 0)
+            if snapshot:
+                raise ConfigurationError(
+                    "snapshot=True starts from the current state and since= from a past revision; choose one"
+                )
+        self._beginning = since, snapshot
+        self._capacity = options.buffer or BUFFER_CHANGES
         self._hub = hub
         self._check_thread = hub.check_thread
         self._options = options
@@ -110,14 +149,18 @@ class Watch(ProcessLocal):
         self._progress = options.progress
         # Every matching change up to this revision has been delivered or is in _ready. There is no need to update this
         # while the watch is live, because the hub never passes it the same change twice.
-        self._position = since
+        self._position = 0
         # The watch reports only changes after this revision. The initial state, if any, is reported at this revision.
-        self._since = since
+        self._since = 0
         # The buffered changes. Allocated lazily, because most readers keep up and never need a buffer.
         self._ready: deque[mvcc.Change] | Coalesced | None = None
         self._state: Iterator[tuple[str, Record]] | None = None
         self._live = False
-        self._closed = False
+        self._has_lagged = False
+        self._baseline: Baseline | None = None
+        # The cancel scopes of the tasks that are opening the watch.
+        self._opening: list[trio.CancelScope] = []
+        self._is_open = self._closed = False
         self._error: Exception | None = None
         # The tasks waiting for a change, in FIFO order. Empty unless the watch is live.
         self._sleepers: list[trio.lowlevel.Task] = []
@@ -129,7 +172,7 @@ class Watch(ProcessLocal):
         self._pause_at = 0.0
         # In order: the revision of the last change or progress notification delivered, the revision of the last
         # progress notification, and whether to deliver another one once the buffer is empty.
-        self._delivered = since
+        self._delivered = 0
         self._progress_revision = -1
         self._progress_due = False
         # Whether a progress notification was requested before the watch caught up. It is sent once the watch is live.
@@ -140,11 +183,31 @@ class Watch(ProcessLocal):
         """The selected keys and kinds."""
         return self._options.selection
 
-    def __aiter__(self) -> Watch:
+    @trio.lowlevel.enable_ki_protection
+    async def __aenter__(self) -> Self:
+        self._mark_used()
+        self._check_thread()
+        since, _ = self._beginning
+        with trio.CancelScope() as scope:
+            self._opening.append(scope)
+            try:
+                await self._hub.reach_bookmark(None if self._closed else since)
+            finally:
+                self._opening.remove(scope)
+        if not self._is_open and not self._closed:
+            self._hub.check_retained(since)
+            self._start()
         return self
 
     @trio.lowlevel.enable_ki_protection
-    async def __anext__(self) -> Change:
+    async def __aexit__(self, *_: object) -> None:
+        self._close()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    @trio.lowlevel.enable_ki_protection
+    async def __anext__(self) -> C_co:
         self._check_thread()
         if self._ready:
             await self._yield_control()
@@ -154,28 +217,30 @@ class Watch(ProcessLocal):
             if self._error is not None:
                 raise self._error
             if self._progress_due and (notification := self._progress_change()) is not None:
-                return notification
+                return notification  # type: ignore[return-value]  # a subclass converts it to its own type
             if not self._live:
                 self._read()
                 if not self._ready and not self._live:
                     await self._pause()
                 continue
+            check_may_wait()
             timed = self._progress or self._progress_due
             change = await (self._sleep_for(self._hub.progress_interval_s) if timed else self._sleep())
             if change is not None and not self._closed:
-                return self._convert(*change)
-        return self._convert(*self._ready.popleft())
+                return self._convert(*change)  # type: ignore[return-value]
+        return self._convert(*self._ready.popleft())  # type: ignore[return-value]
 
     @trio.lowlevel.enable_ki_protection
-    def take_nowait(self) -> Change:
+    def take_nowait(self) -> C_co:
         """Return the next buffered change, or raise trio.WouldBlock if the buffer is empty.
 
-        This is not a checkpoint, so a reader that takes many changes should also use the iterator periodically.
+        Use this to batch changes while iterating. It is not a checkpoint, and only iteration refills the buffer from
+        the history or reports errors.
         """
         self._check_thread()
         if not self._ready:
             raise trio.WouldBlock
-        return self._convert(*self._ready.popleft())
+        return self._convert(*self._ready.popleft())  # type: ignore[return-value]
 
     async def _yield_control(self) -> None:
         """Check for cancellation before delivering a buffered change, and yield to other tasks if necessary.
@@ -265,12 +330,12 @@ class Watch(ProcessLocal):
         even if nothing has changed since the last one. If the watch is still replaying history, the notification
         arrives once it has caught up. Requests made before it arrives are merged into one.
 
-        Any task may call this while another task is iterating. Raises trio.ClosedResourceError once the ``async with``
-        block has exited.
+        Any task may call this while another task is iterating. Raises trio.ClosedResourceError once the watch is
+        closed.
         """
         self._check_thread()
         if self._closed:
-            raise _closed_error()
+            raise closed_error()
         self._progress_revision = -1
         if not self._live:
             self._progress_requested = True
@@ -279,33 +344,52 @@ class Watch(ProcessLocal):
         if self._sleepers:
             trio.lowlevel.reschedule(self._sleepers.pop(0))
 
-    @trio.lowlevel.enable_ki_protection
     def close(self) -> None:
-        """Close the watch, so that iterating over it raises trio.ClosedResourceError. Idempotent."""
-        if not self._closed:
-            self._closed = True
-            self._ready = None
-            self._end(_closed_error())
+        """Close the watch, so that iterating over it raises trio.ClosedResourceError. Idempotent and thread-safe."""
+        self._hub.call_soon(self._close)
+
+    @trio.lowlevel.enable_ki_protection
+    def _close(self) -> None:
+        self._mark_used()
+        self._closed, self._ready = True, None
+        self._end(closed_error())
+        self._baseline = None
+        for scope in self._opening:
+            scope.cancel()
+        if self._is_open:
+            self._is_open = False
             self._hub.watch_closed()
 
     # -- the state and the history -------------------------------------------------------------------------------------
 
-    def _start(self, state: Iterator[tuple[str, Record]] | None) -> None:
-        """Start the watch. ``state``, if given, is the initial state at revision ``_position``, and is delivered first.
-
-        Otherwise, the watch replays the history after that revision, or goes live immediately if there is none.
-
-        No change made after this call is missed.
-        """
-        self._state = state
-        if state is None and self._position >= self._hub.keyspace.revision:
+    @trio.lowlevel.enable_ki_protection
+    def _start(self) -> None:
+        """Start with the initial state or the history, or go live at once. No change made after this call is missed."""
+        self._hub.watch_opened()
+        self._is_open = True
+        (since, snapshot), keyspace = self._beginning, self._hub.keyspace
+        self._position = self._since = self._delivered = keyspace.revision if since is None else since
+        if snapshot:
+            keys, has_puts = self._selection.keys, self._kinds is None or "put" in self._kinds
+            parts = [keys] if self._selection.internal else visible_parts(keys)
+            self._state = itertools.chain(*map(keyspace.scan, parts if has_puts else ()))
+        if not snapshot and self._position >= keyspace.revision:
             self._go_live()
+        else:
+            self._keep_baseline(keyspace, self._position)
+
+    def _keep_baseline(self, keyspace: Keyspace, revision: int) -> None:
+        if self._options.keeps_baseline:
+            self._baseline = Baseline(keyspace, self._selection.keys, revision)
 
     def _read(self) -> None:
         """Read the next batch into ``_ready``. At the end of the history, switch to receiving live changes.
 
         A batch from the history never ends partway through a revision.
         """
+        if not self._is_open:
+            self._mark_used()
+            raise RuntimeError("this watch is not open; use 'async with store.watch(...) as changes'")
         try:
             self._hub.check_open()
             if self._state is not None:
@@ -317,15 +401,19 @@ class Watch(ProcessLocal):
 
     def _read_state(self, state: Iterator[tuple[str, Record]]) -> None:
         """Read the next batch of the initial state. The whole initial state counts as a single revision."""
-        batch = [
-            (key, record, None) for key, record in itertools.islice(state, min(self._options.buffer, SLICE_CHANGES))
-        ]
+        batch = [(key, record, None) for key, record in itertools.islice(state, min(self._capacity, SLICE_CHANGES))]
         self._queue().extend(batch)
         if not batch:
             self._state = None
             self._progress_due = self._progress
 
     def _read_history(self, keyspace: Keyspace) -> None:
+        if self._has_lagged and self._position < keyspace.floor:
+            raise LaggedPastHistoryError(
+                f"the watch of {self._selection} fell behind: it reached revision {self._position}, but the history now"
+                f" starts at {keyspace.floor}; start again with snapshot=True, and use a faster loop or coalesce=True",
+                self._position,
+            )
         seen = 0
         selection, ready = self._selection, self._queue()
         if self._position < keyspace.revision:
@@ -335,12 +423,13 @@ class Watch(ProcessLocal):
                 )
                 self._position = revision
                 seen += len(changes)
-                if seen >= SLICE_CHANGES or len(ready) >= self._options.buffer:
+                if seen >= SLICE_CHANGES or len(ready) >= self._capacity:
+                    self._keep_baseline(keyspace, revision)
                     return
         self._go_live()
 
     def _go_live(self) -> None:
-        self._live = True
+        self._live, self._baseline = True, None
         self._hub.add(self)
         self._progress_due = self._progress or self._progress_requested
         self._progress_requested = False
@@ -352,7 +441,7 @@ class Watch(ProcessLocal):
 
         ``batch`` holds complete revisions in ascending order, all of them greater than ``after``.
 
-        If a revision does not fit in the buffer, the watch fails with LaggedError at the preceding revision.
+        If a revision does not fit in the buffer, the watch stops being live at the preceding revision.
         """
         if after < self._position:  # this replica was behind ``since``
             batch = [change for change in batch if mod_revision_of(change[1]) > self._position]
@@ -363,7 +452,7 @@ class Watch(ProcessLocal):
             resume(sleepers.pop(0), Returned(batch[0]))
             return
         ready = self._queue()
-        if len(ready) + len(batch) <= self._options.buffer:
+        if len(ready) + len(batch) <= self._capacity:
             ready.extend(batch)
         else:
             self._take_what_fits(ready, batch)
@@ -377,16 +466,22 @@ class Watch(ProcessLocal):
         return ready
 
     def _take_what_fits(self, ready: deque[mvcc.Change] | Coalesced, batch: Sequence[mvcc.Change]) -> None:
-        """Buffer whole revisions while they fit, and fail with LaggedError at the first one that does not.
+        """Buffer whole revisions while they fit, and leave the rest in the history.
 
         An empty buffer accepts a revision of any size (bounded by ``operations_per_command_max``), so a watch that
         resumes after the error always makes progress.
         """
-        buffer = self._options.buffer
+        buffer = self._capacity
         for revision, group in itertools.groupby(batch, lambda change: mod_revision_of(change[1])):
             changes = list(group)
             growth = ready.growth(changes) if isinstance(ready, Coalesced) else len(changes)
             if ready and growth and len(ready) + growth > buffer:
+                self._position, self._has_lagged = revision - 1, True
+                self._keep_baseline(self._hub.keyspace, self._position)
+                if self._options.buffer is None:
+                    self._progress_requested, self._progress_due = self._progress_due, False
+                    self._leave_hub()
+                    return
                 self._end(
                     LaggedError(
                         f"the watch of {self._selection} fell behind: {len(ready)} changes are waiting in its buffer"
@@ -401,6 +496,10 @@ class Watch(ProcessLocal):
         """Stop accepting changes. Readers receive the buffered changes and then the error."""
         self._error = error
         self._state = None
+        self._leave_hub()
+
+    def _leave_hub(self) -> None:
+        """Stop receiving live changes, and wake the readers."""
         if self._live:
             self._live = False
             self._hub.remove(self)
@@ -416,53 +515,10 @@ def _wake(sleepers: list[trio.lowlevel.Task], task: trio.lowlevel.Task, _: objec
     return trio.lowlevel.Abort.SUCCEEDED
 
 
-def _closed_error() -> trio.ClosedResourceError:
-    return trio.ClosedResourceError("the watch was closed: its with block has exited")
+def closed_error() -> trio.ClosedResourceError:
+    """Return the error for using a closed watch."""
+    return trio.ClosedResourceError("the watch was closed, by close() or because its with block has exited")
 
 
 def _unused(_: object) -> trio.lowlevel.Abort:
     raise InternalError("no task has slept yet")
-
-
-class Coalesced:
-    """A buffer that keeps only the latest change to each key, in revision order.
-
-    When changes to a key are merged, the previous value is taken from the oldest one. The reader therefore gets the
-    last value that it actually saw as the previous value, rather than one that was skipped.
-    """
-
-    __slots__ = ("_changes",)
-
-    def __init__(self) -> None:
-        # Maps each key to (record, replaced record), in ascending order of revision, with new changes at the end.
-        self._changes: OrderedDict[str, tuple[Record, Record | None]] = OrderedDict()
-
-    def __len__(self) -> int:
-        return len(self._changes)
-
-    def extend(self, changes: Iterable[mvcc.Change]) -> None:
-        """Add changes, which must be newer than all the buffered changes."""
-        waiting = self._changes
-        for key, record, replaced in changes:
-            older = waiting.get(key)
-            if older is not None:
-                replaced = older[1]  # noqa: PLW2901  # keep the oldest previous record
-            waiting[key] = record, replaced
-            waiting.move_to_end(key)
-
-    def popleft(self) -> mvcc.Change:
-        """Remove and return the oldest change."""
-        key, (record, replaced) = self._changes.popitem(last=False)
-        return key, record, replaced
-
-    def clear(self) -> None:
-        """Remove all changes."""
-        self._changes.clear()
-
-    def growth(self, changes: Sequence[mvcc.Change]) -> int:
-        """Return the number of entries that these changes would add to the buffer.
-
-        The changes must belong to one revision and have distinct keys.
-        """
-        waiting = self._changes
-        return sum(key not in waiting for key, _, _ in changes)

@@ -29,6 +29,7 @@ import trio
 
 from replikv.cluster.cluster import Cluster
 from replikv.errors import ReplikvError
+from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.peer.system import SYSTEM, System
 from replikv.settings import Settings
 from replikv.storage.disk import DiskStorage
@@ -98,8 +99,9 @@ class Member:
 
     async def do_items(self) -> dict[str, object]:
         """Return all items in the map, including every write that committed before this call."""
-        await self._cluster.store.barrier()
-        return {"revision": self._cluster.store.revision, "items": dict(self._cluster.store.items())}
+        store = self._cluster.store
+        await store.barrier()
+        return {"revision": store.revision, "items": dict([*store.items(), *store.items(RESERVED_PREFIX)])}
 
     async def do_watched(self, revision: int) -> None:
         """Wait until the all-keys watcher has received every change up to this revision."""

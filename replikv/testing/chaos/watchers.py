@@ -10,9 +10,12 @@ from typing import Final
 
 import trio
 
-from replikv.errors import ClusterClosedError, CompactedError, LaggedError
+from replikv.errors import ClusterClosedError, CompactedError
+from replikv.machine.ranges import KeyRange
 from replikv.store.change import Change
 from replikv.store.store import Store
+from replikv.store.watches.selection import Selection
+from replikv.store.watches.watch import Watch, WatchOptions
 from replikv.testing.chaos.clients import PAIRS
 from replikv.testing.chaos.holders import HELD
 from replikv.testing.chaos.records import JsonLinesFile
@@ -82,13 +85,14 @@ class Watchers:
         note: Callable[[Change], None],
     ) -> None:
         """Watch repeatedly using ``since=``. After a CompactedError, restart from a snapshot of the current state."""
+        options = WatchOptions(Selection(None, prefix, KeyRange(prefix=prefix), internal=True), progress=True)
         snapshot = False
         while True:
             given = None if snapshot else bookmark
             try:
-                async with self._store.watch(prefix, since=given, snapshot=snapshot, progress=True) as changes:
+                async with Watch(self._store._hub, options, given, snapshot) as changes:
                     begun = self._store.revision if given is None else given
-                    recorder.begin(since=begun, prefix=prefix, snapshot=snapshot)
+                    recorder.begin(since=begun, prefix=prefix, snapshot=snapshot, internal=True)
                     with trio.move_on_after(self._rng.uniform(0.2, WATCH_DURATION_MAX_S)):
                         async for change in changes:
                             recorder.change(change)
@@ -99,9 +103,6 @@ class Watchers:
             except CompactedError as exc:
                 recorder.end(exc)
                 snapshot = True
-            except LaggedError as exc:
-                recorder.end(exc)
-                bookmark, snapshot = exc.revision, False
             except ClusterClosedError:
                 recorder.end()
                 return

@@ -59,11 +59,12 @@ class Watcher(Actor):
         snapshot = self._bookmark is None and self.random.random() < 0.5
         arguments = {"prefix": "", "key": None, "start": None, "stop": None, **self._key_filter}
         arguments |= {"kinds": self._kinds, "previous": self._previous, "snapshot": snapshot}
-        store = process.cluster.store
+        store, replays = process.cluster.store, len(self.oracle.streams) % 2
         try:
             async with store.watch(
-                **arguments, progress=self._progress, since=self._bookmark, buffer=self._buffer
+                **arguments, progress=self._progress, since=self._bookmark, buffer=None if replays else self._buffer
             ) as watch:
+                watch._capacity = self._buffer  # the default is too large to overflow in a short run
                 self._process, self._watch = process, watch
                 await self._read(process, watch, arguments)
         except CompactedError:  # raised while opening the watch
@@ -93,14 +94,14 @@ class Watcher(Actor):
                     await trio.sleep(random.expovariate(2.0))
                 elif random.random() < 0.002:
                     return
-        except CompactedError as exc:
-            world.counts["watches compacted"] += 1
-            stream.events.append(StreamEvent(event="compacted", rev=exc.revision))
-            self._bookmark = None
         except LaggedError as exc:
             world.counts["watches lagged"] += 1
             stream.events.append(StreamEvent(event="lagged", rev=exc.revision))
             self._bookmark = exc.revision
+        except CompactedError as exc:
+            world.counts["watches compacted"] += 1
+            stream.events.append(StreamEvent(event="compacted", rev=exc.revision))
+            self._bookmark = None
 
     def _record_event(self, stream: WatchStream, change: Change) -> None:
         revision = change.revision

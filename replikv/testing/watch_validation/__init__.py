@@ -15,7 +15,8 @@
 The reference history comes from watches that cover all keys. After the test, record one with
 ``store.watch(since=0, progress=True)`` until its progress event confirms that it is complete, and make sure that
 ``Settings.history_revisions`` is large enough. Record full keys, by watching ``store`` itself or by taking the history
-from the same scope. Watches with ``coalesce=True`` guarantee less, and cannot be checked.
+from the same scope. Watches with ``coalesce=True`` guarantee less, and cannot be checked. Neither can watches of
+``_replikv/``, which a watch of all keys leaves out.
 
 The nine properties are named as in etcd's robustness tests: bookmarkable, ordered, unique, atomic, reliable, resumable,
 previous, created and filtered. The ``validation`` module defines them. Revisions that are missing from the history are

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, TextIO, TypeAlias, get_args
 
 from replikv.errors import CompactedError, LaggedError
+from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.store.change import Change
 
 __all__ = ["EventKind", "StreamEvent", "StreamRecorder", "WatchStream", "read_streams", "write_streams"]
@@ -75,6 +76,8 @@ class WatchStream:
     """The kinds of changes to watch, or None for all kinds."""
     previous: bool = True
     snapshot: bool = False
+    internal: bool = False
+    """Whether the watch also reports the keys under ``_replikv/`` without naming them."""
     events: list[StreamEvent] = dataclasses.field(default_factory=list)
 
     def __contains__(self, key: str) -> bool:
@@ -86,6 +89,11 @@ class WatchStream:
             and (self.start is None or key >= self.start)
             and (self.stop is None or key < self.stop)
         )
+
+    def must_report(self, key: str) -> bool:
+        """Return whether the watch has to deliver this key. Earlier releases also deliver unnamed internal keys."""
+        is_named = max(self.key or "", self.prefix, self.start or "").startswith(RESERVED_PREFIX)
+        return key in self and (self.internal or is_named or not key.startswith(RESERVED_PREFIX))
 
     @property
     def whole(self) -> bool:
@@ -125,6 +133,7 @@ class StreamRecorder:
         kinds: Iterable[str] | None = None,
         previous: bool = True,
         snapshot: bool = False,
+        internal: bool = False,
     ) -> None:
         """Record the start of a watch and its options.
 
@@ -134,7 +143,7 @@ class StreamRecorder:
         self._stream += 1
         options: dict[str, Any] = {"since": since, "key": key, "prefix": prefix, "start": start, "stop": stop}
         options |= {"kinds": None if kinds is None else sorted(kinds), "previous": previous, "snapshot": snapshot}
-        self._write("begin", options)
+        self._write("begin", options | ({"internal": True} if internal else {}))
 
     def change(self, change: Change) -> None:
         """Record a change or a progress event."""
@@ -147,7 +156,7 @@ class StreamRecorder:
     def end(self, error: BaseException | None = None) -> None:
         """Record that the watch failed with an error or was closed by its reader. Calling this method is optional."""
         if isinstance(error, CompactedError | LaggedError):
-            self._write("compacted" if isinstance(error, CompactedError) else "lagged", {"rev": error.revision})
+            self._write("lagged" if isinstance(error, LaggedError) else "compacted", {"rev": error.revision})
         else:
             self._write("end", {})
 
@@ -227,5 +236,5 @@ def _is_json(line: str) -> bool:
     return True
 
 
-_OPTIONS: Final = ("since", "key", "prefix", "start", "stop", "kinds", "previous", "snapshot")
+_OPTIONS: Final = ("since", "key", "prefix", "start", "stop", "kinds", "previous", "snapshot", "internal")
 _FIELDS: Final = tuple(field.name for field in dataclasses.fields(StreamEvent))

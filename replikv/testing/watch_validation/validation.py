@@ -179,7 +179,7 @@ class _Validation:
         for key, value in self._state.items():
             if key not in wanted or not _same(wanted[key], value):
                 self._report("reliable", f"begins with {key!r} as {value!r:.60} at {stream.since}, which is wrong")
-        missing = sorted(wanted.keys() - self._state.keys())
+        missing = sorted(filter(stream.must_report, wanted.keys() - self._state.keys()))
         if missing and self._begun:
             self._report("reliable", f"begins with a snapshot at {stream.since} that lacks {missing}")
 
@@ -208,7 +208,7 @@ class _Validation:
 
     def _wants(self, change: HistoryChange) -> bool:
         kinds = self._stream.kinds
-        return change.key in self._stream and (kinds is None or change.kind in kinds)
+        return self._stream.must_report(change.key) and (kinds is None or change.kind in kinds)
 
 
 def _same(one: Any, other: Any) -> bool:

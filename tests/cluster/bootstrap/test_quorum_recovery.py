@@ -50,6 +50,20 @@ async def test_the_survivor_of_three_pods_recovers_within_a_minute(autojump_cloc
     assert 6 == len(logged(logs, "quorum recovered"))
 
 
+async def test_a_callback_learns_of_the_keys_that_a_recovery_deletes(autojump_clock, tmp_path):
+    async with deployment(tmp_path) as pods:
+        await pods.begin()
+        store, changes = pods["c"].store, []
+        await store.put("session", 1, ttl_s=3600)
+        store.subscribe(changes.append)
+        await pods.kill("ab")
+        pods.start("de")
+        await pods.check()
+        assert [("expire", "session", 1)] == [
+            (one.kind, one.key, one.previous) for one in changes if one.key != "checks"
+        ]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("newest", ["d", "e"])
 async def test_the_newest_survivor_wins(autojump_clock, tmp_path, newest):

@@ -300,7 +300,7 @@ async def test_a_watch_takes_the_options_of_the_store(
     await store.update({"users/a": 1, "users/b": 2})
     await store.put("users/c", 3)
     async with users.untyped.watch(**options) as plain, users.watch(**options) as typed:
-        for changes in (plain, typed._watch):
+        for changes in (plain, typed):
             assert plain._options == changes._options
             assert plain._position == changes._position
             assert ("snapshot" in options) == (changes._state is not None)

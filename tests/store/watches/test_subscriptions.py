@@ -172,14 +172,14 @@ async def test_only_compacted_changes_are_missed(store: Store, replicator: Local
         store.subscribe(notes.changes.append, buffer=3, on_error=notes.errors.append)
         replicator.sweep(*puts(1, 50), commands.encode_compact(40))
         await settle()
-    assert notes.revisions == [1, 2, 3, *range(41, 51)]
+    assert notes.revisions == [1, 2, 3, *range(40, 51)]
     assert [LaggedError, CompactedError] == [type(error) for error in notes.errors]
     assert isinstance(notes.errors[1], CompactedError)
     assert notes.errors[1].revision == 40
 
 
 async def test_a_subscription_survives_a_second_compaction(store: Store, replicator: LocalReplicator) -> None:
-    """If the revision of an error is compacted meanwhile, another error follows, and then changes."""
+    """If the revision of an error is compacted meanwhile, one error covers both gaps."""
     notes = Notes()
     with structlog.testing.capture_logs():
         store.subscribe(notes.changes.append, on_error=notes.errors.append)
@@ -189,8 +189,8 @@ async def test_a_subscription_survives_a_second_compaction(store: Store, replica
         replicator.install_snapshot()
         replicator.sweep(*puts(11, 20), commands.encode_compact(15))
         await settle()
-    assert notes.revisions == [1, 2, 16, 17, 18, 19, 20]
-    assert [5, 15] == [error.revision for error in notes.errors if isinstance(error, CompactedError)]
+    assert notes.revisions == [1, 2, 15, 16, 17, 18, 19, 20]
+    assert [15] == [error.revision for error in notes.errors if isinstance(error, CompactedError)]
 
 
 async def test_cancelled_subscription_calls_back_no_more(

@@ -651,7 +651,7 @@ async def test_closing_cluster_ends_watches_with_an_error(
         ({"since": 1.0}, ConfigurationError),
         ({"since": True}, ConfigurationError),
         ({"buffer": 0}, ConfigurationError),
-        ({"buffer": None}, ConfigurationError),
+        ({"buffer": 1.5}, ConfigurationError),
         ({"since": 0, "snapshot": True}, ConfigurationError),
         ({"key": 5}, EncodingError),
         ({"start": b"a"}, EncodingError),

@@ -1,0 +1,102 @@
+"""The part of a watch that the asyncio and blocking APIs share."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from typing import Generic, TypeVar, cast
+
+import trio
+
+from replikv.bridge.changes import Inbox
+from replikv.bridge.wrappers import BaseCaller, BaseWrapper
+from replikv.errors import SchemaError
+from replikv.store.change import Change
+from replikv.store.watches.watch import Watch, closed_error
+
+__all__ = ["BaseWatch"]
+
+CallerT = TypeVar("CallerT", bound=BaseCaller)
+C_co = TypeVar("C_co", bound=Change, covariant=True)
+
+
+class BaseWatch(BaseWrapper[CallerT, Watch[C_co]], Generic[CallerT, C_co]):
+    """A wrapper around a trio watch, whose changes cross to the application in batches."""
+
+    __slots__ = ("_changes", "_finalize", "_is_closed", "_is_open", "_on_error", "_peer_loop")
+
+    def __init__(
+        self, caller: CallerT, watch: Watch[C_co], on_error: Callable[[SchemaError], object] | None = None
+    ) -> None:
+        super().__init__(caller, watch)
+        self._on_error = on_error
+        self._changes = Inbox()
+        self._is_open = self._is_closed = False
+        self._peer_loop = caller.peer_loop  # a restarted cluster uses a different loop
+        self._finalize: weakref.finalize[..., object] | None = None
+
+    def _prepare(self) -> None:
+        """Check the caller, and make sure that the watch is closed when it is garbage collected."""
+        self._mark_used()
+        self._caller.check()
+        if self._finalize is None:
+            # ``__del__`` would run even for a closed watch, and swallow exceptions raised by signal handlers.
+            self._finalize = weakref.finalize(self, self._peer_loop.call_soon, self._wrapped._close)
+            # At program exit, closing the watch would raise an exception in a daemon thread that is waiting for it.
+            self._finalize.atexit = False
+
+    def _check_readable(self) -> None:
+        if self._is_closed:
+            raise closed_error()
+        if not self._changes.items:
+            self._peer_loop.check_running()
+
+    def _accepts(self, change: object) -> bool:
+        """Return True for a change. Raise or report a SchemaError."""
+        if not isinstance(change, SchemaError):
+            return True
+        if self._on_error is None:
+            raise change
+        self._on_error(change)
+        return False
+
+    def close(self) -> None:
+        """Close the watch, so that iterating over it raises trio.ClosedResourceError. Idempotent and thread-safe."""
+        self._is_closed = True
+        self._mark_used()
+        self._peer_loop.call_soon(self._wrapped._close)
+        self._changes.items.clear()
+        if self._finalize is not None:
+            self._finalize.detach()
+
+    def take_nowait(self) -> C_co:
+        """Return the next buffered change, or raise trio.WouldBlock if the buffer is empty.
+
+        Use this to batch changes while iterating. Only iteration refills the buffer from the history or reports errors,
+        except that an invalid value in a typed map raises SchemaError.
+        """
+
+        def take() -> object:
+            try:
+                return self._changes.items.popleft()
+            except IndexError:
+                pass
+            if self._changes.is_filling:  # another reader comes first
+                raise trio.WouldBlock
+            return self._wrapped.take_nowait()
+
+        if isinstance(change := self._call_sync(take), SchemaError):
+            raise change
+        return cast("C_co", change)
+
+    def request_progress(self) -> None:
+        """Request a progress notification: a change of kind "progress" with this replica's latest revision.
+
+        The iterator yields the notification after all changes up to that revision, even without ``progress=True`` and
+        even if nothing has changed since the last one. If the watch is still replaying history, the notification
+        arrives once it has caught up. Requests made before it arrives are merged into one.
+
+        You can call this while the watch is being iterated over. Raises trio.ClosedResourceError if the watch is
+        closed, and ClusterClosedError if the cluster is.
+        """
+        self._call_sync(self._wrapped.request_progress)

@@ -1,0 +1,323 @@
+"""Ordinary use and misuse of the map, watches and locks, with the same tests for trio, asyncio and threads."""
+
+import asyncio
+import contextlib
+import dataclasses
+import functools
+import importlib
+import inspect
+import threading
+import time
+
+import pytest
+import structlog.testing
+import trio
+
+from replikv import Cluster, ConfigurationError, LaggedError, LeaseExpiredError, aio, blocking
+from replikv.blocking import recipes
+
+
+@dataclasses.dataclass
+class User:
+    name: str
+
+
+async def done(result):
+    return await result if inspect.isawaitable(result) else result
+
+
+async def step(changes):
+    return await anext(changes) if hasattr(changes, "__anext__") else next(changes)
+
+
+def entered(manager):
+    is_async = hasattr(manager, "__aenter__") and not isinstance(manager, blocking.Cluster)
+    return manager if is_async else as_async(manager)
+
+
+@contextlib.asynccontextmanager
+async def as_async(manager):
+    with manager as value:
+        yield value
+
+
+def on_every_api(test):
+    """Call ``test(cluster, recipes)``. With threads, the coroutine never suspends, so it needs no event loop."""
+
+    async def main(api):
+        async with entered(importlib.import_module(api).Cluster("a")) as cluster:
+            await test(cluster, importlib.import_module(f"{api}.recipes"))
+
+    @pytest.mark.parametrize("api", ["replikv", "replikv.aio", "replikv.blocking"])
+    def run(api):
+        if api == "replikv":
+            trio.run(main, api)
+        elif api == "replikv.aio":
+            asyncio.run(main(api))
+        else:
+            with pytest.raises(StopIteration):
+                main(api).send(None)
+
+    return run
+
+
+@pytest.fixture
+def cluster():
+    with blocking.Cluster("a") as cluster:
+        yield cluster
+
+
+# -- watches -----------------------------------------------------------------------------------------------------------
+
+
+@on_every_api
+async def test_a_watch_survives_a_bulk_deletion_unless_it_has_a_buffer(cluster, recipes):
+    users, names = cluster.store.typed("users/", User), [f"{number:04}" for number in range(1500)]
+    for part in (names[:1000], names[1000:]):
+        await done(users.update((name, User(name)) for name in part))
+    async with entered(users.watch()) as changes, entered(users.watch(buffer=1024)) as limited:
+        assert 1500 == await done(users.delete_prefix(""))
+        assert names == [(await step(changes)).previous.name for _ in names]
+        with pytest.raises(LaggedError):
+            [await step(limited) for _ in names]
+
+
+@on_every_api
+async def test_another_thread_can_close_a_watch(cluster, recipes):
+    for store in (cluster.store, cluster.store.typed("users/", User)):
+        async with entered(store.watch()) as changes:
+            closer = threading.Timer(0.02, changes.close)
+            closer.start()
+            with pytest.raises(trio.ClosedResourceError):
+                await step(changes)
+            closer.join()
+    assert 0 == cluster.metrics().watches
+
+
+@on_every_api
+async def test_an_unopened_or_closed_watch_has_all_of_its_methods(cluster, recipes):
+    changes, unopened = cluster.store.watch(), cluster.store.watch()
+    with pytest.raises(trio.WouldBlock):
+        changes.take_nowait()
+    changes.request_progress()
+    async with entered(changes):
+        assert "progress" == (await step(changes)).kind
+        await done(cluster.store.update({"a": 1, "b": 2}))
+        await step(changes)
+    for watch in (changes, unopened):
+        watch.close()
+        with pytest.raises(trio.ClosedResourceError):
+            watch.request_progress()
+        async with entered(watch):
+            with pytest.raises(trio.ClosedResourceError):
+                await step(watch)
+    assert 0 == cluster.metrics().watches
+
+
+# -- whose keys are whose ----------------------------------------------------------------------------------------------
+
+
+@on_every_api
+async def test_clearing_spares_claims_and_internal_keys(cluster, recipes):
+    store, scope = cluster.store, cluster.store.scoped("shop/")
+    async with (
+        entered(cluster.leading("feed")) as leadership,
+        entered(cluster.lock("reload")) as lock,
+        entered(recipes.ReadWriteLock(scope, "stock").read()) as reader,
+    ):
+        await done(store.update({"A": 1, "_a": 1, "_replikv/own": 1, "shop/a": 1, "locks/reload/last-run": 1}))
+        await done(store.put("leased", 1, lease=lock.lease))
+        assert 1 == await done(scope.typed("", User).delete_prefix(""))
+        assert 1 == await done(store.delete_prefix("_"))
+        assert 3 == await done(store.delete_prefix(""))
+        assert [lock.key, f"shop/{reader.key}"] == list(store)
+        assert [leadership.key, "_replikv/own"] == list(store.keys("_replikv/"))
+    assert 1 == await done(store.scoped("_replikv/").delete_prefix(""))
+
+
+@pytest.mark.parametrize(("scope", "prefix"), [("", "locks/"), ("", "locks/x/"), ("locks/x/", "")])
+def test_only_naming_a_lock_breaks_it(cluster, scope, prefix):
+    with pytest.raises(LeaseExpiredError), cluster.lock("x") as held:  # noqa: PT012  # raised on exit
+        cluster.store.clear()
+        with pytest.raises(KeyError):
+            cluster.store.popitem()
+        assert 1 == cluster.store.scoped(scope).delete_prefix(prefix)
+        assert held.lost.wait(60)
+
+
+@on_every_api
+async def test_recipes_ignore_the_keys_of_the_application(cluster, recipes):
+    store, registry, queue = cluster.store, recipes.ServiceRegistry(cluster.store), recipes.Queue(cluster.store, "x")
+    for prefix in ("locks/x", "elections/x", "barriers/x", "services/x", "queues/x/items", "queues/x/dead"):
+        await done(store.update({f"{prefix}/2026": None, f"{prefix}/limits": {"timeout": 30}}))
+        await done(store.put(f"{prefix}/last-run", 5, ttl_s=600))
+    async with entered(cluster.lock("x").acquire_nowait()):
+        assert await done(recipes.Election(store, "x").leader()) is None
+    assert 0 == (await done(recipes.Barrier(store, "x", 1).wait())).index
+    assert ([], []) == (registry.resolve("x"), registry.services())
+    assert (0, [], "none") == (queue.size, queue.dead_items(), queue.peek("none"))
+
+
+@pytest.mark.parametrize(("name", "is_attached"), [("{:016x}", True), ("{:016x}", False), ("{:x}", True), ("{}", True)])
+def test_a_lock_respects_etcd_clients_and_earlier_releases(cluster, name, is_attached):
+    lease = cluster.store.grant_lease(600)
+    cluster.store.put(f"locks/x/{name.format(lease)}", "", lease=lease if is_attached else None)
+    cluster.store.clear()
+    assert cluster.lock("x").locked()
+
+
+def test_the_registry_lists_the_endpoints_of_etcd_clients(cluster):
+    cluster.store.put("services/x/a", "127.0.0.1", ttl_s=600)
+    cluster.store.update({"services/x/b:80": "", "services/x/c": '{"Addr": "c:80"}', "services/x/d": {"Addr": "d:80"}})
+    assert ["a", "b:80", "c", "d"] == [each.address for each in recipes.ServiceRegistry(cluster.store).resolve("x")]
+
+
+# -- misuse ------------------------------------------------------------------------------------------------------------
+
+
+@on_every_api
+async def test_a_context_manager_cannot_be_mistaken_for_its_action(cluster, recipes):
+    store, partial = cluster.store, functools.partial
+    shared, queue = recipes.ReadWriteLock(store, "x"), recipes.Queue(store, "x")
+    registry = recipes.ServiceRegistry(store)
+    calls = [
+        *(cluster.lock("x").acquire_nowait, recipes.Semaphore(store, "x", 2).acquire_nowait),
+        *(shared.read, shared.write, shared.read_nowait, shared.write_nowait),
+        *(queue.take, queue.take_nowait, queue.receive, queue.receive_nowait),
+        *(partial(registry.register, "x", "x:1"), registry.balancer("x").endpoint),
+        *(store.lease, partial(cluster.leading, "x"), recipes.Election(store, "x").campaign, cluster.connect),
+    ]
+    for call in calls:
+        with pytest.raises(TypeError, match="neither true nor false"):
+            bool(call())
+    for call in (*calls, store.watch, partial(cluster.lock, "x")):
+        with pytest.warns(RuntimeWarning, match="had no effect") as caught:
+            call()
+        assert [__file__] == [warning.filename for warning in caught]
+
+
+def test_a_context_manager_still_works_as_a_decorator(cluster):
+    assert 1 == cluster.connect()(cluster.store.increment)("calls")
+
+
+def own_lock_warnings(logs):
+    return [log["lock"] for log in logs if log["event"] == "waiting for a lock that the caller holds"]
+
+
+async def test_waiting_for_ones_own_lock_is_logged_on_trio(autojump_clock):
+    with structlog.testing.capture_logs() as logs:
+        async with Cluster("a") as cluster:
+            for acquire in (cluster.lock, cluster.leading):
+                with trio.move_on_after(1):
+                    async with acquire("x"), acquire("x"):
+                        pass
+    assert ["locks/x", "_replikv/leading/x"] == own_lock_warnings(logs)
+
+
+def test_waiting_for_ones_own_lock_is_logged_on_asyncio():
+    async def main():
+        async with aio.Cluster("a") as cluster, cluster.lock("x"):
+            while not own_lock_warnings(logs):
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(0.1), cluster.lock("x"):
+                        pass
+
+    with structlog.testing.capture_logs() as logs:
+        asyncio.run(main())
+    assert ["locks/x"] == own_lock_warnings(logs)
+
+
+def test_waiting_for_ones_own_lock_is_logged_on_threads(cluster):
+    with structlog.testing.capture_logs() as logs, cluster.lock("x"):
+        while not own_lock_warnings(logs):
+            with pytest.raises(TimeoutError), cluster.lock("x", timeout_s=0.1):
+                pass
+    assert ["locks/x"] == own_lock_warnings(logs)
+
+
+def test_waiting_for_another_thread_is_not_logged(cluster):
+    def acquire():
+        with cluster.lock("y"), cluster.lock("x"):
+            pass
+
+    other = threading.Thread(target=acquire)
+    with structlog.testing.capture_logs() as logs:
+        with cluster.lock("x"):
+            other.start()
+            while cluster.store.count("locks/x/") < 2:
+                time.sleep(0.001)
+        other.join()
+    assert [] == own_lock_warnings(logs)
+
+
+def test_a_zero_timeout_fails_only_if_the_call_would_wait_for_others(cluster):
+    store, queue = cluster.store, recipes.Queue(cluster.store, "x")
+    queue.put("item", timeout_s=0)
+    assert "a" == cluster.wait_leader(timeout_s=0)
+    cluster.lock("x").wait_released(timeout_s=0)
+    for acquire in (functools.partial(cluster.lock, "x"), functools.partial(cluster.leading, "x"), queue.take):
+        with acquire(timeout_s=0), pytest.raises(TimeoutError, match=r"have to wait|no item"), acquire(timeout_s=0):
+            pass
+    with store.watch("key", timeout_s=0) as changes:
+        store["key"] = 1
+        assert 1 == next(changes).value
+        with pytest.raises(TimeoutError, match="have to wait"):
+            next(changes)
+    with recipes.ServiceRegistry(store).register("x", "x:1", timeout_s=0):
+        assert 0 == recipes.Barrier(store, "x", 1).wait(timeout_s=0).index
+    assert [] == store.leases()
+
+
+def test_polling_a_queue_with_short_timeouts_uses_up_no_deliveries(cluster):
+    queue, counts = recipes.Queue(cluster.store, "x", max_deliveries=1), []
+    queue.put_many(range(20))
+    timeout_s = 0.0001
+    while queue.size:
+        timeout_s *= 1.1  # sweep across the duration of a claim
+        with contextlib.suppress(TimeoutError), queue.receive(timeout_s=timeout_s) as delivery:
+            counts.append(delivery.count)
+            timeout_s /= 2
+    assert ([1] * 20, []) == (counts, queue.dead_items())
+
+
+@on_every_api
+async def test_update_has_no_ttl_option(cluster, recipes):
+    for store, value in ((cluster.store, 1), (cluster.store.typed("users/", User), User("Ann"))):
+        with pytest.raises(TypeError, match="ttl_s"):
+            await done(store.update({"a": value}, ttl_s=60))
+    assert [] == list(cluster.store)
+
+
+# -- views -------------------------------------------------------------------------------------------------------------
+
+
+@on_every_api
+async def test_scans_return_views_that_also_support_next(cluster, recipes):
+    users = cluster.store.typed("users/", User)
+    await done(users.update({name: User(name) for name in "abc"}))
+
+    def check(store):
+        for scan in (store.keys, store.items, store.values):
+            view = scan()
+            first, second, third = view
+            assert (True, False, 3, 2) == (bool(view), bool(scan("x")), len(view), len(scan(limit=2)))
+            assert [first, second, third] == list(view) == list(reversed(view))[::-1]
+            assert [True, False, False, False] == [third in view, third in scan(limit=2), third in scan("a"), 5 in view]
+            assert (first, [second, third], None) == (next(view), list(view), next(view, None))
+            with pytest.raises(ConfigurationError):
+                scan(limit=-1)
+        assert {"a", "c"} == store.keys() - {"b"}
+
+    check(users)
+    check(users.untyped)
+    await done(users.untyped.transact(check))
+
+
+@on_every_api
+async def test_a_typed_view_reports_each_invalid_value_once_per_loop(cluster, recipes):
+    users, errors = cluster.store.typed("", User), []
+    await done(users.put("a", User("Ann")))
+    await done(cluster.store.put("b", 5))
+    view = users.values(on_error=errors.append)
+    assert (1, [User("Ann")], ["b"]) == (len(view), list(view), [error.key for error in errors])
+    assert not users.entries("b", on_error=errors.append)
