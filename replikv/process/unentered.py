@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import sys
 import warnings
 import weakref
 from collections.abc import Callable
@@ -27,7 +28,7 @@ class WarnsIfUnused:
         """Arm the warning. ``origin`` is the name of the method that returns this object to the application."""
         self._origin = f"{origin}()"
         message = f"{origin}() had no effect, because its result was never entered; use 'with' or 'async with'"
-        self._warning = weakref.finalize(self, warnings.warn, message, RuntimeWarning, stacklevel=2)
+        self._warning = weakref.finalize(self, _warn, message)
         self._warning.atexit = at_exit
         return self
 
@@ -35,6 +36,12 @@ class WarnsIfUnused:
         if self._warning is not None:
             self._warning.detach()
             self._warning = None
+
+
+def _warn(message: str) -> None:
+    # Ctrl-C can end the program between the call and its ``with`` statement, which is not a mistake.
+    if not isinstance(getattr(sys, "last_value", None), KeyboardInterrupt):
+        warnings.warn(message, RuntimeWarning, stacklevel=3)
 
 
 class MustEnter(WarnsIfUnused):

@@ -6,6 +6,8 @@ import dataclasses
 import functools
 import importlib
 import inspect
+import subprocess
+import sys
 import threading
 import time
 
@@ -194,6 +196,13 @@ async def test_a_context_manager_cannot_be_mistaken_for_its_action(cluster, reci
         with pytest.warns(RuntimeWarning, match="had no effect") as caught:
             call()
         assert [__file__] == [warning.filename for warning in caught]
+
+
+@pytest.mark.parametrize(("ending", "warns"), [("pass", True), ("raise KeyboardInterrupt", False)])
+def test_a_context_manager_that_is_kept_unentered_warns_at_exit_unless_interrupted(ending, warns):
+    program = f"from replikv.blocking import Cluster; kept = Cluster('a').connect(); {ending}"
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert warns == ("connect() had no effect" in result.stderr)
 
 
 def test_a_context_manager_still_works_as_a_decorator(cluster):
