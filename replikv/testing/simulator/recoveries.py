@@ -85,6 +85,8 @@ class Recoveries(Disasters):
         self._numbers = itertools.count()
         # Maps each key to the time and revision at which its put was acknowledged.
         self._acknowledged: dict[str, tuple[float, int]] = {}
+        # Maps each of those keys to the index and term of the entry that committed it.
+        self._entry_ids: dict[str, tuple[int, int]] = {}
 
     def outnumbered(self) -> bool:
         """Delete a majority of the pods simultaneously. The survivors must recover all data that any of them holds."""
@@ -132,7 +134,8 @@ class Recoveries(Disasters):
         for stop_writing in writers:
             stop_writing()
         logs = _nodes(survivors)
-        kept = self._backed_up(world.now) | {key for key in self._acknowledged if any(_has(node, key) for node in logs)}
+        kept = self._backed_up(world.now)
+        kept |= {key for key, entry_id in self._entry_ids.items() if any(_has(node, key, *entry_id) for node in logs)}
         for host in victims:
             if host is victims[0] and not mixed and random.random() < 0.3:
                 host.lose_disk()  # the host responds under its old node id, but is no longer a voter
@@ -339,6 +342,7 @@ class Recoveries(Disasters):
             with contextlib.suppress(OutcomeUnknownError, UnavailableError):
                 revision = await process.cluster.store.put(key, 1)
                 self._acknowledged[key] = self._world.now, revision
+                self._entry_ids[key] = _committed_in(process.node, key)
             await trio.sleep(self._random.random() / 5)
 
     async def _write_in_staging(self, process: Process) -> None:
@@ -386,8 +390,21 @@ def _nodes(hosts: Iterable[Host]) -> list[ObservedNode]:
     return [node for host in hosts for process in host.processes.values() if (node := process.nodes.get(host.node_id))]
 
 
-def _has(node: ObservedNode, key: str) -> bool:
-    """Return whether the node has the put for ``key``, either in its replica or in its durable log."""
+def _committed_in(node: ObservedNode, key: str) -> tuple[int, int]:
+    """Return the index and term of the entry that put ``key``, or of the snapshot if that entry has been compacted."""
     log = node.durable
-    entries = log.entries(log.first_index(), log.last_index() + 1)
-    return node.replica.keyspace.get_value(key) is not None or any(key.encode() in entry.data for entry in entries)
+    first = log.first_index()
+    committed = log.entries(first, max(first, min(node.raft.log.committed, log.last_index()) + 1))
+    index = max((entry.index for entry in committed if key.encode() in entry.data), default=first - 1)
+    return index, log.term(index)
+
+
+def _has(node: ObservedNode, key: str, index: int, term: int) -> bool:
+    """Return whether the node has an acknowledged put, either in its replica or as an entry in its durable log.
+
+    Other entries with the same key are attempts that had no effect: their session was evicted, or a new leader
+    overwrote them.
+    """
+    log = node.durable
+    is_logged = log.first_index() <= index <= log.last_index() and log.term(index) == term
+    return is_logged or node.replica.keyspace.get_value(key) is not None
