@@ -604,8 +604,6 @@ class Store(LocalReads):
         options = WatchOptions(selection, self._prefix, buffer, previous, progress, coalesce, keeps_baseline=True)
         if not callable(callback):
             raise ConfigurationError(f"callback must be callable, not {callback!r}")
-        if on_error is not None and not callable(on_error):
-            raise ConfigurationError(f"on_error must be callable, not {on_error!r}")
         self._hub.check_open()
         self.check_thread()
         subscription = Subscription(self._hub, options, since, snapshot, callback, on_error, self._replicator)
