@@ -129,12 +129,13 @@ class Store(Wrapper[replikv.Store], Hints):
     ) -> Keys:
         """Return a view of the local replica's keys, in sorted order.
 
-        Like a dict's view, it supports ``len``, ``in``, set operations and repeated iteration. It also supports
-        ``next``, after which a loop continues with the remaining keys. Internal keys are left out, unless ``prefix``,
-        ``start`` or the scope begins with ``_replikv/``.
+        Like a dict's view, it supports ``len``, ``in``, truth tests and set operations. It also supports ``next``,
+        after which a loop continues with the remaining keys. Internal keys are left out, unless ``prefix``, ``start``
+        or the scope begins with ``_replikv/``.
 
-        The view shows the map as of this call, so later changes do not affect it. Once you have read it to the end, it
-        stays usable for as long as its revision is in the history.
+        The view shows the map as of this call, so later changes do not affect it. It is an iterator: a second loop
+        continues where the first one stopped, and emits a RuntimeWarning. If you first call ``len``, ``list`` or
+        ``sorted`` on it, each loop starts over instead, for as long as the history has the view's revision.
 
         Starting a scan and fetching each batch take O(log n) time, and each key takes O(1). A scan pins its revision in
         memory until it finishes, even if the history is compacted, and raises CompactedError if that would take more
@@ -853,12 +854,13 @@ class TypedStore(Wrapper[replikv.TypedStore[T]], Hints, Generic[T]):
     ) -> Keys:
         """Return a view of the local replica's keys, in sorted order.
 
-        Like a dict's view, it supports ``len``, ``in``, set operations and repeated iteration. It also supports
-        ``next``, after which a loop continues with the remaining keys. Internal keys are left out, unless ``prefix``,
-        ``start`` or the scope begins with ``_replikv/``.
+        Like a dict's view, it supports ``len``, ``in``, truth tests and set operations. It also supports ``next``,
+        after which a loop continues with the remaining keys. Internal keys are left out, unless ``prefix``, ``start``
+        or the scope begins with ``_replikv/``.
 
-        The view shows the map as of this call, so later changes do not affect it. Once you have read it to the end, it
-        stays usable for as long as its revision is in the history.
+        The view shows the map as of this call, so later changes do not affect it. It is an iterator: a second loop
+        continues where the first one stopped, and emits a RuntimeWarning. If you first call ``len``, ``list`` or
+        ``sorted`` on it, each loop starts over instead, for as long as the history has the view's revision.
 
         Starting a scan and fetching each batch take O(log n) time, and each key takes O(1). A scan pins its revision in
         memory until it finishes, even if the history is compacted, and raises CompactedError if that would take more

@@ -132,9 +132,9 @@ class Store(Map[replikv.Store, Any]):
     ) -> Keys:
         """Return a view of the local replica's keys, in sorted order.
 
-        Like a dict's view, it supports ``len``, ``in``, set operations and repeated iteration. It also supports
-        ``next``, after which a loop continues with the remaining keys. Internal keys are left out, unless ``prefix``,
-        ``start`` or the scope begins with ``_replikv/``.
+        Like a dict's view, it supports ``len``, ``in``, truth tests and set operations. It also supports ``next``,
+        after which a loop continues with the remaining keys. Internal keys are left out, unless ``prefix``, ``start``
+        or the scope begins with ``_replikv/``.
 
         The view follows the map. Each iteration starts a new scan of a single revision, which later changes do not
         affect. An unavailable revision is reported when the view is used.
@@ -934,9 +934,9 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
     ) -> Keys:
         """Return a view of the local replica's keys, in sorted order.
 
-        Like a dict's view, it supports ``len``, ``in``, set operations and repeated iteration. It also supports
-        ``next``, after which a loop continues with the remaining keys. Internal keys are left out, unless ``prefix``,
-        ``start`` or the scope begins with ``_replikv/``.
+        Like a dict's view, it supports ``len``, ``in``, truth tests and set operations. It also supports ``next``,
+        after which a loop continues with the remaining keys. Internal keys are left out, unless ``prefix``, ``start``
+        or the scope begins with ``_replikv/``.
 
         The view follows the map. Each iteration starts a new scan of a single revision, which later changes do not
         affect. An unavailable revision is reported when the view is used.

@@ -6,10 +6,13 @@ import dataclasses
 import functools
 import importlib
 import inspect
+import itertools
 import subprocess
 import sys
 import threading
 import time
+import warnings
+from collections.abc import Mapping
 
 import pytest
 import structlog.testing
@@ -308,7 +311,7 @@ async def test_scans_return_views_that_also_support_next(cluster, recipes):
     def check(store):
         for scan in (store.keys, store.items, store.values):
             view = scan()
-            first, second, third = view
+            first, second, third = list(view)
             assert (True, False, 3, 2) == (bool(view), bool(scan("x")), len(view), len(scan(limit=2)))
             assert [first, second, third] == list(view) == list(reversed(view))[::-1]
             assert [True, False, False, False] == [third in view, third in scan(limit=2), third in scan("a"), 5 in view]
@@ -320,6 +323,47 @@ async def test_scans_return_views_that_also_support_next(cluster, recipes):
     check(users)
     check(users.untyped)
     await done(users.untyped.transact(check))
+
+
+def iterators_of(store):
+    """Return the scans that are iterators. With threads, the store is a Mapping, whose own views are reusable."""
+    scans = [] if isinstance(store, Mapping) else [store.keys, store.items, store.values]
+    return scans + ([store.entries] if hasattr(store, "entries") else [])
+
+
+@on_every_api
+async def test_an_iterator_can_be_read_in_batches(cluster, recipes):
+    users = cluster.store.typed("users/", User)
+    await done(users.update({name: User(name) for name in "abcde"}))
+
+    def check(store):
+        for scan, size in itertools.product(iterators_of(store), (2, 5, 9)):
+            view, found = scan(), []
+            with warnings.catch_warnings(action="ignore"):
+                while view and len(found) <= 5 and (batch := list(itertools.islice(view, size))):
+                    found += batch
+                assert (list(scan()), []) == (found, list(view))
+
+    check(users)
+    check(users.untyped)
+    await done(users.untyped.transact(check))
+
+
+@on_every_api
+async def test_a_second_loop_starts_over_or_warns(cluster, recipes):
+    store = cluster.store
+    await done(store.update({"a": 1, "b": 2}))
+    for scan in (store.keys, store.items, store.values, store.entries):
+        for first_use in (len, list, sorted) if scan != store.entries else (len, list):
+            first_use(view := scan())
+            assert 4 == sum(1 for _ in view for _ in view)
+        first, second = view = scan()
+        if scan in iterators_of(store):
+            with pytest.warns(RuntimeWarning, match="already been iterated over") as caught:
+                assert [] == list(view)
+            assert [__file__] == [warning.filename for warning in caught]
+        else:
+            assert [first, second] == list(view)
 
 
 @on_every_api

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 
@@ -441,7 +441,7 @@ def _decoded(
     decode: Callable[[str, Record], Typed],
     on_error: Callable[[SchemaError], object] | None,
     rows: Iterable[tuple[str, Record]],
-) -> Iterator[Typed]:
+) -> Generator[Typed]:
     """Decode each item. Pass each SchemaError to ``on_error``, or raise the first one if there is no callback."""
     for key, record in rows:
         try:
