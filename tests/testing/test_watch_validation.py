@@ -269,6 +269,19 @@ async def test_real_watches_are_recorded_and_valid(autojump_clock: object) -> No
     assert ["lagged", "compacted"] == [one.events[-1].event for one in streams[-2:]]
 
 
+def test_a_watch_that_fails_to_open_is_not_recorded() -> None:
+    """The error neither makes the file unreadable nor is attributed to the previous stream."""
+    lines = io.StringIO()
+    recorder = StreamRecorder("w", lines)
+    recorder.end(CompactedError("too late", 1))
+    recorder.begin(since=1)
+    recorder.end()
+    recorder.end(CompactedError("too late", 2))
+
+    (recorded,) = read_streams(lines.getvalue().splitlines(keepends=True))
+    assert [event.event for event in recorded.events] == ["end"]
+
+
 def test_the_command_reports_violations(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The exit code is 0 for valid streams, 1 for violations, 2 for unreadable files."""
     path = tmp_path / "streams.jsonl"

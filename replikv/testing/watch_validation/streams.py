@@ -121,6 +121,7 @@ class StreamRecorder:
         self._watcher = watcher
         self._file = file
         self._stream = first - 1
+        self._is_open = False
 
     def begin(
         self,
@@ -141,6 +142,7 @@ class StreamRecorder:
         entering the watch's ``async with`` block, before any ``await``.
         """
         self._stream += 1
+        self._is_open = True
         options: dict[str, Any] = {"since": since, "key": key, "prefix": prefix, "start": start, "stop": stop}
         options |= {"kinds": None if kinds is None else sorted(kinds), "previous": previous, "snapshot": snapshot}
         self._write("begin", options | ({"internal": True} if internal else {}))
@@ -154,7 +156,13 @@ class StreamRecorder:
         self._write("change", {**fields, "rev": change.revision, "created": change.created})
 
     def end(self, error: BaseException | None = None) -> None:
-        """Record that the watch failed with an error or was closed by its reader. Calling this method is optional."""
+        """Record that the watch failed with an error or was closed by its reader. Calling this method is optional.
+
+        If the watch failed to open, no stream has begun, and nothing is recorded.
+        """
+        if not self._is_open:
+            return
+        self._is_open = False
         if isinstance(error, CompactedError | LaggedError):
             self._write("lagged" if isinstance(error, LaggedError) else "compacted", {"rev": error.revision})
         else:
