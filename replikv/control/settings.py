@@ -7,6 +7,7 @@ object has a row for each of its fields, and a row for itself only if its own ke
 - ``type``, ``nullable``, ``description``: the type as text, whether it accepts null, and the description or null.
 - ``kind``, ``choices``: the kind of input, which is ``bool``, ``int``, ``float``, ``text``, ``json`` or ``enum``, and
   the values of an ``enum``.
+- ``format``: for ``text``, one of ``date``, ``time``, ``datetime``, ``duration`` and ``decimal``, or null.
 - ``bounds``: an object with any of ``ge``, ``gt``, ``le``, ``lt``, ``multiple_of``, ``min_length``, ``max_length`` and
   ``pattern``.
 - ``value``, ``default``, ``initial``: the value in effect, the class's default, and the value at the time of ``bind``,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import decimal
 import enum
 import os
 import re
@@ -25,6 +26,19 @@ __all__ = ["describe_field", "displayed", "is_in_environment"]
 _BOUNDS: Final = ("ge", "gt", "le", "lt", "multiple_of", "min_length", "max_length", "pattern")
 _OPERATORS: Final = {">=": "ge", ">": "gt", "<=": "le", "<": "lt"}
 
+_FORMATS: Final = {
+    datetime.datetime: "datetime",  # before date, which is its base class
+    datetime.date: "date",
+    datetime.time: "time",
+    datetime.timedelta: "duration",
+    decimal.Decimal: "decimal",
+}
+_PYDANTIC_FORMATS: Final = {
+    **dict.fromkeys(("AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"), "datetime"),
+    **dict.fromkeys(("PastDate", "FutureDate"), "date"),
+}
+"""At run time, these types are not subclasses of the types that they stand for."""
+
 DEPTH_MAX: Final = 32
 
 
@@ -38,6 +52,7 @@ def describe_field(one: BoundField) -> dict[str, Any]:
     return {
         "type": _name_of(annotation, 0),
         "kind": "enum" if choices else _kind_of(kinds),
+        "format": _format_of(kinds[0]) if len(kinds) == 1 else None,
         "nullable": len(kinds) < len(members),
         "choices": displayed(choices) if choices else None,
         "bounds": _bounds(constraints),
@@ -71,6 +86,13 @@ def _kind_of(kinds: list[Any]) -> str:
     is_container = hasattr(kind, "__iter__") and isinstance(kind, type) and not issubclass(kind, str | bytes)
     is_network = getattr(kind, "__module__", "") == "ipaddress"
     return "json" if library_of(kind) or (is_container and not is_network) else "text"
+
+
+def _format_of(kind: Any) -> str | None:
+    if not isinstance(kind, type):
+        return None
+    formats = (name for base, name in _FORMATS.items() if issubclass(kind, base))
+    return next(formats, _PYDANTIC_FORMATS.get(kind.__name__))
 
 
 def _constraints(one: BoundField) -> Iterator[Any]:
