@@ -109,7 +109,7 @@ class Dashboard:
             self._guard.check(method, headers)
             verdict = await self._ask(scope)
             if not isinstance(verdict, Response):
-                scope = {**scope, VISITOR: self._policy.admit(verdict, method, headers)}
+                scope = {**scope, "path": _full_path(scope), VISITOR: self._policy.admit(verdict, method, headers)}
             elif verdict.status_code < 400 and is_from_page(headers):  # the script would mistake it for success
                 raise DeniedError(403, LOGIN_EXPIRED)
             else:
@@ -134,7 +134,16 @@ class Dashboard:
             return response
 
 
+def _full_path(scope: Scope) -> str:
+    """Return the request's path including ``root_path``, which is what Starlette's routing expects.
+
+    ``FastAPI(root_path=...)`` sets ``root_path`` without restoring the prefix that the proxy stripped from ``path``.
+    """
+    path: str = scope["path"]
+    return path if f"{path}/".startswith(f"{scope.get('root_path', '')}/") else scope.get("app_root_path", "") + path
+
+
 def _denial(scope: Scope, status: int, message: str) -> Response:
-    if "/api/" in scope["path"].removeprefix(scope.get("root_path", "")):
+    if "/api/" in _full_path(scope).removeprefix(scope.get("root_path", "")):
         return json_response({"message": message}, status)
     return PlainTextResponse(f"{message}\n", status)

@@ -11,6 +11,7 @@ import pytest
 from fastapi import FastAPI, HTTPException
 from pages import FROM_PAGE, TOKEN, client_for, mounted
 from starlette.responses import HTMLResponse, RedirectResponse
+from starlette.routing import Mount
 from structlog.testing import capture_logs
 
 import replikv.web
@@ -207,6 +208,32 @@ def test_the_mount_works_with_and_without_the_trailing_slash(cluster, path):
     with client_for(app) as client:
         response = client.get(path)
     assert (response.status_code, response.url.path) == (200, "/ops/replikv/")
+
+
+@pytest.mark.parametrize(
+    ("root_path", "mounts", "path"),
+    [
+        ("/shop", ["/replikv"], "/replikv/"),  # a proxy stripped the prefix, or there is no proxy
+        ("/shop", ["/replikv"], "/shop/replikv/"),
+        ("/shop", ["/api/replikv"], "/api/replikv/"),
+        ("/api/v1", ["/replikv"], "/replikv/"),
+        ("/shop", ["/"], "/"),
+        ("/shop", ["/", "/replikv"], "/replikv/"),
+        ("/shop", ["/ops", "/replikv"], "/shop/ops/replikv/"),
+        ("", ["/ops", "/replikv"], "/ops/replikv/"),
+    ],
+)
+def test_the_mount_works_with_and_without_the_root_path_in_the_url(cluster, root_path, mounts, path):
+    app = status_page(cluster, authorize=by_cookie)
+    for mount in reversed(mounts):
+        app = FastAPI(routes=[Mount(mount, app)])
+    app.root_path = root_path
+    with client_for(app, path) as client:
+        for name, status in [("", 200), ("page.js", 200), ("api/overview", 200), ("missing", 404)]:
+            assert (name, status) == (name, client.get(name, headers=as_user("viewer")).status_code)
+        assert [write(client, cluster, as_user(name)) for name in ("admin", "viewer")] == [200, 403]
+        assert client.get("").text.startswith("You do not have access")
+        assert client.get("api/keys").json()["message"].startswith("You do not have access")
 
 
 def test_invalid_arguments_are_rejected(cluster, tmp_path):
