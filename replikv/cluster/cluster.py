@@ -777,9 +777,8 @@ class Cluster(Runner):
         and manual checks.
         """
         peer = self._open_peer()
-        peer.check_thread()
         replica = peer.replica
-        return replica.position, replica.digest().hex()
+        return peer.access.call(lambda: (replica.position, replica.digest().hex()), self._settings.request_timeout_s)
 
 
 def check_token(token: object) -> tuple[int, int]:

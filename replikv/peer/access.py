@@ -41,6 +41,11 @@ class Access:
         if self.thread is not None:
             self.thread.check()
 
+    def check_same_thread(self) -> None:
+        """Raise WrongThreadError unless the caller is running in the peer's thread, in any event loop."""
+        if self.thread is not None:
+            self.thread.check_same_thread()
+
     def check(self) -> None:
         """Combine :meth:`check_open` and :meth:`check_thread`."""
         if not self.is_open or self.thread is None:

@@ -48,6 +48,7 @@ class Peer:
         # Expose bound methods directly. A wrapper would add a function call to every local read, which uses check_open.
         self.check_open = access.check_open
         self.check_thread = access.check_thread
+        self.check_same_thread = access.check_same_thread
         self.call_soon = access.call_soon
         self.start_soon = supervisor.start_soon
         self.barrier = supervisor.barrier

@@ -553,7 +553,8 @@ class Supervisor:
 
     def start_soon(self, task: Callable[[], Awaitable[None]], name: str) -> None:
         """Implement :meth:`Replicator.start_soon`."""
-        self.access.check()
+        self.access.check_open()
+        self.access.check_same_thread()
         if self._nursery is None:
             raise self.access.closed_error()
         self._nursery.start_soon(task, name=name)

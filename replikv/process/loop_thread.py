@@ -80,6 +80,14 @@ class LoopThread:
         if get_ident() != self._ident or (_get_running_loop() is not None and asyncio_task() is not self._asyncio_task):
             raise self._wrong_thread_error()
 
+    def check_same_thread(self) -> None:
+        """Raise WrongThreadError unless the caller is running in this event loop's thread.
+
+        That is enough for a call that never waits. In guest mode, the host loop's tasks may make such calls.
+        """
+        if not self.is_current:
+            raise self._wrong_thread_error()
+
     def check_process(self) -> None:
         """Raise ClusterClosedError in a forked child."""
         if self.forked:

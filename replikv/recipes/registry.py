@@ -355,6 +355,14 @@ class Balancer:
         """The most recently picked address. The next pick is the first address that sorts after it."""
         self._failed: dict[tuple[str, int], float] = {}
         """The time at which each registered endpoint last failed, keyed by (address, registration)."""
+        self._clock: trio.abc.Clock | None = None
+
+    def _now(self) -> float:
+        """Return the time in the first trio loop that used this balancer, because each loop has a different epoch."""
+        if not trio.lowlevel.in_trio_run():
+            self._store.check_thread()
+        self._clock = self._clock or trio.lowlevel.current_clock()
+        return self._clock.current_time()
 
     def pick(self) -> Endpoint:
         """Return the next endpoint, in O(n) time. Raise NoEndpointError if the service has none."""
@@ -364,8 +372,7 @@ class Balancer:
                 f"the service {self._service!r} has no endpoints; wait for one with endpoint(), or check the name"
                 " against registry.services()"
             )
-        self._store.check_thread()
-        now = trio.current_time()
+        now = self._now()
         self._failed = {name: self._failed[name] for name in map(_name, endpoints) if name in self._failed}
         healthy = [e for e in endpoints if now >= self._failed.get(_name(e), -math.inf) + self._retry_after_s]
         if healthy:
@@ -377,8 +384,7 @@ class Balancer:
 
     def report_failure(self, endpoint: Endpoint) -> None:
         """Mark an endpoint as failed, so that it is avoided for ``retry_after_s`` seconds."""
-        self._store.check_thread()
-        self._failed[_name(endpoint)] = trio.current_time()
+        self._failed[_name(endpoint)] = self._now()
 
     def report_success(self, endpoint: Endpoint) -> None:
         """Mark an endpoint as healthy, so that it can be picked again immediately even after a reported failure."""

@@ -43,6 +43,10 @@ class Replicator(Protocol):
         """Raise WrongThreadError unless the caller is running in the cluster's event loop. Thread-safe."""
         ...
 
+    def check_same_thread(self) -> None:
+        """Like :meth:`check_thread`, for a call that never waits and so may come from any event loop in that thread."""
+        ...
+
     def call_soon(self, function: Callable[[], object]) -> None:
         """Run a function in the event loop's thread: immediately if called from that thread, otherwise soon.
 

@@ -605,7 +605,7 @@ class Store(LocalReads):
         if not callable(callback):
             raise ConfigurationError(f"callback must be callable, not {callback!r}")
         self._hub.check_open()
-        self.check_thread()
+        self._replicator.check_same_thread()
         subscription = Subscription(self._hub, options, since, snapshot, callback, on_error, self._replicator)
         self._replicator.start_soon(subscription._run, f"subscription to {selection}")
         return subscription

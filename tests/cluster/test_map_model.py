@@ -140,6 +140,8 @@ class OneReplica:
     def check_thread(self) -> None:
         pass
 
+    check_same_thread = check_thread
+
     async def barrier(self) -> None:
         await trio.lowlevel.checkpoint()
 

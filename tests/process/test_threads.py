@@ -289,6 +289,71 @@ async def test_health_checks_work_in_any_thread() -> None:
         assert look() == await trio.to_thread.run_sync(look)
 
 
+async def test_a_digest_can_be_taken_from_any_thread() -> None:
+    async with Cluster("a") as cluster:
+        await cluster.store.put("key", 1)
+        assert cluster.digest() == await trio.to_thread.run_sync(cluster.digest)
+
+
+async def test_a_balancer_works_in_a_second_trio_loop() -> None:
+    """That loop's clock has a different epoch, which must not change how long a failed endpoint is avoided."""
+
+    async def pick_twice() -> list[str]:
+        clock.jump(1e9)
+        return [balancer.pick().address for _ in range(2)]
+
+    clock = trio.testing.MockClock()
+    async with Cluster("a") as cluster:
+        registry = recipes.ServiceRegistry(cluster.store, ttl_s=60)
+        async with registry.register("web", "a:80"), registry.register("web", "b:80"):
+            balancer = registry.balancer("web", retry_after_s=3600)
+            balancer.report_failure(balancer.pick())
+            assert ["b:80", "b:80"] == await trio.to_thread.run_sync(lambda: trio.run(pick_twice, clock=clock))
+            with pytest.raises(WrongThreadError):
+                await trio.to_thread.run_sync(balancer.pick)
+
+
+async def test_a_subscription_from_another_thread_is_refused() -> None:
+    async with Cluster("a", settings=Settings(watches_max=1)) as cluster:
+        with pytest.raises(WrongThreadError):
+            await trio.to_thread.run_sync(cluster.store.subscribe, print)
+        cluster.store.subscribe(print)
+
+
+def test_in_guest_mode_a_task_of_the_host_loop_can_subscribe() -> None:
+    async def guest(opened: asyncio.Future[Cluster]) -> None:
+        async with Cluster("a") as cluster:
+            opened.set_result(cluster)
+            await subscribed.wait()
+            await cluster.store.put("key", 1)
+            await delivered.wait()
+
+    async def host() -> None:
+        loop = asyncio.get_running_loop()
+        opened, done = loop.create_future(), loop.create_future()
+        trio.lowlevel.start_guest_run(
+            guest,
+            opened,
+            run_sync_soon_threadsafe=loop.call_soon_threadsafe,
+            done_callback=done.set_result,
+            host_uses_signal_set_wakeup_fd=True,
+        )
+        store = (await opened).store
+        try:
+            store.subscribe(lambda _: delivered.set())
+            with pytest.raises(WrongThreadError):
+                await store.put("key", 2)
+        except BaseException:
+            delivered.set()
+            raise
+        finally:
+            subscribed.set()
+            (await done).unwrap()
+
+    subscribed, delivered = trio.Event(), trio.Event()
+    asyncio.run(host())
+
+
 async def test_a_health_check_reports_a_blocked_loop() -> None:
     """The loop may even wait for the thread of the health check. Neither waits for ever."""
     told: list[Any] = []

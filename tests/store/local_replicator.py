@@ -62,6 +62,8 @@ class LocalReplicator:
     def check_thread(self) -> None:
         """Tests of this replicator have one thread."""
 
+    check_same_thread = check_thread
+
     def call_soon(self, function: Callable[[], object]) -> None:
         function()
 

@@ -87,7 +87,7 @@ class WaitingPeer:
     def start_soon(self, task: Callable[[], Awaitable[None]], name: str) -> None:
         """Implement :meth:`Replicator.start_soon`."""
         if self._waits:
-            self._peer.check_thread()
+            self._peer.check_same_thread()
             self._nursery.start_soon(task, name=name)
         else:
             self._peer.start_soon(task, name)
