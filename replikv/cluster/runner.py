@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import errno
 import math
+import sys
 from collections.abc import AsyncGenerator, Callable
 from functools import partial
 from pathlib import Path
@@ -58,7 +59,6 @@ from replikv.process.stalls import current_stall_detector
 from replikv.process.threads import run_in_thread
 from replikv.store.bound.bindings import Bindings
 from replikv.store.orphaned_leases import revoke_orphaned_leases
-from replikv.store.seqlock import check_interpreter_lock
 from replikv.store.store import Store
 from replikv.store.watches.hub import WatchHub
 from replikv.transport.memory import MemoryTransport
@@ -191,6 +191,12 @@ class Runner(ProcessLocal):
             self._is_shut_down_early = False
             raise ClusterClosedError("this cluster was shut down before it started")
         self._unstarted_warning.disarm()
+        if self._worker_runner is None and not getattr(sys, "_is_gil_enabled", lambda: True)():
+            reason = (
+                "replikv relies on the GIL when other threads use a cluster, as they always do with the asyncio and"
+                " threads APIs; start Python with PYTHON_GIL=1 or -X gil=1"
+            )
+            get_logger("startup").warning("running without the GIL", reason=reason)
         if self._is_from_env and not self._is_isolated and is_sandboxed(self._startup.data_dir):
             self._stay_in_sandbox()
         disabled = self._is_isolated or not jobs_enabled(self._startup.data_dir)
@@ -356,7 +362,6 @@ class Runner(ProcessLocal):
         if self._thread is not None and self._running:
             self._thread.check()
         check_trio()
-        check_interpreter_lock()
 
     async def _run_peer(self, peer: Peer, task_status: trio.TaskStatus[None]) -> None:
         try:

@@ -2,7 +2,8 @@
 
 There is no mutex, so the event loop never waits for a reader. A reader compares ``Keyspace.sequence`` before and after
 reading, and retries if a write happened in between. Retries are rare, because a read takes a fraction of a millisecond
-and the interpreter switches threads every 5 ms. This relies on the GIL, and a cluster refuses to start without it.
+and the interpreter switches threads every 5 ms. This relies on the GIL, so a cluster that starts without it logs a
+warning.
 
 In the event loop's thread, a write cannot interrupt a read, but a signal handler or finalizer can interrupt a write.
 A reader inside such a handler cannot wait for the write to finish, and raising an error would stop the peer. It
@@ -11,22 +12,16 @@ therefore takes a slower path, which reads the map as it was before the write.
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Callable
 from typing import Final, TypeVar
 
-from replikv.errors import ConfigurationError, WrongThreadError
+from replikv.errors import WrongThreadError
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import Record
 from replikv.store.replicator import Replicator
 
-__all__ = [
-    "check_interpreter_lock",
-    "read_consistent",
-    "record_during_change",
-    "wait_for_writer",
-]
+__all__ = ["read_consistent", "record_during_change", "wait_for_writer"]
 
 T = TypeVar("T")
 
@@ -37,15 +32,6 @@ PAUSES_MAX: Final = 10_000
 
 After that, the reader assumes that it is itself blocking the writer, and that further waiting would deadlock.
 """
-
-
-def check_interpreter_lock() -> None:
-    """Raise ConfigurationError on a free-threaded Python build that is running without the GIL."""
-    if not getattr(sys, "_is_gil_enabled", lambda: True)():
-        raise ConfigurationError(
-            "replikv needs the global interpreter lock, and this free-threaded Python has it disabled: start it with"
-            " PYTHON_GIL=1 or -X gil=1, or use a standard build of Python"
-        )
 
 
 def wait_for_writer(replicator: Replicator, keyspace: Keyspace) -> bool:

@@ -127,6 +127,7 @@ EVENTS = [
     "replicas differ",
     "restoring backup",
     "restoring state",
+    "running without the GIL",
     "service address taken over",
     "service not listed",
     "serving a client failed",

@@ -12,7 +12,7 @@ import trio
 import trio.testing
 from support.interrupting import at_each_line
 
-from replikv import Cluster, ConfigurationError, aio, blocking
+from replikv import Cluster, aio, blocking
 
 
 @pytest.mark.usefixtures("autojump_clock")
@@ -56,18 +56,19 @@ async def test_a_peer_is_asked_at_each_line_of_its_work() -> None:
         assert {"a"} == seen
 
 
-def test_no_cluster_starts_without_the_interpreter_lock(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The error says how a free-threaded Python gets it, on each face."""
+def test_a_cluster_without_the_gil_starts_with_one_warning(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     monkeypatch.setattr(sys, "_is_gil_enabled", lambda: False, raising=False)
 
-    async def enter(cluster: Any) -> None:
-        async with cluster:
-            pass
+    async def put(cluster: Any) -> int:
+        async with cluster, cluster:
+            return await cluster.store.put("key", 1)
 
-    for start in (
-        lambda: trio.run(enter, Cluster("a")),
-        lambda: asyncio.run(enter(aio.Cluster("a"))),
-        lambda: blocking.Cluster("a").start(),
-    ):
-        with pytest.raises(ConfigurationError, match="PYTHON_GIL=1"):
-            start()
+    def put_blocking() -> int:
+        with blocking.Cluster("a") as cluster:
+            return cluster.store.put("key", 1)
+
+    for run in (lambda: trio.run(put, Cluster("a")), lambda: asyncio.run(put(aio.Cluster("a"))), put_blocking):
+        caplog.clear()
+        assert (1, 1) == (run(), caplog.text.count("PYTHON_GIL=1"))
