@@ -7,14 +7,13 @@ through the shell's expansions. Errors never repeat a password.
 from __future__ import annotations
 
 import contextlib
-import os
 import re
 import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from replikv.control.project import parse_data_dir
+from replikv.control.project import holds_data, parse_path
 from replikv.errors import ConfigurationError, ReplikvError, cli_message
 from replikv.store.bound.secrets import without_passwords
 
@@ -53,13 +52,13 @@ def read_address(what: str, text: str) -> str:
 
 
 def read_path(option: str, text: str) -> Path:
-    """Expand a leading ``~`` in a path. Raise ConfigurationError if the path is empty or still has its quotes.
+    """Remove enclosing quotes from a path, and expand a leading ``~``. Raise ConfigurationError if that fails.
 
     Earlier releases took such a path literally, and may have stored data there. A literal path that holds anything
     therefore takes precedence, so that an upgrade cannot replace a cluster with an empty one.
     """
     literal = Path(text)
-    if text.startswith(("~", "'", '"')) and _holds_data(literal):
+    if text.startswith(("~", "'", '"')) and holds_data(literal):
         print(
             f"replikv: {option} uses {literal.absolute()}, because a path literally named {text!r} exists; write"
             f" {'./' + text!r} to keep it there, or move it",
@@ -68,20 +67,10 @@ def read_path(option: str, text: str) -> Path:
         return literal
     if not text:
         raise ConfigurationError(f"{option} is empty; use . for the current directory")
-    try:
-        path = parse_data_dir(text)
-    except ConfigurationError as exc:
-        raise ConfigurationError(f"{option}: {exc}") from None
+    path = parse_path(text)
     if text.startswith("~") and path == literal:
         raise ConfigurationError(f"{option}: cannot find the home directory for {text!r}; use an absolute path")
     return path
-
-
-def _holds_data(path: Path) -> bool:
-    try:
-        return bool(os.listdir(path))
-    except OSError:
-        return os.path.exists(path)  # a file, or a directory that cannot be listed
 
 
 def split_words(args: Iterable[str]) -> list[str]:

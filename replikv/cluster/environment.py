@@ -13,7 +13,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from replikv.cluster.config import check_node_id, host_and_port
-from replikv.control.project import LOCAL_NODE_DIR, STATE_DIR, parse_data_dir, state_dir
+from replikv.control.project import LOCAL_NODE_DIR, STATE_DIR, parse_path, state_dir
 from replikv.control.sandbox import current_sandbox
 from replikv.errors import ConfigurationError
 from replikv.process.logs import get_logger
@@ -93,9 +93,15 @@ def can_create(directory: Path) -> bool:
 
 
 def _directory(text: str) -> Path:
-    path = parse_data_dir(text)
+    path = parse_path(text)
     if os.path.isfile(path):
         raise ConfigurationError(f"{text!r} is a file, not a directory")
+    if text.startswith(("'", '"')) and path == Path(text):
+        reason = (
+            f"the quotes in {PREFIX}DATA_DIR are part of the path, so the data is in {path.absolute()}; stop the peer,"
+            " move the data to the directory that you meant, and remove the quotes"
+        )
+        get_logger("startup").warning("data directory has quotes in its name", reason=reason)
     return path
 
 

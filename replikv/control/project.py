@@ -11,9 +11,8 @@ from pathlib import Path
 from typing import Final
 
 from replikv.control.sandbox import current_sandbox
-from replikv.errors import ConfigurationError
 
-__all__ = ["LOCAL_NODE_DIR", "STATE_DIR", "default_data_dir", "find_state_dir", "parse_data_dir", "state_dir"]
+__all__ = ["LOCAL_NODE_DIR", "STATE_DIR", "default_data_dir", "find_state_dir", "holds_data", "parse_path", "state_dir"]
 
 STATE_DIR: Final = ".replikv"
 LOCAL_NODE_DIR: Final = "local"
@@ -57,26 +56,29 @@ def state_dir() -> Path:
     return find_state_dir(within_project=True) or Path(STATE_DIR).absolute()
 
 
-def parse_data_dir(text: str) -> Path:
-    """Parse the value of REPLIKV_DATA_DIR. Raises ConfigurationError."""
-    if text[0] in "'\"" and text[-1] in "'\"":
-        raise ConfigurationError(
-            f"the path {text} includes its quotes; remove them, because 'docker run --env-file' and some other tools"
-            " pass quotes on literally"
-        )
+def parse_path(text: str) -> Path:
+    """Parse a path that has not been through a shell: remove enclosing quotes, and expand a leading ``~``.
+
+    ``docker run --env-file`` and some other tools pass quotes on literally. Earlier releases kept them, and may have
+    stored data under that name. Such a path takes precedence, so an upgrade cannot replace a cluster with an empty one.
+    """
+    if len(text) > 2 and text[0] == text[-1] in "'\"" and not holds_data(Path(text)):
+        text = text[1:-1]
     return Path(os.path.expanduser(text))
 
 
-def default_data_dir() -> Path | None:
-    """Return the data directory that CLI commands use by default: REPLIKV_DATA_DIR, or a peer's in ``.replikv``.
+def holds_data(path: Path) -> bool:
+    """Return whether the path exists and is anything but an empty directory."""
+    try:
+        return bool(os.listdir(path))
+    except OSError:
+        return os.path.exists(path)  # a file, or a directory that cannot be listed
 
-    Raises ConfigurationError.
-    """
+
+def default_data_dir() -> Path | None:
+    """Return the data directory that CLI commands use by default: REPLIKV_DATA_DIR, or a peer's in ``.replikv``."""
     if named := os.environ.get("REPLIKV_DATA_DIR"):
-        try:
-            return parse_data_dir(named)
-        except ConfigurationError as exc:
-            raise ConfigurationError(f"REPLIKV_DATA_DIR: {exc}") from None
+        return parse_path(named)
     with suppress(OSError):
         if (state := find_state_dir()) is not None:
             node = os.environ.get("REPLIKV_NODE")

@@ -81,7 +81,11 @@ def test_every_path_in_the_file_is_expanded(option, home, capsys):
     assert str(home / "missing.pem") in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("text", ["", "'state'", "~no-such-user/state"])
+def test_quotes_around_a_path_are_removed(home):
+    assert home / "state" == read_path("--data-dir", "'~/state'")
+
+
+@pytest.mark.parametrize("text", ["", "~no-such-user/state"])
 def test_a_path_that_cannot_be_meant_is_rejected(text):
     with pytest.raises(ConfigurationError, match="--data-dir"):
         read_path("--data-dir", text)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from support.projects import SMALL, project, python  # noqa: F401
 
-from replikv import ConfigurationError, MemoryNetwork, MemoryTransport, StorageError
+from replikv import MemoryNetwork, MemoryTransport, StorageError
 from replikv.blocking import Cluster
 from replikv.storage.ownership import write_file
 
@@ -73,20 +73,30 @@ def test_root_does_not_give_away_the_target_of_a_link(tmp_path):
         assert 0 == Path(name).stat().st_uid
 
 
-@pytest.mark.parametrize("quoted", ['"/var/lib/shop"', "'state'"])
-def test_a_data_directory_with_quotes_is_rejected(quoted, monkeypatch):
-    monkeypatch.setenv("REPLIKV_DATA_DIR", quoted)
-    with pytest.raises(ConfigurationError, match=r"REPLIKV_DATA_DIR: .* includes its quotes"):
-        Cluster.from_env()
-    assert [] == os.listdir()
+@pytest.mark.parametrize("quoted", ['"{}/state"', "'state'", '"~/state"'])
+def test_quotes_around_the_data_directory_are_removed(quoted, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("REPLIKV_DATA_DIR", quoted.format(tmp_path))
+    assert (1, 2) == (start_once(), start_once())
+    assert ["state"] == os.listdir()
+
+
+def test_data_in_a_directory_with_quotes_in_its_name_stays_in_use(monkeypatch, caplog):
+    """An earlier release took the quotes literally."""
+    assert 1 == start_once(data_dir='"state"')
+    monkeypatch.setenv("REPLIKV_DATA_DIR", '"state"')
+    assert 2 == start_once()
+    assert ['"state"'] == os.listdir()
+    assert 1 == caplog.text.count("data directory has quotes in its name")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", ["get key", "page", "import file.json"])
-def test_the_cli_rejects_the_quotes_too(command):
-    done = python("-m", "replikv", *command.split(), REPLIKV_DATA_DIR='"state"')
-    assert (1, 1) == (done.returncode, len(done.stderr.splitlines()))
-    assert "includes its quotes" in done.stderr
+@pytest.mark.parametrize("data_dir", ["state", '"state"'])
+def test_the_cli_finds_a_quoted_data_directory_too(data_dir):
+    with Cluster.from_env(settings=SMALL, data_dir=data_dir) as cluster:
+        cluster.store["key"] = 1
+        done = python("-m", "replikv", "get", "key", REPLIKV_DATA_DIR='"state"')
+    assert (0, "1\n") == (done.returncode, done.stdout)
 
 
 @pytest.mark.skipif(not os.path.isdir("/proc/self"), reason="needs a directory that not even root can write to")

@@ -78,6 +78,7 @@ EVENTS = [
     "connection to a client lost",
     "copy refused",
     "data directory added to .gitignore",
+    "data directory has quotes in its name",
     "data directory of another project ignored",
     "disk full",
     "disk hangs",
