@@ -52,7 +52,10 @@ def exit_if_only_listeners_remain() -> None:
     if not all(other.daemon or other is main or other in _listeners for other in threading.enumerate()):
         return
     if time.monotonic() - _alone_since.setdefault(thread, time.monotonic()) >= STEP_S:
-        get_logger("threads").info("waiting thread ended with the program", name_of_thread=thread.name)
+        # The program may have relied on this thread to keep it running, and would otherwise exit without a trace.
+        reason = "join the thread to keep the program running, or make it a daemon thread to exit without this warning"
+        log = get_logger("threads")
+        log.warning("waiting thread ended with the program", name_of_thread=thread.name, reason=reason)
         raise SystemExit
 
 

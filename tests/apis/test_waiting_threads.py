@@ -9,11 +9,12 @@ from support.programs import run_program
 from replikv.blocking import Cluster, stop_on_signal
 
 PROGRAM = """
-import threading, time
+import logging, sys, threading, time
 from concurrent.futures import ThreadPoolExecutor
 from replikv.blocking import Cluster
 from replikv.blocking.recipes import Election
 
+logging.basicConfig(stream=sys.stdout, format="%(levelname)s %(message)s")
 cluster = Cluster("a")
 cluster.start()
 
@@ -41,7 +42,10 @@ ThreadPoolExecutor().submit(cluster.lost.wait)
 @pytest.mark.slow
 def test_threads_that_only_wait_end_after_the_last_one_that_works(tmp_path):
     """None of them is a daemon, and the cluster is never closed."""
-    assert "put after the end of the main thread\n" == run_program(PROGRAM, tmp_path)
+    put, *warnings = run_program(PROGRAM, tmp_path).splitlines()
+    assert "put after the end of the main thread" == put
+    assert warnings
+    assert all(line.startswith("WARNING waiting thread ended with the program") for line in warnings)
 
 
 AT_EXIT = """
