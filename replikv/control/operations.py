@@ -65,11 +65,14 @@ class Operations:
 
     # -- the map -------------------------------------------------------------------------------------------------------
 
-    async def get(self, key: str, revision: int | None = None, local: bool = False) -> dict[str, Any] | None:
+    async def get(
+        self, key: str, revision: int | None = None, local: bool = False, masked: bool = False
+    ) -> dict[str, Any] | None:
         """Return a key's entry, or None if it does not exist. The read is linearizable unless ``revision`` is given.
 
         An entry has ``key``, ``value``, ``create_revision``, ``mod_revision``, ``version`` and ``lease``. With
-        ``local``, read from this peer's replica, which works even without a leader.
+        ``local``, read from this peer's replica, which works even without a leader. With ``masked``, hide the
+        credentials of bound settings, as the browsing calls do.
         """
         store = self._cluster.store
         if revision is not None:
@@ -77,7 +80,7 @@ class Operations:
         elif not local:
             await store.barrier()
         found = store.entries(key, stop=key + "\0", limit=1, revision=revision)
-        return next((self._masked(_entry(entry)) for entry in found), None)
+        return next(map(self._for_display if masked else self._masked, map(_entry, found)), None)
 
     async def put(
         self,
@@ -179,16 +182,17 @@ class Operations:
         Like ``changes``, ``history`` and ``holders``, this omits values larger than 1,000 bytes; use ``get`` for those.
         """
         result = await search(self._cluster.store, text, start, limit, internal=internal)
-        return result | {"found": [self._masked(each) for each in result["found"]]}
+        return result | {"found": [self._for_display(each) for each in result["found"]]}
 
     async def changes(self, limit: int = 50, internal: bool = True) -> Sequence[dict[str, Any]]:
         """Return the most recent changes that this peer retains, newest first, optionally without replikv's own."""
         found = newest_changes(self._cluster.store, limit, "" if internal else RESERVED_PREFIX)
-        return [self._masked(describe_record(key, record)) for key, record in found]
+        return [self._for_display(describe_record(key, record)) for key, record in found]
 
     async def history(self, key: str, limit: int = 50) -> Sequence[dict[str, Any]]:
         """Return the most recent changes to one key that this peer retains, newest first."""
-        return [self._masked(describe_record(key, record)) for record in versions(self._cluster.store, key, limit)]
+        found = versions(self._cluster.store, key, limit)
+        return [self._for_display(describe_record(key, record)) for record in found]
 
     async def holders(self) -> Sequence[dict[str, Any]]:
         """List the locks, semaphores, elections and leader roles that are currently held, and who holds them.
@@ -204,7 +208,8 @@ class Operations:
         """Describe the settings objects that this process has passed to ``Cluster.bind``.
 
         Each description has the object's ``prefix``, its ``keys``, the keys whose values are ``secrets``, and the
-        ``spellings`` of the keys as environment variables.
+        ``spellings`` of the keys as environment variables. ``credentials`` maps each field's key to whether its name
+        marks it as a credential, and ``overwritten`` lists the keys whose stored values the class replaces.
         """
         return self._cluster._bindings.describe()
 
@@ -215,6 +220,14 @@ class Operations:
         """
         store = self._cluster.store
         self._cluster._bindings.check({key: store._value(key, from_json(value)) for key, value in values.items()})
+
+    async def as_written(self, values: dict[str, Any], literals: dict[str, Any]) -> dict[str, Any]:
+        """Return values from a file, with the file's own text wherever a bound field takes text.
+
+        ``literals`` has the same values, but with the text of each number, bool and date, such as "1.10" for 1.1.
+        """
+        choose = self._cluster._bindings.as_written
+        return {key: to_json(choose(key, from_json(one), from_json(literals.get(key)))) for key, one in values.items()}
 
     async def settings(self) -> Sequence[dict[str, Any]]:
         """Describe every live field of the bound settings, whether it is set or not, from the local replica."""
@@ -257,6 +270,17 @@ class Operations:
             found["value"] = HIDDEN
         if found.get("previous") is not None:
             found["previous"] = HIDDEN
+        found.pop("bytes", None)
+        return found | {"secret": True}
+
+    def _for_display(self, found: dict[str, Any]) -> dict[str, Any]:
+        """Like ``_masked``, but also mask credentials."""
+        bindings = self._cluster._bindings
+        if "value" not in found or not bindings.may_concern(found["key"].encode()) or bindings.hides(found["key"]):
+            return self._masked(found)
+        found["value"] = to_json(bindings.masked(found["key"], from_json(found["value"])))
+        if found["value"] != HIDDEN:
+            return found
         found.pop("bytes", None)
         return found | {"secret": True}
 

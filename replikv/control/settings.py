@@ -12,7 +12,8 @@ object has a row for each of its fields, and a row for itself only if its own ke
   ``pattern``.
 - ``value``, ``default``, ``initial``: the value in effect, the class's default, and the value at the time of ``bind``,
   which a reset restores.
-- ``secret``: whether those values are replaced with asterisks.
+- ``secret``: whether those values are replaced with asterisks. If not, credentials inside them still are.
+- ``texts``: if the class converts text to a list or dict, the text for ``value`` and for ``initial``, where known.
 - ``source``, ``source_key``: ``default``, ``environment``, ``application``, ``derived`` or ``cluster``, and for
   ``cluster``, the key that holds the value.
 - ``stored``: whether the key exists.
@@ -26,9 +27,10 @@ from __future__ import annotations
 
 import contextlib
 import difflib
+import functools
 import json
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
@@ -57,6 +59,9 @@ __all__ = ["LiveSettings"]
 SLICE_S: Final = 0.002
 """How long to spend describing settings before yielding to other tasks."""
 
+_SPLIT: Final = (list, tuple, set, frozenset, dict)
+"""The types that a class may split a text into."""
+
 _NOT_RECORDED: Final = {
     "secret": "the previous value is a secret, and secrets are not recorded; set the value again",
     "too large": "the previous value was too large to record; set the value again",
@@ -79,16 +84,21 @@ class LiveSettings:
     async def describe(self) -> list[dict[str, Any]]:
         """Describe every live field."""
         rows: dict[str, dict[str, Any]] = {}
-        until = time.perf_counter() + SLICE_S
+        until, redact = time.perf_counter() + SLICE_S, self._redactor()
         for effective in self._bindings.effective_values():
             for key in effective.binding.paths:
                 if key not in rows and self._is_listed(effective, key):
-                    rows[key] = self._row(effective, key)
+                    rows[key] = self._row(effective, key, redact)
                 if time.perf_counter() >= until:
                     await trio.lowlevel.checkpoint()
                     self._bindings.effective_values()  # brings them up to date
                     until = time.perf_counter() + SLICE_S
         return list(rows.values())
+
+    def _redactor(self) -> Callable[[str], str]:
+        """Return a function that redacts a text, and collects the secrets again only if the map has changed."""
+        at_revision = functools.lru_cache(1)(lambda _: self._bindings.redactor())
+        return lambda text: at_revision(self._keyspace.revision)(text)  # noqa: PLW0108 - it looks up the revision
 
     def _is_listed(self, effective: EffectiveValues, key: str) -> bool:
         """A nested object needs a row of its own only if its key is in use, or to set it to None."""
@@ -97,16 +107,16 @@ class LiveSettings:
             return True
         return one.initial is not None and describe_field(one)["nullable"]
 
-    def _row(self, effective: EffectiveValues, key: str) -> dict[str, Any]:
-        binding, is_secret = effective.binding, self._bindings.hides(key)
+    def _row(self, effective: EffectiveValues, key: str, redact: Callable[[str], str]) -> dict[str, Any]:
+        binding = effective.binding
+        is_secret = self._bindings.hides(key) or any(each.credentials.fields.get(key) for each in self._bindings)
         one, value = binding.fields[key], binding.value_at(binding.paths[key], effective.made.settings)
 
         def shown(value: Any) -> Any:
             if is_secret and value is not None:
                 return HIDDEN
-            if isinstance(plain := displayed(value), str) and binding.is_derived(one.path):  # perhaps from a secret
-                return self._bindings.redact(plain)
-            return to_json(plain)
+            plain = self._bindings.masked(key, displayed(value))
+            return to_json(_redacted(plain, redact) if binding.is_derived(one.path) else plain)  # perhaps from a secret
 
         default, rejected = _default_of(binding, key), None
         if key in effective.refused:
@@ -128,10 +138,13 @@ class LiveSettings:
         row = {"key": key, "prefix": binding.prefix, "name": "/".join(one.path), "secret": is_secret}
         row |= to_json(describe_field(one))
         row |= {"value": shown(value), "default": shown(default), "initial": shown(one.initial)}
+        inputs = {"value": value, "initial": one.initial} if row["kind"] == "text" and not is_secret else {}
+        texts = {name: effective.text_of(key, each) for name, each in inputs.items() if isinstance(each, _SPLIT)}
+        row["texts"] = {name: shown(text) for name, text in texts.items() if text is not None}
         row |= {"source": source, "source_key": source_key, "stored": key in self._keyspace, "rejected": rejected}
         return row | {
             "revision": sum(self._revisions(key).values()),
-            "last_change": next(iter(self._records(self._changed_through(key, supplier) or key, 1)), None),
+            "last_change": next(map(self._masked, self._records(self._changed_through(key, supplier) or key, 1)), None),
         }
 
     def history(self, key: Any) -> dict[str, Any]:
@@ -141,7 +154,16 @@ class LiveSettings:
             raise self._unknown(key)
         records = self._records(key)
         target = self._undo_target(key, records) if is_bound else None
-        return {"records": records, "undo": target["revision"] if isinstance(target, dict) else None}
+        undo = target["revision"] if isinstance(target, dict) else None
+        return {"records": [self._masked(record) for record in records], "undo": undo}
+
+    def _masked(self, record: dict[str, Any]) -> dict[str, Any]:
+        """Return a record for display, without its credentials."""
+        return record | {
+            name: state | {"value": to_json(self._bindings.masked(record["key"], from_json(state["value"])))}
+            for name in ("old", "new")
+            if "value" in (state := record[name] or {})
+        }
 
     def _records(self, key: str, limit: int = RECORDS_MAX) -> list[dict[str, Any]]:
         records = self._bindings.recorder.records(key, limit)
@@ -184,7 +206,16 @@ class LiveSettings:
             raise ConfigurationError("changes must be an object with at least one key")
         values = {key: self._value_for(key, change) for key, change in changes.items()}
         await self._store.barrier()
-        return await self._write(values, revisions, {})
+        return await self._write({key: self._restored(key, value) for key, value in values.items()}, revisions, {})
+
+    def _restored(self, key: str, value: Any) -> Any:
+        """Return an edited value with the credentials that were masked in it."""
+        effective = next(each for each in self._bindings.effective_values() if key in each.binding.paths)
+        binding = effective.binding
+        if binding.credentials.fields[key] or HIDDEN not in repr(value):
+            return value
+        current = displayed(binding.value_at(binding.paths[key], effective.made.settings), is_masked=False)
+        return binding.credentials.restored(key, value, current)
 
     def _value_for(self, key: str, change: Any) -> Any:
         binding = self._binding_of(key)
@@ -220,7 +251,7 @@ class LiveSettings:
             return {"errors": errors}
         values = {key: from_json(one["old"]["value"]) if one["old"] else MISSING for key, one in targets.items()}
         result = await self._write(values, revisions, {key: one["revision"] for key, one in targets.items()})
-        return result | {"undone": list(targets.values())} if "revision" in result else result
+        return result | {"undone": [*map(self._masked, targets.values())]} if "revision" in result else result
 
     def _undo_target(self, key: str, records: list[dict[str, Any]]) -> dict[str, Any] | str:
         """Return the record that an undo of a setting would revert, or the reason why it would be refused."""
@@ -295,6 +326,14 @@ class LiveSettings:
                 # An error about the whole object may be due to the values that were left out.
                 return errors or dict.fromkeys(writes, _reason(str(exc), exc.key))
         return errors
+
+
+def _redacted(plain: Any, redact: Callable[[str], str]) -> Any:
+    if isinstance(plain, dict):
+        return {name: _redacted(item, redact) for name, item in plain.items()}
+    if isinstance(plain, list):
+        return [_redacted(item, redact) for item in plain]
+    return redact(plain) if isinstance(plain, str) else plain
 
 
 def _reason(message: str, key: str) -> str:

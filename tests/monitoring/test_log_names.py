@@ -45,6 +45,7 @@ EVENTS = [
     "a lost block cannot be cancelled",
     "a run was cut off",
     "a setting is not in effect",
+    "a settings class is only partly live",
     "a subscription fell behind",
     "a subscription has ended",
     "a subscription's callback ends the program",

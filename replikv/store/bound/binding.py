@@ -6,7 +6,7 @@ import contextlib
 import difflib
 import functools
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from replikv.errors import ConfigurationError, SchemaError
@@ -14,10 +14,21 @@ from replikv.machine.ranges import KeyRange
 from replikv.machine.values import decode_value
 from replikv.store.bound.caches import guard_caches
 from replikv.store.bound.conversion import structured, unknown_fields
-from replikv.store.bound.fields import MISSING, Field, InvalidValueError, class_of, fields_of, is_secret, library_of
+from replikv.store.bound.credentials import Credentials, is_credential
+from replikv.store.bound.fields import (
+    MISSING,
+    Field,
+    InvalidValueError,
+    class_of,
+    fields_of,
+    holds_text,
+    is_secret,
+    library_of,
+)
 from replikv.store.bound.libraries import template_of
+from replikv.store.bound.listing import displayed
 from replikv.store.bound.objects import attributes_of, same, update_in_place
-from replikv.store.bound.secrets import HIDDEN, holds_secret, quotes, redact, texts_of, without_passwords
+from replikv.store.bound.secrets import HIDDEN, holds_secret, parts_of, quotes, redact, texts_of, without_passwords
 from replikv.store.bound.templates import Version
 
 __all__ = ["Binding", "BoundField", "Values"]
@@ -45,7 +56,7 @@ class BoundField(NamedTuple):
 class Binding:
     """A settings object bound to a key prefix.
 
-    The constructor raises ConfigurationError if an argument is invalid, or if the object cannot be kept correct.
+    The constructor raises ConfigurationError if an argument is invalid, or if the object cannot be validated again.
     """
 
     def __init__(self, prefix: str, settings: object, fields: Iterable[str] | None = None) -> None:
@@ -68,6 +79,9 @@ class Binding:
         """Maps alternative spellings of each field's key to the real key. The alternatives are lowercase versions of
         environment variable names."""
         self._add_fields(class_of(settings), settings, (), (), hidden=False)
+        names = {self.key_of((*one.path[:-1], one.field.argument)): one for one in self.fields.values()} | self.fields
+        self.credentials = Credentials(self.prefix, {key: _is_credential(one) for key, one in names.items()})
+        self._first_credentials = self._credentials_of(settings)
         self.paths = self.select(fields)
         """Maps the key of each live field to its attribute path, in the order of ``fields``."""
         reason = None
@@ -85,7 +99,7 @@ class Binding:
         # The version built from the map's values, and the one that was last copied into the application's object.
         self._made: Version = self.first
         self._shown: Version = self.first
-        self._former_secrets: deque[object] = deque(maxlen=FORMER_SECRETS_MAX)
+        self._former_secrets: deque[frozenset[object]] = deque(maxlen=FORMER_SECRETS_MAX)
         # The values that tests have overridden, outermost first.
         self._overrides: list[dict[str, Any]] = []
 
@@ -157,7 +171,11 @@ class Binding:
         if path and path != self.paths[keys[0]][: len(path)]:
             reason = f"{field:.100}: {reason}"
         key = keys[0]
-        raise SchemaError(f"{', '.join(keys)}: {reason}", key, field, HIDDEN if key in self.secrets else plain.get(key))
+        raise SchemaError(f"{', '.join(keys)}: {reason}", key, field, self.masked(key, plain.get(key)))
+
+    def masked(self, key: str, value: Any) -> Any:
+        """Return a key's plain value with placeholders for the secrets and credentials in it."""
+        return HIDDEN if key in self.secrets else self.credentials.masked(key, value)
 
     def hides(self, key: str) -> bool:
         """Return whether a key's value is secret. An unknown key below a secret may be one to another release."""
@@ -173,6 +191,11 @@ class Binding:
         for name, nested in version.nested.items():
             yield from self.overwritten(nested, (*above, name))
 
+    def limitations(self) -> str | None:
+        """Return a message that names the parts of the object that do not follow changes, if there are any."""
+        found = dict.fromkeys(self._template.limitations())
+        return f"{self.prefix}: {'. '.join(found)}" if found else None
+
     def is_derived(self, path: tuple[str, ...]) -> bool:
         """Return whether the class computes a field's initial value from other fields."""
         return self._template.is_derived(path)
@@ -182,10 +205,10 @@ class Binding:
         one = self.fields[key]
         with contextlib.suppress(RecursionError):
             for path in unknown_fields(one.field.annotation, value, one.initial)[:1]:
-                if key in self.secrets:
+                if self._is_hidden(key):
                     return SchemaError(f"{key}: the value has an entry that is not a field", key, "", HIDDEN)
                 field = ".".join((*one.path, *path))
-                return SchemaError(f"{key}: {field:.100}: there is no such field", key, field, value)
+                return SchemaError(f"{key}: {field:.100}: there is no such field", key, field, self.masked(key, value))
         return None
 
     def _tree(self, plain: dict[str, Any]) -> dict[str, Any]:
@@ -208,21 +231,25 @@ class Binding:
             branch[name] = value
         return tree
 
+    def _is_hidden(self, key: str) -> bool:
+        return key in self.secrets or self.credentials.fields[key]
+
     def _public_part(self, path: tuple[str, ...]) -> tuple[str, ...]:
         """Cut the location of an error off where it enters a secret value, because it consists of that value's keys."""
         for length in range(len(path), 0, -1):
             if (key := self.key_of(path[:length])) in self.fields:
-                return path[:length] if key in self.secrets else path
+                return path[:length] if self._is_hidden(key) else path
         return path
 
     def _without_secrets(self, reason: str, plain: Mapping[str, Any]) -> str:
         """Return the validator's error message, or a generic message if the original contains a secret."""
-        secrets = [*self.secrets.values(), *(plain.get(key) for key in self.secrets)]
+        credentials = [*self._first_credentials, *(c for pair in plain.items() for c in self.credentials.found(*pair))]
+        secrets = [*self.secrets.values(), *(plain.get(key) for key in self.secrets), *credentials]
         names = {name for one in self.fields.values() for name in (one.path[-1], one.field.argument)}
         with contextlib.suppress(RecursionError):
             texts = {*texts_of(secrets), *(set(texts_of(secrets, keys=True)) - names)}
             leaves = [value for key, value in plain.items() if key in self.secrets and not self.fields[key].is_nested]
-            is_quoted = redact(reason, [*self.secrets.values(), *leaves]) != reason
+            is_quoted = redact(reason, [*self.secrets.values(), *leaves, *credentials]) != reason
             if not is_quoted and not any(quotes(reason, text) for text in texts):
                 return without_passwords(reason)[:REASON_CHARACTERS_MAX]
         return f"{self.name} rejected the value; the reason is hidden because it may contain a secret"
@@ -281,25 +308,41 @@ class Binding:
                 path = self._public_part(exc.path)
                 field, key = ".".join(path), "/".join(path)
                 reason = self._without_secrets(exc.reason, {self.prefix + name: v for name, v in values.items()})
-                value = HIDDEN if self.prefix + key in self.secrets else values.get(key)
+                value = self.masked(self.prefix + key, values.get(key))
                 raise SchemaError(f"{field or ', '.join(values)}: {reason}", key, field, value) from None
         if made is self._shown:
             return
         # Leave the other attributes alone, because the application may have assigned to them.
-        shown, wanted, secrets = (
-            attributes_of(self._shown.settings),
-            attributes_of(made.settings),
-            self._current_secrets(),
-        )
+        shown, wanted = attributes_of(self._shown.settings), attributes_of(made.settings)
         names = {name for name in {*shown, *wanted} if wanted.get(name, MISSING) is not shown.get(name, MISSING)}
         names |= {n for n in wanted if not same(self._shown.inputs.get(n, MISSING), made.inputs.get(n, MISSING))}
+        with contextlib.suppress(RecursionError):
+            if replaced := parts_of(self._secrets_of(self.settings, names)) - parts_of(
+                self._secrets_of(made.settings, names)
+            ):
+                self._former_secrets.append(replaced)
         update_in_place(self.settings, made.settings, names)
         self._shown = made
-        self._former_secrets.extend(a for a, b in zip(secrets, self._current_secrets(), strict=True) if not same(a, b))
 
-    def _current_secrets(self) -> list[object]:
-        return [self.value_at(self.fields[key].path) for key in self.secrets]
+    def _secrets_of(self, settings: object, names: Collection[str] | None = None) -> list[object]:
+        """Return the secrets and credentials in an object's top-level fields: the named ones, or all."""
+        paths = [self.fields[key].path for key in self.secrets]
+        found = [self.value_at(path, settings) for path in paths if names is None or path[0] in names]
+        return found + self._credentials_of(settings, names)
+
+    def _credentials_of(self, settings: object, names: Collection[str] | None = None) -> list[object]:
+        found: list[object] = []
+        for key, one in self.fields.items():
+            if len(one.path) == 1 and (names is None or one.path[0] in names):
+                found += self.credentials.found(key, displayed(self.value_at(one.path, settings), is_masked=False))
+        return found
 
     def known_secrets(self) -> list[object]:
-        """Return the original, recent and current values of the secret fields. Thread-safe."""
-        return [*self.secrets.values(), *self._current_secrets(), *self._former_secrets.copy()]
+        """Return the original, recent and current secrets and credentials. Thread-safe."""
+        original = [*self.secrets.values(), *self._first_credentials]
+        return [*original, *self._secrets_of(self.settings), *self._former_secrets.copy()]
+
+
+def _is_credential(one: BoundField) -> bool:
+    names = ("/".join(one.path), one.field.argument)
+    return not one.is_nested and any(map(is_credential, names)) and holds_text(one.field.type_with(one.initial))

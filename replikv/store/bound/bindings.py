@@ -12,7 +12,7 @@ import difflib
 import itertools
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from replikv.errors import ClusterClosedError, ConfigurationError, SchemaError
 from replikv.machine.commands import Operation
@@ -25,8 +25,9 @@ from replikv.store.bound.attribution import current_attribution
 from replikv.store.bound.copies import LastValidCopies
 from replikv.store.bound.effective import LAST_VALID_PREFIX, EffectiveValues
 from replikv.store.bound.history import setting_of
+from replikv.store.bound.literals import as_written
 from replikv.store.bound.recorder import Recorder
-from replikv.store.bound.secrets import redact
+from replikv.store.bound.secrets import redactor
 from replikv.store.bound.writes import writes_of
 from replikv.store.replicator import Propose, Replicator
 
@@ -82,7 +83,9 @@ class Bindings:
         if bound is None:
             from replikv.store.bound.binding import Binding  # noqa: PLC0415  # only needed once an object is bound
 
-            self._all.append(Binding(prefix, settings, fields))
+            self._all.append(binding := Binding(prefix, settings, fields))
+            if reason := binding.limitations():
+                self._log.warning("a settings class is only partly live", reason=reason)
         elif bound.prefix != prefix:
             raise ConfigurationError(f"this object is already bound to {bound.prefix!r}: bind another {bound.name}")
         elif bound.paths != bound.select(fields):
@@ -152,8 +155,29 @@ class Bindings:
 
     def hides(self, key: str) -> bool:
         """Return whether a key's value is a secret that must not be displayed."""
-        key = setting_of(key) or key.replace(GATEWAY_TEXTS, "", 1).removeprefix(LAST_VALID_PREFIX)
-        return any(binding.hides(key) for binding in self._all)
+        return any(binding.hides(_subject_of(key)) for binding in self._all)
+
+    def masked(self, key: str, value: Any) -> Any:
+        """Return the plain value of any key, with placeholders for the credentials of the bound settings."""
+        if (setting := setting_of(key)) and type(value) is dict:
+            states = {name: value[name] for name in ("old", "new") if type(value.get(name)) is dict}
+            return value | {
+                name: state | {"value": self.masked(setting, state["value"])}
+                for name, state in states.items()
+                if "value" in state
+            }
+        for binding in () if setting else self:
+            if (subject := _subject_of(key)).startswith(binding.prefix):
+                value = binding.credentials.masked(subject, value)
+        return value
+
+    def as_written(self, key: str, value: Any, literal: Any) -> Any:
+        """Return a value from a file, with the text of its literals wherever the key's field takes text."""
+        for binding in self:
+            if one := binding.fields.get(key):
+                with contextlib.suppress(RecursionError):
+                    return as_written(one.field.type_with(one.initial), value, literal)
+        return value
 
     def effective_values(self) -> list[EffectiveValues]:
         """Return the values that are in effect for each binding, according to this replica."""
@@ -162,18 +186,25 @@ class Bindings:
 
     def redact(self, text: str) -> str:
         """Return the text with the value of each secret field replaced by a placeholder. This method is thread-safe."""
-        return redact(text, [secret for binding in self for secret in binding.known_secrets()]) if text else text
+        return self.redactor()(text) if text else text
+
+    def redactor(self) -> Callable[[str], str]:
+        """Return a function that does what :meth:`redact` does now, and is faster for several texts."""
+        return redactor([secret for binding in self for secret in binding.known_secrets()])
 
     def describe(self) -> list[dict[str, object]]:
         """Describe each binding for the control socket."""
+        made = {effective.binding: effective.made for effective in self.effective_values()}
         return [
             {"prefix": one.prefix, "keys": [*one.paths], "secrets": [*one.secrets], "spellings": one.spellings}
+            | {"credentials": one.credentials.fields, "overwritten": [*one.overwritten(made.get(one, one.first))]}
             for one in self._all
         ]
 
     def problems(self) -> list[str]:
-        """Return a message for each key whose value did not take effect. This method is thread-safe."""
-        return [problem for problems in list(self._problems.values()) for problem in problems]
+        """Return a message for each key or part of an object that is not in effect. This method is thread-safe."""
+        found = [problem for problems in list(self._problems.values()) for problem in problems]
+        return [*found, *filter(None, (binding.limitations() for binding in self))]
 
     def _follow(self) -> None:
         """React to newly applied commands. A Cluster that does not update the objects reads them only on demand."""
@@ -244,3 +275,8 @@ class Bindings:
         nearest = difflib.get_close_matches(name[:100], names, n=1, cutoff=0)
         hint = f"; the closest match is {binding.prefix}{nearest[0]}" if nearest else ""
         return f"{key:.200}: {binding.name} has no such field{hint}"
+
+
+def _subject_of(key: str) -> str:
+    """Return the key whose value an internal key holds a copy of, or else the key itself."""
+    return setting_of(key) or key.replace(GATEWAY_TEXTS, "", 1).removeprefix(LAST_VALID_PREFIX)

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from replikv.store.bound.annotations import alternatives
-from replikv.store.bound.fields import InvalidValueError, class_of, fields_of, hints_of, library_of
+from replikv.store.bound.fields import TIME_FORMS, InvalidValueError, class_of, fields_of, hints_of, library_of
 
 __all__ = ["convert", "first_accepted", "forbids_extras", "interpretations", "structured", "unknown_fields"]
 
@@ -30,6 +30,8 @@ _COLLECTIONS: Final[dict[Any, type]] = {
     **dict.fromkeys((collections.abc.Sequence, collections.abc.MutableSequence, collections.abc.Collection), list),
     collections.abc.Set: frozenset,
 }
+
+_FORMS: Final = {bool: "true or false", **TIME_FORMS}
 
 _MAPPINGS: Final = (dict, collections.abc.Mapping, collections.abc.MutableMapping)
 
@@ -114,7 +116,7 @@ def _convert(annotation: Any, value: Any) -> Any:
     elif kind not in _COLLECTIONS and not library_of(kind):
         with contextlib.suppress(ValueError, TypeError, LookupError, ArithmeticError):
             return _atom(kind, value)
-    raise InvalidValueError(f"expected {'true or false' if kind is bool else getattr(kind, '__name__', kind)}")
+    raise InvalidValueError(f"expected {_FORMS.get(kind) or getattr(kind, '__name__', kind)}")
 
 
 def _choose(choices: tuple[Any, ...], value: Any) -> Any:

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING, Final
+import sys
+from typing import TYPE_CHECKING, Any, Final
 
-from replikv.errors import SchemaError
+from replikv.errors import EncodingError, SchemaError
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import unpack_record
-from replikv.machine.values import decode_value
+from replikv.machine.values import decode_value, encode_value
+from replikv.store.bound.attribution import current_attribution
+from replikv.store.bound.misreadings import misreadings
+from replikv.store.bound.objects import same
+from replikv.store.bound.secrets import HIDDEN
 
 if TYPE_CHECKING:
     from replikv.store.bound.binding import Binding, Values
+    from replikv.store.bound.templates import Version
 
 __all__ = ["LAST_VALID_PREFIX", "EffectiveValues"]
 
@@ -63,15 +69,47 @@ class EffectiveValues:
         return self._used.get(key)
 
     def check(self, changes: Values) -> None:
-        """Raise SchemaError unless these changes would take effect."""
-        for key, data in changes.items():
-            if data is not None and (error := self.binding.unknown_in(key, decode_value(data))) is not None:
+        """Raise SchemaError unless these changes would take effect, and as their author meant them."""
+        plain = {key: decode_value(data) for key, data in changes.items() if data is not None}
+        for key, value in plain.items():
+            if (error := self.binding.unknown_in(key, value)) is not None:
                 raise error
+        made = self._made_with(changes)
+        for key, value in plain.items():
+            if changes[key] != self._used.get(key) and (reason := self._misreading(key, value, made)):
+                field = ".".join(self.binding.paths[key])
+                raise SchemaError(f"{key}: {reason}", key, field, self.binding.masked(key, value))
+
+    def _made_with(self, changes: Values) -> Version:
         if self.refused:
             with contextlib.suppress(SchemaError):  # previously rejected values may be valid after these changes
-                self.binding.make(self._stored, changes, self.made)
-                return
-        self.binding.make(self._used, changes, self.made)
+                return self.binding.make(self._stored, changes, self.made)
+        return self.binding.make(self._used, changes, self.made)
+
+    def _misreading(self, key: str, typed: Any, made: Version) -> str | None:
+        binding, origin = self.binding, current_attribution.get()
+        by_person, (path, _, initial, _) = (
+            origin is not None and origin.via in ("cli", "dashboard"),
+            binding.fields[key],
+        )
+        if by_person and HIDDEN in binding.credentials.found(key, typed):
+            return "the asterisks stand for a hidden credential: enter the real one"
+        before = initial if initial is not None else binding.value_at(path, self.made.settings)
+        with contextlib.suppress(RecursionError):
+            return next(misreadings(typed, binding.value_at(path, made.settings), before, by_person=by_person), None)
+        return None
+
+    def text_of(self, key: str, value: Any) -> str | None:
+        """Return a text that the class would convert to this list or dict for a field, or None if none is known."""
+        one, stored = self.binding.fields[key], self._used.get(key)
+        joined = [separator.join(map(str, value)) for separator in ",; \n|:"]
+        for text in [stored and decode_value(stored), one.field.default, *joined]:
+            with contextlib.suppress(SchemaError, EncodingError):
+                if isinstance(text, str):
+                    made = self.binding.make(self._used, {key: encode_value(text, sys.maxsize)}, self.made)
+                    if same(self.binding.value_at(one.path, made.settings), value):
+                        return text
+        return None
 
     def _differences(self, values: Values) -> dict[str, bytes | None]:
         return {key: data for key, data in values.items() if data != self._used.get(key)}

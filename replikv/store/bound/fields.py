@@ -4,19 +4,42 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import datetime
+import decimal
+import enum
 import functools
 import importlib
 import inspect
+import pathlib
+import types
 import typing
 from collections.abc import Iterator
 from typing import Any, Final, Literal, NamedTuple
 
 from replikv.store.bound.annotations import alternatives, evaluated, is_unresolved, substituted, type_arguments
 
-__all__ = ["MISSING", "Field", "InvalidValueError", "class_of", "fields_of", "hints_of", "is_secret", "library_of"]
+__all__ = [
+    "MISSING",
+    "TIME_FORMS",
+    "Field",
+    "InvalidValueError",
+    "class_of",
+    "fields_of",
+    "hints_of",
+    "holds_text",
+    "is_secret",
+    "library_of",
+]
 
 MISSING: Final[Any] = object()
 """Stands for a value that does not exist or is not known."""
+
+TIME_FORMS: Final[dict[type, str]] = {
+    datetime.datetime: "a date and time like 2031-03-05T14:30",  # before date, which is its base class
+    datetime.date: "a date like 2031-03-05",
+    datetime.time: "a time like 14:30",
+}
+"""The forms that error messages ask for."""
 
 
 class InvalidValueError(Exception):
@@ -38,8 +61,8 @@ class InvalidValueError(Exception):
             return cls(error.reason, *path, *error.path)
         if type(error).__module__.startswith("pydantic") and hasattr(error, "errors"):
             first = error.errors()[0]
-            words = _LIMITS.get(first["type"])
-            reason = words.format_map(first["ctx"]) if words else first["msg"].removeprefix("Value error, ")
+            words = _REASONS.get(first["type"])
+            reason = words.format_map(first.get("ctx", {})) if words else first["msg"].removeprefix("Value error, ")
             return cls(reason, *path, *map(str, first["loc"]))
         # attrs validators pass extra exception arguments after the message.
         reason = error.args[0] if error.args and isinstance(error.args[0], str) else str(error)
@@ -48,7 +71,14 @@ class InvalidValueError(Exception):
         return cls(reason, *path)
 
 
-_LIMITS = {
+_REASONS = {
+    **dict.fromkeys(("datetime_parsing", "datetime_from_date_parsing"), f"expected {TIME_FORMS[datetime.datetime]}"),
+    **dict.fromkeys(
+        ("date_parsing", "date_from_datetime_parsing", "date_from_datetime_inexact"),
+        f"expected {TIME_FORMS[datetime.date]}",
+    ),
+    "time_parsing": f"expected {TIME_FORMS[datetime.time]}",
+    "timezone_aware": "expected a time zone at the end, such as Z or +01:00",
     "less_than_equal": "at most {le}",
     "greater_than_equal": "at least {ge}",
     "less_than": "less than {lt}",
@@ -185,6 +215,23 @@ def _with_default(field: Field, value: Any, nothing: object, factory: Any = None
     if factory in (list, dict, set):  # any other factory may have side effects
         return field._replace(default=factory())
     return field._replace(factory=factory if callable(factory) else None)
+
+
+def holds_text(annotation: Any, within: tuple[Any, ...] = ()) -> bool:
+    """Return whether a value of this type may be or contain free text, as opposed to a number, a path or a choice."""
+    for each in () if annotation in within else alternatives(annotation):
+        kind, arguments = typing.get_origin(each) or each, typing.get_args(each)
+        if kind in (Literal, Ellipsis) or (isinstance(kind, type) and issubclass(kind, _NOT_TEXT)):
+            continue
+        if not arguments or library_of(kind) or any(holds_text(part, (*within, annotation)) for part in arguments):
+            return True
+    return False
+
+
+_NOT_TEXT: Final = (
+    *(int, float, decimal.Decimal, enum.Enum, pathlib.PurePath, types.NoneType),
+    *(datetime.date, datetime.time, datetime.timedelta),
+)
 
 
 def is_secret(annotation: Any, within: tuple[Any, ...] = ()) -> bool:

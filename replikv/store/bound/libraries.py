@@ -5,12 +5,10 @@ from __future__ import annotations
 import contextlib
 import importlib
 import inspect
-import typing
 from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Any
 
-from replikv.store.bound.annotations import alternatives
 from replikv.store.bound.conversion import convert, first_accepted
 from replikv.store.bound.fields import MISSING, InvalidValueError, library_of
 from replikv.store.bound.models import Model
@@ -23,7 +21,7 @@ __all__ = ["template_of"]
 def template_of(settings: object, kind: Any, live: Live) -> Template:
     """Return a template of an object's current values. ``kind`` is its class, with type arguments if it has any.
 
-    Raises InvalidValueError if the class rejects those values, and ConfigurationError if it cannot be kept correct.
+    Raises InvalidValueError if the class rejects those values, and ConfigurationError if its hooks cannot run.
     """
     library = library_of(kind)
     assert library is not None
@@ -36,14 +34,6 @@ def template_of(settings: object, kind: Any, live: Live) -> Template:
 class _Plain(Template):
     """The template for a class whose values are converted according to their annotations."""
 
-    def _prepare(self) -> None:
-        for name in sorted(self._live):
-            if any(isinstance(each, str | typing.ForwardRef) for each in alternatives(self._fields[name].annotation)):
-                raise self._refusal(
-                    f"the annotation of {name} cannot be resolved; define its types at module level, or leave it out"
-                    " with fields=[...]"
-                )
-
     def _run_hooks(self, settings: Any, inputs: Mapping[str, Any]) -> None:  # noqa: ARG002
         if hasattr(self._class, "__post_init__"):
             self._class.__post_init__(settings)
@@ -51,7 +41,6 @@ class _Plain(Template):
 
 class _Dataclass(_Plain):
     def _prepare(self) -> None:
-        super()._prepare()
         init = self._class.__init__
         has_own_init = getattr(getattr(init, "__code__", None), "co_filename", "<string>") != "<string>"
         # Assignments that the class intercepts are made by ``__init__``, too.
@@ -62,47 +51,21 @@ class _Dataclass(_Plain):
             or intercepts
             or any(inspect.isdatadescriptor(each) and not inspect.ismemberdescriptor(each) for each in descriptors)
         )
-        # The object does not keep the other arguments of ``__init__``, such as InitVars, so their defaults are used.
-        self._others = {
-            one.name: one.default
+        self._arguments = {
+            one.name: MISSING if one.default is one.empty else one.default
             for one in list(inspect.signature(init).parameters.values())[1:]
             if one.name not in self._fields and one.kind not in (one.VAR_KEYWORD, one.VAR_POSITIONAL)
         }
         if not has_own_init:
-            if not hasattr(self._class, "__post_init__"):
-                self._others = {}
-            self._others = {n: self._others[n] for n in self._class.__dataclass_fields__ if n in self._others}
-
-    def _probe(self, kind: Any) -> Version:
-        for name, default in self._others.items():
-            if not self._was_default(name, default):
-                raise self._refusal(
-                    f"it is built from the argument {name}, whose value the object does not keep; make {name} a field"
-                    " instead of an InitVar, and leave it out with fields=[...] if it must not change"
-                )
-        return super()._probe(kind)
-
-    def _was_default(self, name: str, default: Any) -> bool:
-        """Return whether the object proves that an argument had its default: that reproduces it, another does not."""
-        other = (
-            not default if type(default) is bool else default + 1 if type(default) in (int, float) else f"{default}?"
-        )
-        with contextlib.suppress(InvalidValueError):
-            if default is inspect.Parameter.empty or self._differences(self._rebuild().settings, self._original):
-                return False
-            try:
-                self._others[name] = other
-                return bool(self._differences(self._rebuild().settings, self._original))
-            finally:
-                self._others[name] = default
-        return False
+            names = self._class.__dataclass_fields__ if hasattr(self._class, "__post_init__") else ()
+            self._arguments = {name: self._arguments[name] for name in names if name in self._arguments}
 
     def _run_hooks(self, settings: Any, inputs: Mapping[str, Any]) -> None:  # noqa: ARG002
         if self._runs_init:
             values = attributes_of(settings)
-            self._class.__init__(settings, **{name: values[name] for name in self._fields}, **self._others)
+            self._class.__init__(settings, **{name: values[name] for name in self._fields}, **self._arguments)
         elif hasattr(self._class, "__post_init__"):
-            self._class.__post_init__(settings, *self._others.values())
+            self._class.__post_init__(settings, *self._arguments.values())
 
 
 class _Struct(_Plain):
@@ -116,14 +79,16 @@ class _Struct(_Plain):
 
 class _Attrs(_Plain):
     def _prepare(self) -> None:
-        super()._prepare()
         if hasattr(self._class, "__attrs_init__"):
-            self._reject_checks_in_init(self._class.__init__)
+            self._note_init(self._class.__init__)
         # The attributes whose value comes from a default that is computed from the other attributes.
         self._computed = []
         for one in self._class.__attrs_attrs__:
             if getattr(one.converter, "takes_self", False) and one.name in self._live:
-                raise self._refusal(f"the converter of {one.name} depends on other fields; use __attrs_post_init__")
+                self._limitations.append(
+                    f"has a converter for {one.name} that reads other fields, so changes to those do not update"
+                    f" {one.name}: use __attrs_post_init__"
+                )
             if getattr(one.default, "takes_self", False):
                 with contextlib.suppress(Exception):
                     if not one.init or same(self._default(self._original, one), self._values[one.name]):

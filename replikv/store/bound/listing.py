@@ -11,6 +11,7 @@ import re
 import types
 import typing
 from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from replikv.store.bound.annotations import alternatives, is_unresolved, notes_of
@@ -158,8 +159,11 @@ def is_in_environment(binding: Binding, one: BoundField) -> bool:
     return not {name.lower() for name in names}.isdisjoint(name.lower() for name in os.environ)
 
 
-def displayed(value: Any, depth: int = DEPTH_MAX) -> Any:
-    """Convert a field's value to plain data that the field would accept, hiding secrets and passwords in URLs."""
+def displayed(value: Any, depth: int = DEPTH_MAX, *, is_masked: bool = True) -> Any:
+    """Convert a field's value to plain data that the field would accept.
+
+    Declared secrets are always hidden, and the passwords in URLs are if ``is_masked`` is true.
+    """
     if isinstance(value, enum.Enum):
         value = value.value
     if value is None or value is MISSING or type(value) in (bool, int, float):
@@ -168,19 +172,21 @@ def displayed(value: Any, depth: int = DEPTH_MAX) -> Any:
         return HIDDEN
     if not depth:
         return "..."
+    inner = partial(displayed, depth=depth - 1, is_masked=is_masked)
     if library_of(type(value)):
         fields = fields_of(value.__class__)
         value = {name: getattr(value, name, None) if one.shown else HIDDEN for name, one in fields.items()}
     elif getattr(value, "__pydantic_root_model__", False):
-        return displayed(value.root, depth - 1)
+        return inner(value.root)
     if isinstance(value, Mapping):
-        return {str(displayed(key, depth - 1)): displayed(item, depth - 1) for key, item in list(value.items())}
+        return {str(inner(key)): inner(item) for key, item in list(value.items())}
     if isinstance(value, list | tuple | set | frozenset):
-        items = [displayed(item, depth - 1) for item in list(value)]
+        items = [inner(item) for item in list(value)]
         return sorted(items, key=repr) if isinstance(value, set | frozenset) else items
     if isinstance(value, datetime.timedelta):
         return value // datetime.timedelta(seconds=1) if not value.microseconds else value.total_seconds()
-    return without_passwords(_text(value).encode(errors="backslashreplace").decode())
+    text = _text(value).encode(errors="backslashreplace").decode()
+    return without_passwords(text) if is_masked else text
 
 
 def _text(value: Any) -> str:

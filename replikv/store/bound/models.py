@@ -30,7 +30,7 @@ class Model(Template):
         self._is_model = library_of(self._class) == "pydantic"
         for base in self._class.__mro__:
             if self._is_model and not base.__module__.startswith("pydantic") and "__init__" in vars(base):
-                self._reject_checks_in_init(vars(base)["__init__"])
+                self._note_init(vars(base)["__init__"])
         # The key of each field in the validator's input. It is the field's alias, unless another field has taken that.
         self._keys: dict[str, str] = {}
         for name, field in self._fields.items():
@@ -81,8 +81,9 @@ class Model(Template):
         originals = schema["fields"] if self._is_model else {each["name"]: each for each in schema["fields"]}
         fields = {}
         for name, field in originals.items():
-            if field.get("init_only"):
-                raise self._refusal(f"it is built from {name}, whose value the object does not keep; make it a field")
+            if field.get("init_only") and hasattr(self._class, "__post_init__"):
+                default = field["schema"].get("default", MISSING)
+                self._arguments[name] = field["schema"].get("default_factory", partial(copied, default))()
             if name not in self._fields:
                 continue
             outer = field["schema"]
@@ -249,7 +250,7 @@ class Model(Template):
         if self._is_model:
             self._class.model_post_init(self._target, None)
         elif hasattr(self._class, "__post_init__"):
-            self._class.__post_init__(self._target)
+            self._class.__post_init__(self._target, *self._arguments.values())
         return self._target
 
 

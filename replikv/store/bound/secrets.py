@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import re
 import urllib.parse
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 from replikv.store.bound.conversion import interpretations
 from replikv.store.bound.fields import fields_of, is_secret, library_of
 
-__all__ = ["HIDDEN", "holds_secret", "quotes", "redact", "texts_of", "without_passwords"]
+__all__ = ["HIDDEN", "holds_secret", "parts_of", "quotes", "redact", "redactor", "texts_of", "without_passwords"]
 
 HIDDEN: Final = "**********"
 """The placeholder displayed instead of a secret, as in pydantic."""
@@ -71,12 +72,26 @@ def texts_of(value: Any, *, keys: bool = False) -> Iterator[str]:
 
 def redact(text: str, secrets: Iterable[object]) -> str:
     """Replace each of the secrets in a text with a placeholder, including its quoted and URL-encoded forms."""
+    return redactor(secrets)(text)
+
+
+def redactor(secrets: Iterable[object]) -> Callable[[str], str]:
+    """Return a function that does what :func:`redact` does, and is faster for several texts."""
     try:
-        plain = {found for secret in secrets for part in _parts(secret) for found in texts_of(part) if found}
+        plain = {found for part in parts_of(secrets) for found in texts_of(part) if found}
     except RecursionError:
-        return "the error is hidden because it may contain a secret"
+        return lambda _: "the error is hidden because it may contain a secret"
+    return functools.partial(_redact, {spelling for secret in plain for spelling in _spellings(secret)})
+
+
+def parts_of(secrets: Iterable[object]) -> frozenset[object]:
+    """Return the plain values that the secrets consist of."""
+    return frozenset(part for secret in secrets for part in _parts(secret))
+
+
+def _redact(spellings: set[str], text: str) -> str:
     hidden = bytearray(len(text))  # marked first and replaced later, because secrets can overlap
-    for spelling in {spelling for secret in plain for spelling in _spellings(secret)}:
+    for spelling in spellings:
         for start, end in _beginnings(text, spelling):
             hidden[start:end] = b"\1" * (end - start)
         for start, end in (

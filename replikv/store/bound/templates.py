@@ -9,6 +9,8 @@ A version differs from the previous one only where it has to:
 
 The hooks always start from the values at ``bind`` plus the stored values, never from their own earlier results. The
 outcome therefore does not depend on the order of the changes, and is the same in a process that starts later.
+
+An attribute that the hooks cannot recompute safely is *pinned*: it keeps its value from ``bind``, which is reported.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ import datetime
 import numbers
 import typing
 import uuid
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from replikv.errors import ConfigurationError
@@ -51,7 +53,7 @@ class Version(NamedTuple):
 class Template:
     """The values of a settings object at ``bind``, from which its versions are built.
 
-    There is a subclass for each library. The constructor raises ConfigurationError if the class cannot be kept correct.
+    There is a subclass for each library. The constructor raises ConfigurationError if the hooks cannot run again.
     """
 
     def __init__(self, settings: Any, kind: Any, live: Live, template_of: Callable[[Any, Any, Live], Template]) -> None:
@@ -68,6 +70,11 @@ class Template:
         self._derived: dict[str, Any] = {}
         # The attributes that the hooks convert in place, mapped to the result of converting them a second time.
         self._reconverted: dict[str, Any] = {}
+        # The arguments of the hooks that the object does not keep, such as InitVars, mapped to their defaults.
+        self._arguments: dict[str, Any] = {}
+        # The pinned attributes. Setting one of them releases it, and so does setting all of the fields that it maps to.
+        self._pinned: dict[str, Collection[str]] = {}
+        self._limitations: list[str] = []
         self._prepare()
         self.first: Version = self._probe(kind)
         """The version in which no field is set."""
@@ -115,6 +122,7 @@ class Template:
             settings, accessed = self._complete(values, inputs)
             self._restore_unaffected(Version(settings, inputs, values, nested, accessed), previous, touched)
         self._restore_reconverted(settings, inputs)
+        self._restore_pinned(settings, inputs)
         self._mark_as_set(settings, inputs)
         return Version(settings, inputs, values, nested, accessed)
 
@@ -163,6 +171,8 @@ class Template:
         try:
             template = self._template_of(settings, self._fields[name].nested_class(settings), None)
         except (InvalidValueError, ConfigurationError):
+            return None
+        if any(template.limitations()):
             return None
         changes = template._by_name(
             {key: item for key, item in data.items() if not same(item, before.get(key, MISSING))}
@@ -246,6 +256,11 @@ class Template:
                     )
                 set_attribute(settings, name, original)
 
+    def _restore_pinned(self, settings: Any, inputs: Mapping[str, Any]) -> None:
+        for name, releasing in self._pinned.items():
+            if name not in inputs and not (releasing and all(each in inputs for each in releasing)):
+                set_attribute(settings, name, getattr(self._original, name, MISSING))
+
     # -- finding out what the class does -------------------------------------------------------------------------------
 
     def is_derived(self, path: tuple[str, ...]) -> bool:
@@ -253,6 +268,12 @@ class Template:
         if len(path) > 1:
             return path[0] in self._nested and self._nested[path[0]].is_derived(path[1:])
         return path[0] in self._derived or path[0] in self.first.trace.writes
+
+    def limitations(self) -> Iterator[str]:
+        """Yield a message for each part of the class, or of a nested one, that does not follow changes."""
+        yield from (f"{self._class.__name__} {limitation}" for limitation in self._limitations)
+        for name in sorted(self._nested):
+            yield from self._nested[name].limitations()
 
     def _rebuild(self) -> Version:
         values, _ = self._values_for({}, (), None)
@@ -265,10 +286,46 @@ class Template:
 
     def _probe(self, kind: Any) -> Version:
         """Rebuild the original object, and find out from the differences how to keep each attribute correct."""
+        for name, default in self._arguments.items():
+            if default is MISSING:
+                raise ConfigurationError(
+                    f"{self._class.__name__} cannot be bound, because its hooks need the argument {name}, which the"
+                    " object does not keep; give it a default, or make it a field and leave it out with fields=[...]"
+                )
+        lost = [name for name in self._arguments if not self._was_default(name)]
         self._find_derived(declared := fields_of(kind, settable_only=False))
         again = self._rebuild()
         differences = self._differences(again.settings, self._original)
-        unstable = self._differences(again.settings, self._rebuild().settings) if differences else []
+        if lost:  # with its real value, the hooks might have taken any branch
+            assigned = {*differences, *self._derived, *again.trace.writes, *assigned_by(self._class)}
+            self._pin(
+                assigned & attributes_of(self._original).keys() - {FIELDS_SET},
+                f"is built from the argument {lost[0]}, which the object does not keep",
+                f"make {lost[0]} a field, and leave it out with fields=[...] if it must not change",
+            )
+        elif differences:
+            self._explain(differences, again, declared)
+        return again._replace(settings=self._original)
+
+    def _was_default(self, name: str) -> bool:
+        """Return whether the object proves that an argument had its default: that reproduces it, another does not."""
+        default = self._arguments[name]
+        other = (
+            not default if type(default) is bool else default + 1 if type(default) in (int, float) else f"{default}?"
+        )
+        with contextlib.suppress(InvalidValueError):
+            if self._differences(self._rebuild().settings, self._original):
+                return False
+            try:
+                self._arguments[name] = other
+                return bool(self._differences(self._rebuild().settings, self._original))
+            finally:
+                self._arguments[name] = default
+        return False
+
+    def _explain(self, differences: list[str], again: Version, declared: Mapping[str, Field]) -> None:
+        """Classify the attributes that differ from the original's after the hooks have run again."""
+        unstable, random = self._differences(again.settings, self._rebuild().settings), []
         for name in differences:
             value, sources = getattr(again.settings, name), again.trace.writes.get(name)
             if name not in unstable:
@@ -277,16 +334,25 @@ class Template:
             elif isinstance(value, datetime.date | float) and (name not in declared or name.startswith("_")):
                 continue  # the time of validation, or one computed from it, which is meant to be renewed
             elif isinstance(value, _SCALARS) and not self._live.isdisjoint(self._live if sources is None else sources):
-                raise self._refusal(
-                    f"it gives {name} a different value each time it is validated, so bind cannot tell whether {name}"
-                    " should follow the other fields; use a default_factory if not, and a cached_property if so"
-                )
-        if self._reconverted and (others := [name for name in differences if name not in self._reconverted]):
-            raise self._refusal(
-                f"it converts {min(self._reconverted)} in place, which cannot be repeated to recompute {others[0]};"
-                " store the converted value under another name"
+                random.append(name)
+        if random:
+            self._pin(
+                random + [name for name in unstable if type(getattr(again.settings, name)) in (list, tuple, set, dict)],
+                f"gives {random[0]} a different value each time it is validated",
+                "use a default_factory if that is intended, and a cached_property if not",
             )
-        return again._replace(settings=self._original)
+        if converted := ", ".join(self._reconverted):
+            self._pin(
+                [name for name in differences if name not in self._reconverted and name not in self._pinned],
+                f"converts {converted} in place, which can only be repeated for a value from the map",
+                "store the converted value under another name",
+                releasing=self._reconverted,
+            )
+
+    def _pin(self, names: Collection[str], reason: str, advice: str, releasing: Collection[str] = ()) -> None:
+        if names:
+            self._pinned |= dict.fromkeys(names, releasing)
+            self._limitations.append(f"{reason}, so bind does not recompute {', '.join(sorted(names))}: {advice}")
 
     def _find_derived(self, declared: Mapping[str, Field]) -> None:
         """Find the attributes that the class fills in, so that it can do so again from their earlier state."""
@@ -326,13 +392,12 @@ class Template:
         plain = {name: item for name, item in getattr(value, "__dict__", {}).items() if isinstance(item, _SCALARS)}
         return bool(plain) and all(same(item, getattr(original, name, MISSING)) for name, item in plain.items())
 
-    def _reject_checks_in_init(self, init: Any) -> None:
-        """Reject a handwritten ``__init__`` that checks a live field or derives something from it."""
-        if used := self._live & checked_by(init):
-            raise self._refusal(
-                f"its __init__ uses {min(used)}, and cannot be run again when that changes; move that code to a"
+    def _note_init(self, init: Any) -> None:
+        """Report a handwritten ``__init__`` that checks a live field or derives something from it."""
+        if used := self._live & (accessed := checked_by(init)).keys():
+            assigned = ", ".join(sorted(name for name, is_stored in accessed.items() if is_stored))
+            self._limitations.append(
+                f"uses {', '.join(sorted(used))} in its __init__, which does not run again, so changes"
+                f" {f'do not update {assigned} and ' if assigned else ''}bypass any checks there: move that code to a"
                 " validator or a post-init method"
             )
-
-    def _refusal(self, reason: str) -> ConfigurationError:
-        return ConfigurationError(f"{self._class.__name__} cannot be bound, because {reason}")

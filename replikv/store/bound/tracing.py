@@ -88,15 +88,15 @@ def assigned_by(kind: type) -> set[str]:
     return found
 
 
-def checked_by(init: object) -> set[str]:
-    """Return the attributes that a method uses, provided that it also assigns an attribute or raises an exception."""
+def checked_by(init: object) -> dict[str, bool]:
+    """Map the attributes that a method uses to whether it assigns them, unless it neither assigns nor raises."""
     if not isinstance(init, types.FunctionType):
-        return set()
+        return {}
     code = init.__code__
     used = list(_attributes_of_self(code))
     raises = any(step.opname == "RAISE_VARARGS" for step in dis.get_instructions(code))
     has_effect = raises or "__setattr__" in code.co_names or any(is_stored for _, is_stored in used)
-    return {name for name, _ in used if has_effect}
+    return {name: (name, True) in used for name, _ in used if has_effect}
 
 
 def _attributes_of_self(code: types.CodeType) -> Iterator[tuple[str, bool]]:

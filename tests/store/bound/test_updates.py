@@ -429,7 +429,7 @@ async def test_fields_that_share_an_alias_are_independent(cluster):
         assert dict.fromkeys(Shop.model_fields, "old") | {name: "new"} == vars(settings)
 
 
-# -- classes that cannot be kept correct -------------------------------------------------------------------------------
+# -- values that cannot be recomputed ----------------------------------------------------------------------------------
 
 
 @dataclasses.dataclass
@@ -441,12 +441,31 @@ class Staged:
         self.database = f"db-{stage}" if self.enabled else None
 
 
+@pydantic.dataclasses.dataclass(frozen=True)
+class Pooled:
+    workers: int = 1
+    stage: dataclasses.InitVar[str] = "dev"
+
+    def __post_init__(self, stage):
+        if self.workers < 1:
+            raise ValueError("workers must be positive")
+        object.__setattr__(self, "pool", f"{stage}-{self.workers}")
+
+
+@attrs.define
+class Relative:
+    unit: int = 1
+    size: int = attrs.field(default=2, converter=attrs.Converter(lambda size, self: size * self.unit, takes_self=True))
+
+
 @dataclasses.dataclass
 class Salted:
     password: str = ""
 
     def __post_init__(self):
         self.digest = self.password + uuid.uuid4().hex
+        self.headers = {"Digest": self.digest}
+        self.length = len(self.password)
 
 
 @dataclasses.dataclass
@@ -459,33 +478,97 @@ class Scaled:
 
 
 class WithInit(Base):
+    _next_port: int = 0
+
     def __init__(self, **values):
         super().__init__(**values)
         if self.port < 0:
             raise ValueError
+        self._next_port = self.port + 1
 
 
 @dataclasses.dataclass
 class Unresolved:
     x: int = 0
-    client: "Undefined" = None  # noqa: F821
+    _client: "Undefined" = None  # noqa: F821
 
 
 @pytest.mark.parametrize(
-    ("settings", "reason"),
+    ("make", "name", "value", "kept"),
     [
-        (Staged(stage="prod"), "argument stage, whose value the object does not keep"),
-        (Staged(enabled=False, stage="prod"), "argument stage"),
-        (Salted(), "gives digest a different value each time"),
-        (Scaled(timeout=2), "converts timeout in place"),
-        (WithInit(), "its __init__ uses port"),
-        (Unresolved(), "annotation of client cannot be resolved"),
+        (lambda: Staged(stage="prod"), "enabled", False, "database"),
+        (lambda: Staged(enabled=False, stage="prod"), "enabled", True, "database"),
+        (lambda: Pooled(stage="prod"), "workers", 5, "pool"),
+        (Salted, "password", "other", "digest"),
+        (Salted, "password", "other", "headers"),
+        (WithInit, "port", 5, "_next_port"),
+        (Relative, "unit", 5, "size"),
     ],
 )
-def test_bind_rejects_what_it_cannot_keep_correct(settings, reason):
-    """The error says why."""
-    with pytest.raises(ConfigurationError, match=f"^{type(settings).__name__} cannot be bound, because .*{reason}"):
-        Cluster("a").bind("s/", settings)
+async def test_a_value_that_cannot_be_recomputed_is_kept_and_reported(cluster, caplog, make, name, value, kept):
+    """The other fields are live, and there is only one warning."""
+    settings = cluster.bind("s/", make())
+    before = {each: getattr(settings, each) for each in (name, kept)}
+    await cluster.store.put(f"s/{name}", value)
+    assert (value, before[kept]) == (getattr(settings, name), getattr(settings, kept))
+    await cluster.store.delete(f"s/{name}")
+    assert before == {each: getattr(settings, each) for each in before}
+    (finding,) = cluster.doctor()
+    assert finding.startswith(f"s/: {type(settings).__name__} ")
+    assert kept in finding
+    assert 1 == caplog.text.count("only partly live") == caplog.text.count(finding)
+
+
+async def test_a_class_with_a_kept_value_still_checks_and_derives_the_rest(cluster):
+    salted = cluster.bind("a/", Salted())
+    cluster.bind("b/", pydantic.create_model("Outer", inner=(Pooled, Pooled(stage="prod")))())
+    await cluster.store.put("a/password", "four")
+    assert 4 == salted.length
+    with pytest.raises(SchemaError, match="must be positive"):
+        await cluster.store.put("b/inner/workers", 0)
+    assert "does not recompute pool" in cluster.doctor()[1]
+
+
+async def test_a_conversion_in_place_is_repeated_only_for_a_stored_value(cluster):
+    settings = cluster.bind("s/", Scaled(timeout=2))
+    await cluster.store.put("s/timeout", 5)
+    assert (5000, 10000) == (settings.timeout, settings.double)
+    await cluster.store.delete("s/timeout")
+    assert (2000, 4000) == (settings.timeout, settings.double)
+    assert "does not recompute double" in cluster.doctor()[0]
+
+
+async def test_a_class_that_loses_nothing_is_bound_silently(cluster):
+    """An InitVar that only affects checks derives nothing, and an unresolved annotation only affects its own field."""
+
+    @dataclasses.dataclass
+    class Checked:
+        x: int = 0
+        strict: dataclasses.InitVar[bool] = True
+
+        def __post_init__(self, strict):
+            assert not strict or self.x >= 0
+
+    bound = [cluster.bind("a/", Checked()), cluster.bind("b/", Unresolved())]
+    await cluster.store.update({"a/x": 1, "b/x": 1})
+    assert ([1, 1], []) == ([each.x for each in bound], cluster.doctor())
+    for key, reason in {"a/x": "AssertionError", "b/_client": "cannot be resolved"}.items():
+        with pytest.raises(SchemaError, match=reason):
+            await cluster.store.put(key, -1)
+
+
+def test_hooks_that_need_a_lost_argument_are_rejected():
+    """They could not check any change."""
+
+    @dataclasses.dataclass
+    class Required:
+        stage: dataclasses.InitVar[str]
+
+        def __post_init__(self, stage):
+            self.database = stage
+
+    with pytest.raises(ConfigurationError, match="need the argument stage"):
+        Cluster("a").bind("s/", Required("prod"))
 
 
 def test_an_init_that_only_logs_a_field_is_accepted():

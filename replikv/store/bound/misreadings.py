@@ -1,0 +1,87 @@
+"""Detects values that a class accepts, but not in the sense that their author is likely to have meant.
+
+These checks apply to new writes only, so a value that is already stored stays in effect. The messages never quote the
+value, because it may be a secret.
+"""
+
+from __future__ import annotations
+
+import datetime
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from replikv.store.bound.conversion import structured
+from replikv.store.bound.fields import TIME_FORMS, library_of
+
+__all__ = ["misreadings"]
+
+_NUMBER: Final = re.compile(r"[+-]?(\d+)(\.\d*)?")
+_GROUPED: Final = re.compile(r"[+-]?\d{1,3}\.000")
+_ZONE: Final = re.compile(r"[\d ](Z|[+-]\d\d(:?\d\d)*)$", re.IGNORECASE)
+
+_EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
+
+UNIX_TIME_DIGITS: Final = (9, 10, 13)
+"""The lengths of a present-day Unix time, in seconds or milliseconds."""
+
+
+def misreadings(typed: Any, value: Any, before: Any, *, by_person: bool) -> Iterator[str]:
+    """Yield the expected form for each part of ``typed`` that a class has misread as part of ``value``.
+
+    ``before`` is a value of the same field that the application is known to work with. A program says what it means,
+    so unless ``by_person`` is true, only the misreadings that no program could intend are reported.
+    """
+    parsed = structured(typed)
+    if isinstance(value, datetime.date | datetime.time):
+        yield from _of_time(typed, value, before, by_person=by_person)
+    elif type(value) is int and by_person and isinstance(typed, str) and _GROUPED.fullmatch(typed.strip()):
+        yield "expected a whole number without separators, such as 1000"
+    elif isinstance(parsed, list) and isinstance(value, list | tuple | set | frozenset):
+        if parsed is not typed and _has_json_syntax(value) and not _has_json_syntax(parsed):
+            yield "expected plain text, such as a,b, which the class splits itself, and not a JSON list"
+        elif isinstance(value, list | tuple) and len(value) == len(parsed):
+            sample = next(iter(before), None) if isinstance(before, list | tuple) else None
+            for item, converted in zip(parsed, value, strict=True):
+                yield from misreadings(item, converted, sample, by_person=by_person)
+    elif isinstance(parsed, dict):
+        for name, item in parsed.items():
+            yield from misreadings(item, _member(value, name), _member(before, name), by_person=by_person)
+
+
+def _member(value: Any, name: Any) -> Any:
+    if isinstance(value, Mapping):
+        return value.get(name)
+    return getattr(value, str(name), None) if library_of(type(value)) else None
+
+
+def _has_json_syntax(items: Any) -> bool:
+    return any(isinstance(item, str) and ('"' in item or "[" in item) for item in items)
+
+
+def _seconds(value: Any) -> float:
+    """Return the whole seconds between a value and the Unix epoch, or midnight for a time."""
+    if isinstance(value, datetime.time):
+        value = datetime.datetime.combine(_EPOCH, value)
+    elif not isinstance(value, datetime.datetime):
+        value = datetime.datetime.combine(value, datetime.time())
+    return float(abs(value.replace(tzinfo=value.tzinfo or datetime.UTC) - _EPOCH).total_seconds() // 1)
+
+
+def _of_time(typed: Any, value: Any, before: Any, *, by_person: bool) -> Iterator[str]:
+    kind = next(kind for kind in TIME_FORMS if isinstance(value, kind))
+    form, text = TIME_FORMS[kind], str(typed).strip()
+    number = _NUMBER.fullmatch(text)
+    if number and _seconds(value) in (seconds := abs(float(text)) // 1, seconds // 1000):
+        digits = len(number[1])
+        if digits == len("YYYYMMDD") or (by_person and seconds and digits not in UNIX_TIME_DIGITS):
+            yield f"expected {form}; a plain number would count seconds"
+    if kind is datetime.date or not isinstance(before, kind):
+        return
+    has_zone, needs_zone = value.tzinfo is not None, before.tzinfo is not None  # type: ignore[attr-defined]
+    was_typed_with_zone = bool(number or (_ZONE.search(text) and (":" in text or "T" in text)))
+    if needs_zone and not has_zone and (number or not was_typed_with_zone):  # otherwise a validator removed it
+        if by_person or isinstance(typed, str):
+            yield f"expected {form}Z or the same with an offset such as +01:00, because this setting has a time zone"
+    elif has_zone and not needs_zone and was_typed_with_zone and by_person:
+        yield f"expected {form}, because this setting has no time zone"

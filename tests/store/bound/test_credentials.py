@@ -1,0 +1,178 @@
+"""Plain text fields whose names look like credentials are masked wherever people see them."""
+
+import dataclasses
+import datetime
+import json
+from pathlib import Path
+from typing import Any, Literal
+
+import pydantic
+import pytest
+from pydantic import BaseModel, Field, SecretStr
+
+from replikv import Cluster, SchemaError
+from replikv.control.operations import Operations
+from replikv.store.bound.secrets import HIDDEN
+
+
+class Mail(BaseModel):
+    host: str = "localhost"
+    password: str = Field("hunter0-mail", alias="pw")
+
+
+class Vault(BaseModel):
+    stripe: str = "hunter0-stripe"
+
+
+class Shop(BaseModel):
+    SECRET_KEY: str = "hunter0-key"
+    mail: Mail = Mail()
+    credentials: Vault = Vault()
+    databases: dict[str, Any] = {"default": {"HOST": "db", "PASSWORD": "hunter0-db"}}
+    relays: list[Mail] = [Mail(host="a", pw="hunter0-a"), Mail(host="b", pw="hunter0-b")]
+    account: str = '{"private_key": "hunter0-json", "project": "shop"}'
+    headers: dict[str, str] = {}
+    limit: int = 0
+
+    def model_post_init(self, context):
+        self.headers = {"X-Shop": f"Bearer {self.SECRET_KEY}"}
+        if self.limit < 0:
+            raise ValueError(f"invalid: {self.SECRET_KEY if self.limit == -1 else self.databases}")
+
+
+@pytest.fixture
+async def cluster(autojump_clock):
+    async with Cluster("a") as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def peer(cluster):
+    return Operations(cluster, None)
+
+
+async def values(peer):
+    return {row["name"]: row["value"] for row in await peer.settings()}
+
+
+MASKED = [
+    *[(name, str) for name in ("SECRET_KEY", "smtp_password", "DB_PASS", "apiKey", "apikey", "SENTRY_DSN", "salt")],
+    *[(name, str) for name in ("github_token", "BASIC_AUTH", "webhook_signature", "STRIPE_API", "ssh_passphrase")],
+    ("token", bytes | None),
+    ("api_keys", list[str]),
+    ("api_keys", dict[str, int]),
+    ("password", Any),
+]
+SHOWN = [
+    *[(name, str) for name in ("author", "keywords", "tokenizer", "capital", "api_url", "AUTH_HOST", "passenger")],
+    ("ACCESS_TOKEN_EXPIRE_MINUTES", int),
+    ("require_password", bool | None),
+    ("token_ttl", datetime.timedelta),
+    ("key_file", Path),
+    ("key_sizes", tuple[int, ...]),
+    ("auth_mode", Literal["basic", "oidc"]),
+]
+
+
+@pytest.mark.parametrize(("name", "annotation"), MASKED + SHOWN, ids=str)
+async def test_a_text_field_is_masked_if_its_name_suggests_a_credential(cluster, peer, name, annotation):
+    cluster.bind("s/", dataclasses.make_dataclass("Shop", [(name, annotation, None)])())
+    assert [(name, annotation) in MASKED] == [row["secret"] for row in await peer.settings()]
+
+
+async def test_credentials_are_masked_in_everything_that_is_displayed(cluster, peer):
+    """Only the calls behind ``replikv get`` return them."""
+    await cluster.store.update({"s/OLD_TOKEN": "hunter1", "s/credentials/stripe": ["hunter1-rejected"]})
+    cluster.bind("s/", Shop())
+    for number in "23":
+        await cluster.store.update(
+            {
+                "s/SECRET_KEY": f"hunter{number}-key",
+                "s/mail": {"host": "mx", "pw": f"hunter{number}-mail"},
+                "s/mail/password": int(f"471147{number}"),
+                "s/databases": json.dumps({"default": {"HOST": "db", "PASSWORD": f"hunter{number}-db"}}),
+            }
+        )
+    keys = [*cluster.store, *cluster.store.keys("_replikv/")]
+    answers = [await peer.settings(), await peer.search(), await peer.changes(), await peer.doctor()]
+    answers += [await peer.setting_history(row["key"]) for row in await peer.settings()]
+    answers += [[await peer.get(key, masked=True), await peer.history(key)] for key in keys]
+    answers += [await peer.bindings(), await peer.undo_settings(["s/SECRET_KEY", "s/databases"])]
+    assert "hunter" not in json.dumps(answers)
+    assert "471147" not in json.dumps(answers)
+    shown = await values(peer)
+    assert ("mx", {"default": {"HOST": "db", "PASSWORD": HIDDEN}}) == (shown["mail/host"], shown["databases"])
+    assert {"private_key": HIDDEN, "project": "shop"} == json.loads(shown["account"])
+    assert "hunter2-key" == (await peer.get("s/SECRET_KEY"))["value"]
+
+
+async def test_a_credential_can_be_changed_and_undone(cluster, peer):
+    settings = cluster.bind("s/", Shop())
+    for text in ("first", "second"):
+        await peer.change_settings({"s/SECRET_KEY": {"text": text}})
+    for expected in ("first", "hunter0-key"):
+        await peer.undo_settings(["s/SECRET_KEY"])
+        assert expected == settings.SECRET_KEY
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"s/limit": -1},
+        {"s/limit": -2},
+        {"s/limit": -1, "s/SECRET_KEY": "hunter1"},
+        {"s/databases": {"default": {"PASSWORD": "hunter1"}}, "s/limit": -2},
+        {"s/SECRET_KEY": {"hunter1": 1}},
+        {"s/mail": {"password": "hunter1", "prot": 25}},
+    ],
+)
+async def test_errors_and_logs_do_not_quote_credentials(cluster, caplog, changes):
+    await cluster.store.update(changes)
+    cluster.bind("s/", Shop())
+    with pytest.raises(SchemaError) as caught:
+        await cluster.store.update(changes)
+    assert cluster.doctor()
+    assert "hunter" not in repr([caught.value, caught.value.value, caplog.text, cluster.doctor()])
+
+
+async def test_replaced_credentials_are_still_redacted(cluster):
+    """A job or a callback may fail while it is using an old one."""
+    cluster.bind("s/", Shop())
+    for number in "12":
+        await cluster.store.put("s/databases", {"default": {"PASSWORD": f"hunter{number}-db"}})
+    assert f"db {HIDDEN} {HIDDEN} {HIDDEN}" == cluster._bindings.redact("db hunter0-db hunter1-db hunter2-db")
+
+
+async def test_asterisks_in_an_edited_value_keep_the_credential(cluster, peer):
+    settings = cluster.bind("s/", Shop())
+    shown = await values(peer)
+    shown["databases"]["default"]["HOST"] = "other"
+    await peer.change_settings(
+        {"s/databases": {"value": shown["databases"]}, "s/relays": {"value": shown["relays"][1:]}}
+    )
+    assert {"default": {"HOST": "other", "PASSWORD": "hunter0-db"}} == settings.databases
+    assert "hunter0-b" == cluster.store["s/relays"][0]["password"]
+
+
+async def test_a_listing_examines_the_secrets_only_once(cluster, peer):
+    """So its cost does not grow with the number of changes."""
+    calls = []
+
+    class Counted(SecretStr):
+        def get_secret_value(self):
+            calls.append(self)
+            return super().get_secret_value()
+
+    texts = {f"text_{number}": (str, "") for number in range(10)}
+    validators = {"lower": pydantic.model_validator(mode="before")(lambda data: data)}
+    server = pydantic.create_model(
+        "Server", __validators__=validators, limit=(int, 0), login=(Any, Counted("x")), **texts
+    )
+    cluster.bind("s/", pydantic.create_model("Shop", server=(server, server()))())
+    counts = []
+    for number in range(1, 6):
+        await cluster.store.put("s/server/limit", number)
+        calls.clear()
+        await peer.settings()
+        counts.append(len(calls))
+    assert 0 < counts[0] == counts[-1] < len(texts)
