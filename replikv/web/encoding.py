@@ -44,6 +44,7 @@ def with_preview(found: dict[str, Any], name: str = "value") -> dict[str, Any]:
 
 def encode_setting(row: dict[str, Any]) -> dict[str, Any]:
     """Return a row of the ``settings`` call with every value encoded as JSON text."""
+    row = {**row, **row.get("texts", {})}  # the form edits what the class takes, not what it makes of it
     return row | {
         **{name: _text(row[name]) for name in ("value", "default", "initial")},
         "choices": row["choices"] and [_text(choice) for choice in row["choices"]],

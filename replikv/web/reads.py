@@ -64,7 +64,7 @@ class Overview:
 
     def _fetch(self, internal: bool) -> dict[str, Any]:
         with connect(self._target, READ_TIMEOUT_S) as peer:
-            changes = _call_hiding(peer, "changes", internal, limit=CHANGES_MAX)
+            changes = _call_with(peer, "changes", {"internal": internal}, limit=CHANGES_MAX)
             # Describing every setting is expensive. Once the peer is known to support it, a cheaper call is enough.
             self._has_settings = bool(_list_if_supported(peer, "bindings" if self._has_settings else "settings"))
             return {
@@ -86,10 +86,10 @@ class Overview:
 def keys(peer: Client, query: Query) -> object:
     """Return one page of the keys that contain the search text."""
     limit, internal = _number(query.get("limit", "50")), _wants_internal(query)
-    found = _call_hiding(
+    found = _call_with(
         peer,
         "search",
-        internal,
+        {"internal": internal},
         text=query.get("text", ""),
         start=query.get("start", ""),
         limit=KEYS_MAX if limit is None else min(limit, KEYS_MAX),
@@ -101,9 +101,9 @@ def key(peer: Client, query: Query) -> object:
     """Return a key's full value and its history. If a revision is given, return only the value at that revision."""
     name, revision = query.get("key", ""), _number(query.get("revision", ""))
     if revision is not None:
-        entry, history = peer.call("get", key=name, revision=revision), []
+        entry, history = _call_with(peer, "get", {"masked": True}, key=name, revision=revision), []
     else:
-        entry = peer.call("get", key=name, local=True)
+        entry = _call_with(peer, "get", {"masked": True}, key=name, local=True)
         history = [with_preview(each) for each in peer.call("history", key=name, limit=VERSIONS_MAX)]
     if entry is not None:
         entry["value"] = json.dumps(entry["value"], ensure_ascii=False, indent=2)
@@ -154,10 +154,10 @@ def _list_if_supported(peer: Client, name: str) -> Any:
         return []
 
 
-def _call_hiding(peer: Client, name: str, internal: bool, **arguments: object) -> Any:
-    """Make a call that omits internal keys unless they are wanted. An earlier release includes them regardless."""
+def _call_with(peer: Client, name: str, optional: dict[str, Any], **arguments: object) -> Any:
+    """Make a call, without the optional arguments if the peer runs an earlier release that lacks them."""
     try:
-        return peer.call(name, **arguments, **({} if internal else {"internal": False}))
+        return peer.call(name, **arguments, **optional)
     except ConfigurationError:
         return peer.call(name, **arguments)
 

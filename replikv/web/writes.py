@@ -6,6 +6,7 @@ from typing import Any, TypeVar
 
 from starlette.responses import Response
 
+from replikv.control.lookalikes import ineffective_writes
 from replikv.errors import ConfigurationError
 from replikv.web.encoding import encode_record, json_response, parse_json
 from replikv.web.peers import Client
@@ -44,7 +45,10 @@ def put(peer: Client, body: Body) -> Response:
     """Store a value, provided that the key's revision has not changed since the user loaded it."""
     key, value, revision = body.take("key", str), body.take("value", str), body.take("revision", int)
     body.finish()
-    return _key_outcome(peer.call("put", key=key, value=parse_json(value), if_revision=revision) is not None)
+    is_applied = peer.call("put", key=key, value=parse_json(value), if_revision=revision) is not None
+    if is_applied and (warnings := ineffective_writes(peer.call, [key])):
+        return json_response({"warning": f"The key was saved, but {warnings[0]}"})
+    return _key_outcome(is_applied)
 
 
 def delete(peer: Client, body: Body) -> Response:

@@ -6,11 +6,11 @@ import json
 import socket
 import socketserver
 import threading
-from typing import Literal
+from typing import Annotated, Literal
 
 import pytest
 from pages import FROM_PAGE, TOKEN, mounted, running
-from pydantic import BaseModel, Field, SecretStr
+from pydantic import AfterValidator, BaseModel, Field, SecretStr, create_model
 
 
 class Shop(BaseModel):
@@ -162,3 +162,45 @@ def test_a_peer_of_an_earlier_release_has_no_settings_and_still_hides_internal_k
         finally:
             server.shutdown()
     assert [each["key"] for each in overview["changes"] + found] == ["s/discount"] * 2
+
+
+class Service(BaseModel, validate_default=True):
+    api_token: str = "hunter0"
+    database: dict[str, str] = {"host": "db", "password": "hunter0"}
+    origins: Annotated[str, AfterValidator(lambda text: text.split(","))] = "a.example,b.example"
+
+
+def test_no_response_contains_a_credential(client, cluster):
+    service = cluster.bind("t/", Service())
+    responses = [save(client, {"t/api_token": {"text": f"hunter{number}"}}) for number in "12"]
+    edited = rows(client)["database"]["value"].replace('"db"', '"other"')
+    responses += [save(client, {"t/database": {"json": edited}})]
+    responses += [client.post("api/settings/undo", json={"keys": ["t/api_token"]})]
+    assert ("hunter1", {"host": "other", "password": "hunter0"}) == (service.api_token, service.database)
+    responses += [client.get(f"api/{name}") for name in ("overview", "keys", "settings")]
+    for key in [*cluster.store, *cluster.store.keys("_replikv/")]:
+        responses += [client.get("api/key", params={"key": key, "revision": at}) for at in ("", cluster.store.revision)]
+    responses += [client.get("api/settings/history", params={"key": key}) for key in cluster.store]
+    assert all(response.status_code == 200 and "hunter" not in response.text for response in responses)
+
+
+def test_an_edited_item_with_asterisks_is_refused(client, cluster):
+    """It is not known which of the list's credentials they stand for."""
+    servers = [{"host": "a", "password": "hunter0"}]
+    cluster.bind("t/", create_model("Pool", servers=(list[dict], servers))())
+    response = save(client, {"t/servers": {"json": rows(client)["servers"]["value"].replace('"a"', '"b"')}})
+    assert "enter the real one" in response.json()["errors"]["t/servers"]
+
+
+def test_text_that_the_class_splits_is_edited_as_text(client, cluster):
+    service = cluster.bind("t/", Service())
+    for old, new in ("bc", "cd"):
+        text = json.loads(rows(client)["origins"]["value"])
+        save(client, {"t/origins": {"text": text.replace(f"{old}.", f"{new}.")}})
+        assert ["a.example", f"{new}.example"] == service.origins
+
+
+def test_a_new_key_that_resembles_a_setting_gets_a_warning(client, cluster):
+    answer = client.post("api/put", json={"key": "discount", "value": "15", "revision": 0}).json()
+    assert "did you mean s/discount?" in answer["warning"]
+    assert 15 == cluster.store["discount"]

@@ -61,7 +61,32 @@ def seconds(text: str) -> float:
     return float(match[1]) * {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}[match[2]]
 
 
-def command(name: str, *examples: str, json: bool = True) -> Callable[[Handler], click.Command]:
+class _CommandWithNegativeArguments(click.Command):
+    """A command that takes a word such as -1 for an argument instead of an unknown option."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        takes_value = {
+            name for each in self.params if isinstance(each, click.Option) and not each.is_flag for name in each.opts
+        }
+        options: list[str] = []
+        arguments: list[str] = []
+        for word in (words := iter(args)):
+            if word == "--":
+                arguments += words
+            elif re.match(r"-(?!\.?\d|$)", word):
+                options.append(word)
+                if word in takes_value:
+                    if (value := next(words, None)) is None:
+                        return super().parse_args(ctx, options)  # reports the missing value
+                    options.append(value)
+            else:
+                arguments.append(word)
+        return super().parse_args(ctx, [*options, "--", *arguments])
+
+
+def command(
+    name: str, *examples: str, json: bool = True, negative_arguments: bool = False
+) -> Callable[[Handler], click.Command]:
     """Decorator that turns a function into a command.
 
     The function is called with the peer connection, and with its options as keyword arguments.
@@ -74,7 +99,8 @@ def command(name: str, *examples: str, json: bool = True) -> Callable[[Handler],
                 return int(handler(peer, **options) or Exit.DONE)
 
         epilog = "\b\nExamples:\n" + "\n".join(f"  replikv {example}" for example in examples)
-        cmd = click.command(name, epilog=epilog)(connected)
+        kind = _CommandWithNegativeArguments if negative_arguments else click.Command
+        cmd = click.command(name, kind, epilog=epilog)(connected)
         if json:
             cmd.params.append(click.Option(["--json", "as_json"], is_flag=True, help="Print machine-readable JSON."))
         cmd.params.append(

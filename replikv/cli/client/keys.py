@@ -19,6 +19,7 @@ from replikv.cli.client.output import as_text, print_if_tty, printable, styled, 
 from replikv.cli.client.values import read_value
 from replikv.cli.comments import attach_comment
 from replikv.control.client import ControlClient
+from replikv.control.lookalikes import ineffective_writes
 from replikv.errors import SchemaError
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 
@@ -109,6 +110,7 @@ def _not_found(reason: str) -> Exit:
     "put config/app - < app.json",
     "put motd 'back at 5' --ttl 2h",
     "put leader-of-today $(hostname) --text --if-revision 0",
+    negative_arguments=True,
 )
 @click.argument("key")
 @click.argument("value")
@@ -150,8 +152,8 @@ def put(
             raise
         try:
             revision = send(value=raw)  # retry as text, in case the key belongs to a str field of a settings object
-        except SchemaError:
-            raise schema_error from None
+        except SchemaError as text_error:
+            raise (text_error if isinstance(parsed, list) else schema_error) from None
     if as_json:
         write_json({"revision": revision})
     if revision is None:
@@ -159,6 +161,8 @@ def put(
         return Exit.COMPARE_FAILED
     if not as_json:
         print_if_tty(f"{key} was stored at revision {revision}")
+    for warning in ineffective_writes(peer.call, [key]):
+        print(f"replikv put: warning: {printable(warning)}", file=sys.stderr)
     return Exit.DONE
 
 

@@ -8,17 +8,18 @@ import dataclasses
 import functools
 import json
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from replikv.cli.arguments import hiding_passwords, read_address, read_path
 from replikv.cli.comments import attach_comment
 from replikv.cli.escapes import printable
-from replikv.cli.importing.files import FORMATS, ReadOptions, read_file
-from replikv.cli.importing.running import Difference, compare, fit_to_settings, write
+from replikv.cli.importing.files import FORMATS, ReadOptions, literals_of, read_file
+from replikv.cli.importing.running import Difference, compare, fit_to_settings, masked, write
 from replikv.cli.restore import checked_address, leased_keys_note, report
 from replikv.cluster.config import check_node_id
 from replikv.control.client import ControlClient, socket_of
+from replikv.control.lookalikes import ineffective_writes
 from replikv.control.project import default_data_dir
 from replikv.errors import ConfigurationError, EncodingError, ReplikvError, StorageError, UnavailableError
 from replikv.machine.json_values import to_json
@@ -126,7 +127,7 @@ def _import_new(options: argparse.Namespace) -> None:
         if options.dry_run:
             check_new(options.data_dir)
             found = dict(items.items())
-            _print_dry_run(Difference(new=list(found)), found, items.leased)
+            _print_dry_run(Difference(new=list(found)), found, items.leased, [])
             return
         restored = import_items(
             items, options.data_dir, options.node_id, address=address, listen=listen, settings=settings
@@ -147,16 +148,17 @@ def _import_running(options: argparse.Namespace) -> None:
     with peer:
         limits = peer.call("limits")
         with _items(options, limits["key_bytes_max"], limits["value_bytes_max"]) as items:
-            found, secrets = fit_to_settings(peer, dict(items.items()))
+            found, bindings = fit_to_settings(peer, dict(items.items()), lambda: literals_of(items))
             leased = items.leased
         attach_comment(peer, options.comment, found)
         difference = compare(peer, found)
         if options.dry_run:
-            _print_dry_run(difference, found, leased, secrets)
-            return
-        changes = {key: value for key, value in found.items() if key not in difference.same}
-        _write(peer, changes, limits)
-    print(f"imported: {_format_counts(difference, leased)}")
+            _print_dry_run(difference, found, leased, bindings)
+        else:
+            _write(peer, {key: value for key, value in found.items() if key not in difference.same}, limits)
+            print(f"imported: {_format_counts(difference, leased)}", flush=True)
+        for warning in ineffective_writes(peer.call, found):
+            print(f"replikv import: warning: {printable(warning)}", file=sys.stderr)
 
 
 def _write(peer: ControlClient, changes: dict[str, bytes], limits: dict[str, int]) -> None:
@@ -208,16 +210,19 @@ def _opened(file: str) -> Iterator[BinaryIO]:
         yield opened
 
 
-def _print_dry_run(difference: Difference, found: dict[str, bytes], leased: int, secrets: Collection[str] = ()) -> None:
+def _print_dry_run(
+    difference: Difference, found: dict[str, bytes], leased: int, bindings: list[dict[str, Any]]
+) -> None:
     """Print what an import would change."""
+    secrets = {key for each in bindings for key in each["secrets"]}
     for key, value in found.items():
         if key in difference.same:
             continue
-        name, after = printable(key), "(a secret)" if key in secrets else _preview(decode_value(value))
+        after = "(a secret)" if key in secrets else _preview(masked(bindings, key, decode_value(value)))
         if key in difference.changed:
-            print(f"changed  {name}: {_preview(difference.changed[key])} -> {after}")
+            print(f"changed  {printable(key)}: {_preview(masked(bindings, key, difference.changed[key]))} -> {after}")
         else:
-            print(f"new      {name}: {after}")
+            print(f"new      {printable(key)}: {after}")
     print(f"dry run, nothing was changed: {_format_counts(difference, leased)}")
 
 

@@ -42,6 +42,8 @@ class Document:
     """The number of leased keys, which are omitted from ``entries``."""
     notes: list[str] = dataclasses.field(default_factory=list)
     """Warnings about the file to show to the user."""
+    literals: Callable[[], Iterable[DocumentEntry]] = tuple
+    """A function that reads the entries again, with the text of each literal that loses information when parsed."""
 
 
 class DocumentItems:
@@ -67,6 +69,10 @@ class DocumentItems:
                 raise type(exc)(at_line(self._document.line_of(location), f"the key {key!r:.100}: {exc}")) from exc
             seen.add(key)
             yield key, data
+
+    def literals(self) -> dict[str, Any]:
+        """Return the values again, with the file's text in place of literals such as 1.10. Call ``items`` first."""
+        return {key: value for key, value, _ in self._document.literals()}
 
 
 def at_line(line: int | None, what: str) -> str:

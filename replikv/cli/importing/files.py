@@ -9,7 +9,7 @@ import json
 import re
 from collections.abc import Iterator
 from pathlib import PurePath
-from typing import BinaryIO, Final
+from typing import Any, BinaryIO, Final
 
 from replikv.cli.importing.document import Document, DocumentItems
 from replikv.cli.importing.exports import RedactingExportReader
@@ -21,7 +21,7 @@ from replikv.machine.commands import encode_key
 from replikv.machine.jsonlines import FORMAT
 from replikv.offline.restore import MapItems
 
-__all__ = ["FORMATS", "ReadOptions", "read_file"]
+__all__ = ["FORMATS", "ReadOptions", "literals_of", "read_file"]
 
 MIB: Final = 1 << 20
 
@@ -95,6 +95,11 @@ def read_file(file: BinaryIO, name: str, options: ReadOptions) -> tuple[MapItems
     return items, document.notes
 
 
+def literals_of(items: MapItems) -> dict[str, Any]:
+    """Return the values of a handwritten file again, with its own text in place of literals such as 1.10."""
+    return items.literals() if isinstance(items, DocumentItems | _Prefixed) else {}
+
+
 class _Prefixed:
     """A wrapper that prepends a prefix to each item's key."""
 
@@ -112,6 +117,9 @@ class _Prefixed:
 
     def items(self) -> Iterator[tuple[str, bytes]]:
         return ((self._prefix + key, value) for key, value in self._items.items())
+
+    def literals(self) -> dict[str, Any]:
+        return {self._prefix + key: value for key, value in literals_of(self._items).items()}
 
 
 def _read(kind: str, text: str, options: ReadOptions) -> Document:

@@ -6,7 +6,7 @@ import base64
 import json
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Final, NoReturn
 
 from replikv.cli.importing.document import Document, DocumentEntry, at_line, flattened, unparsable
@@ -33,11 +33,15 @@ def read_json(text: str, *, flatten: bool, kind: str | None = None) -> Document:
         return read_etcd(text, data, explicit=kind is not None)
     if kind == "consul" or (kind is None and _is_consul(data)):
         return read_consul(text, data)
-    if type(data) is dict:
-        return Document(flattened(data, flatten=flatten), lambda path: _line_of(text, path))
-    if type(data) is not list:
+    if type(data) not in (dict, list):
         raise EncodingError("line 1: expected an object, such as {" + '"name": "value"}')
-    return Document(list(_pairs(text, data)), lambda path: _line_of(text, path))
+
+    def entries(tree: Any) -> Iterable[DocumentEntry]:
+        return flattened(tree, flatten=flatten) if type(tree) is dict else list(_pairs(text, tree))
+
+    return Document(
+        entries(data), lambda path: _line_of(text, path), literals=lambda: entries(json.loads(text, parse_float=str))
+    )
 
 
 # -- etcd and Consul ---------------------------------------------------------------------------------------------------

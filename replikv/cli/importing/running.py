@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import itertools
 import json
-from collections.abc import Iterator
+import sys
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from replikv.control.client import ControlClient
@@ -14,9 +16,10 @@ from replikv.errors import ConfigurationError, EncodingError, ValueTooLargeError
 from replikv.machine.commands import ITEM, UPDATE
 from replikv.machine.json_values import from_json, to_json
 from replikv.machine.reserved_keys import HISTORY_PREFIX, RESERVED_PREFIX
-from replikv.machine.values import decode_value
+from replikv.machine.values import decode_value, encode_value
+from replikv.store.bound.credentials import Credentials
 
-__all__ = ["Difference", "compare", "fit_to_settings", "write"]
+__all__ = ["Difference", "compare", "fit_to_settings", "masked", "write"]
 
 _REQUEST_BYTES: Final = 1024
 """The space reserved in a request for everything other than keys and values."""
@@ -32,11 +35,14 @@ class Difference:
     same: set[str] = dataclasses.field(default_factory=set)
 
 
-def fit_to_settings(peer: ControlClient, items: dict[str, bytes]) -> tuple[dict[str, bytes], set[str]]:
+def fit_to_settings(
+    peer: ControlClient, items: dict[str, bytes], literals: Callable[[], dict[str, Any]]
+) -> tuple[dict[str, bytes], list[dict[str, Any]]]:
     """Match the imported items to the settings objects that the application has passed to ``Cluster.bind``.
 
     A key spelled like an environment variable, such as ``app/MAX_RETRIES``, is renamed to the key of the corresponding
-    field, ``app/max_retries``. Return the renamed items and the set of keys whose values are secret.
+    field, ``app/max_retries``. A field that takes text gets it as written, from ``literals``. Return the resulting
+    items and the peer's description of its bindings.
 
     The history of settings in an export is left out. It is that of another cluster, and an undo must restore the value
     that this one had.
@@ -51,16 +57,31 @@ def fit_to_settings(peer: ControlClient, items: dict[str, bytes]) -> tuple[dict[
     spellings = {name: key for each in bindings for name, key in each["spellings"].items()}
     prefixes = tuple(each["prefix"] for each in bindings)
     fitted: dict[str, bytes] = {}
+    names: dict[str, str] = {}
     for name, value in items.items():
         if name.startswith(HISTORY_PREFIX):
             continue
         key = spellings.get(name.lower(), name) if name.startswith(prefixes) and name not in fields else name
         if key in fitted:
             raise EncodingError(f"{key} occurs twice, with different spellings")
-        fitted[key] = value
+        fitted[key], names[key] = value, name
     if bound := {key: to_json(decode_value(value)) for key, value in fitted.items() if key.startswith(prefixes)}:
+        written = literals()
+        texts = {key: to_json(written[names[key]]) for key in bound if names[key] in written}
+        if texts := {key: text for key, text in texts.items() if text != bound[key]}:
+            with contextlib.suppress(ConfigurationError):  # as above
+                bound |= peer.call("as_written", values={key: bound[key] for key in texts}, literals=texts)
+                fitted |= {key: encode_value(from_json(bound[key]), sys.maxsize) for key in texts}
         peer.call("check", values=bound)
-    return fitted, {key for each in bindings for key in each["secrets"]}
+    return fitted, bindings
+
+
+def masked(bindings: list[dict[str, Any]], key: str, value: Any) -> Any:
+    """Return a key's value with placeholders for the credentials of the bound settings."""
+    for each in bindings:
+        if key.startswith(each["prefix"]):
+            value = Credentials(each["prefix"], each.get("credentials", {})).masked(key, value)
+    return value
 
 
 def compare(peer: ControlClient, items: dict[str, bytes]) -> Difference:

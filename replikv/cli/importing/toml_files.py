@@ -16,7 +16,11 @@ _LOCATION: Final = re.compile(r" \(at (?:line (\d+), column \d+|end of document)
 
 def read_toml(text: str, *, flatten: bool) -> Document:
     """Read the keys of a TOML file. Raise EncodingError, with the line number, if it is invalid."""
-    return Document(flattened(parse_toml(text), flatten=flatten), lambda path: _line_of(text, path[-1]))
+    return Document(
+        flattened(parse_toml(text), flatten=flatten),
+        lambda path: _line_of(text, path[-1]),
+        literals=lambda: flattened(tomllib.loads(text, parse_float=str), flatten=flatten),
+    )
 
 
 def parse_toml(text: str) -> dict[str, Any]:

@@ -37,13 +37,23 @@ Without a limit, YAML aliases could expand a few lines into billions of keys.
 
 def read_yaml(text: str, *, flatten: bool) -> Document:
     """Parse YAML. PyYAML converts values according to YAML 1.1, while keys are kept exactly as written."""
-    return Document(_entries(text, flatten), lambda line: line)
+    return Document(
+        _entries(SafeLoader, text, flatten), lambda line: line, literals=lambda: _entries(_LiteralLoader, text, flatten)
+    )
 
 
-def _entries(text: str, flatten: bool) -> Iterator[DocumentEntry]:
+class _LiteralLoader(SafeLoader):
+    """A loader that leaves bools, numbers and dates as they are written."""
+
+
+for _tag in ("bool", "int", "float", "timestamp"):
+    _LiteralLoader.add_constructor(f"tag:yaml.org,2002:{_tag}", lambda _, node: node.value)
+
+
+def _entries(kind: type[SafeLoader], text: str, flatten: bool) -> Iterator[DocumentEntry]:
     line: int | None = None
     try:
-        loader = SafeLoader(text)
+        loader = kind(text)
         root = loader.get_single_node()
         if root is None:
             return
