@@ -20,7 +20,14 @@ OPTIONS = [
 
 ANSWER_S = 30
 
-KEYS = {"Backspace": (8, ""), "Tab": (9, ""), "Enter": (13, "\r"), " ": (32, " "), "ArrowDown": (40, "")}
+KEYS = {
+    "Backspace": (8, ""),
+    "Tab": (9, ""),
+    "Enter": (13, "\r"),
+    " ": (32, " "),
+    "ArrowUp": (38, ""),
+    "ArrowDown": (40, ""),
+}
 """The virtual key code and the text of each special key."""
 
 
@@ -55,6 +62,7 @@ class Browser:
         self._answers = os.fdopen(ours_read, "rb", buffering=0)
         self._buffer = b""
         self._number = 0
+        self._clock = time.time() + 86_400  # for input events, which must not predate the page
         self._session = None
         self.console = []
         (page,) = [each for each in self.call("Target.getTargets")["targetInfos"] if each["type"] == "page"]
@@ -141,12 +149,24 @@ class Browser:
                 raise TimeoutError(f"never true: {script}\n{self.console}\n{self.run('document.body.innerText')}")
             time.sleep(0.02)
 
-    def press(self, key, *, ctrl=False, shift=False):
-        """Press and release a key: a character, or one of ``KEYS``."""
+    def press(self, key, *, ctrl=False, shift=False, after_s=1.0, held=False):
+        """Press and release a key: a character, or one of ``KEYS``.
+
+        The page sees the event ``after_s`` after the previous one, however long the test really took.
+        """
         code, text = KEYS.get(key) or (ord(key.upper()) if key.isalnum() else 0, key)
-        event = {"key": key, "windowsVirtualKeyCode": code, "modifiers": 2 * ctrl + 8 * shift}
-        self.call("Input.dispatchKeyEvent", type="keyDown", text="" if ctrl else text, **event)
+        self._clock += after_s
+        event = {"key": key, "windowsVirtualKeyCode": code, "modifiers": 2 * ctrl + 8 * shift, "timestamp": self._clock}
+        self.call("Input.dispatchKeyEvent", type="keyDown", text="" if ctrl else text, autoRepeat=held, **event)
         self.call("Input.dispatchKeyEvent", type="keyUp", **event)
+
+    def click(self, point, *, count=1, after_s=1.0):
+        """Click at a point. ``count`` is 2 for the second half of a double click; ``after_s`` is as for ``press``."""
+        self._clock += after_s
+        for kind in ("mousePressed", "mouseReleased"):
+            self.call(
+                "Input.dispatchMouseEvent", type=kind, button="left", clickCount=count, timestamp=self._clock, **point
+            )
 
     def type(self, text):
         """Replace the text in the focused field, one key at a time."""

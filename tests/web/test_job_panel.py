@@ -137,6 +137,21 @@ def test_a_pending_retry_is_shown_instead_of_the_next_run(browser, cluster, addr
 
 
 @pytest.mark.slow
+def test_a_paused_job_says_so_without_hiding_a_failure_or_a_run_in_progress(browser, cluster, address):
+    with busy_job(cluster, "busy"):
+        for name, outcome, paused in [("failed", "failed", True), ("idle", "done", True), ("live", "done", False)]:
+            cluster.store.update(undeclared_job(name, run="1", started=time.time(), outcome=outcome, paused=paused))
+        browser.show(address, 1400)
+        wait_for_text(browser, "#jobs-found", "4 jobs")
+        click(browser, "#jobs button:nth-child(2)")
+        wait_for_text(browser, "#jobs .facts p", "paused")
+        states = "[...document.querySelectorAll('#jobs .name + *')].map((each) => [...each.children])"
+        assert [["running", "paused"], ["failed", "paused"], ["paused"], ["done"]] == browser.run(
+            f"{states}.map((parts) => parts.map((part) => part.textContent))"
+        )
+
+
+@pytest.mark.slow
 def test_run_now_explains_why_the_run_has_to_wait(browser, cluster, address):
     with busy_job(cluster, "busy"):
         cluster.store.update(undeclared_job("orphan"))

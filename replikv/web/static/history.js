@@ -2,6 +2,7 @@
 
 import { announce, count, element, moment, sentence, update, visible } from "./dom.js";
 import { explained } from "./access.js";
+import { disabling } from "./presses.js";
 import { change, read } from "./server.js";
 import { authorOf, brief, listed, stateNode } from "./values.js";
 
@@ -14,7 +15,6 @@ export class History {
   #plans = { one: [], all: [] };
   /** The keys that were saved together with the change that can be undone. */
   #together = [];
-  #busy = false;
   #parts;
 
   constructor(row, panel) {
@@ -22,8 +22,7 @@ export class History {
     this.#panel = panel;
     const name = visible(row.name);
     const button = (plan) =>
-      // Ignore the second click of a double click, which would undo a second change.
-      element("button", { type: "button", click: (event) => event.detail > 1 || this.#undo(this.#plans[plan]) });
+      element("button", { type: "button", click: () => disabling([parts.one, parts.all], this.#undo(this.#plans[plan])) });
     const keydown = (event) => event.key === "Enter" && event.preventDefault(); // Enter would save the settings form
     const comment = { placeholder: "Comment (optional)", "aria-label": "Comment for the undo", maxlength: 500, keydown };
     const parts = (this.#parts = {
@@ -103,8 +102,6 @@ export class History {
   }
 
   async #undo(plan) {
-    if (this.#busy) return;
-    this.#busy = true;
     const { failure, comment } = this.#parts;
     failure.replaceChildren();
     try {
@@ -117,7 +114,8 @@ export class History {
       failure.append(refusal(error));
     }
     await this.#panel.reload();
-    this.#busy = false;
+    this.#loaded = null;
+    await this.show(this.#row); // until then, the buttons describe the change that was just undone
   }
 }
 

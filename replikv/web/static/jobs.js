@@ -2,12 +2,14 @@
 // A peer that runs an earlier release does not report `busy`, `retry_at` or `problems`.
 
 import { explained } from "./access.js";
-import { arrange, byId, count, counted, duration, element, moment, readable, update, visible } from "./dom.js";
+import { announce, arrange, byId, count, counted, duration, element, moment, readable, update, visible } from "./dom.js";
+import { disabling } from "./presses.js";
 import { outcomeOf, pastRuns, took } from "./runs.js";
 import { change } from "./server.js";
 
 const PAGE = 25;
 const MORE = 100;
+const CONFIRMATIONS = { run: "Requested a run of", pause: "Paused", resume: "Resumed" };
 
 /** The latest overview. */
 let overview = { jobs: [] };
@@ -62,14 +64,15 @@ function jobRow(name) {
   const waiting = element("div", { role: "status" });
   const refusal = element("div");
   const runs = pastRuns(name);
-  const pause = element("button", { type: "button", click: () => steer(paused ? "resume" : "pause") });
-  const run = element("button", { type: "button", click: () => steer("run") }, "Run now");
+  const pause = element("button", { type: "button", click: () => steer(pause, paused ? "resume" : "pause") });
+  const run = element("button", { type: "button", click: () => steer(run, "run") }, "Run now");
   const buttons = element("p", { class: "buttons" }, run, pause);
 
-  async function steer(action) {
+  async function steer(button, action) {
     refusal.replaceChildren();
     try {
-      await change("job", { name, action });
+      await disabling([button], change("job", { name, action }));
+      announce(`${CONFIRMATIONS[action]} ${visible(name)}.`);
     } catch (error) {
       refusal.append(element("p", { class: "bad", role: "alert" }, explained(error)));
     }
@@ -123,8 +126,11 @@ function last(run, now) {
 }
 
 function described([job, nextRun, lastRun]) {
+  // A green "done" would suggest that a paused job is running normally. Every other outcome still matters.
+  const outcome = job.last && !(job.paused && job.last.outcome === "done") && outcomeOf(job.last);
+  const state = element("span", {}, outcome, job.paused && element("span", { class: "badge paused" }, "paused"));
   return [
-    element("p", {}, element("span", { class: "name" }, visible(job.name)), job.last && outcomeOf(job.last)),
+    element("p", {}, element("span", { class: "name" }, visible(job.name)), state),
     element("small", { title: moment(job.retry_at ?? job.next) }, `${visible(job.when)}; ${nextRun}`),
     element("small", { title: moment(job.last?.started) }, lastRun),
   ];

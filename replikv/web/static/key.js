@@ -1,7 +1,8 @@
 // The key dialog, which shows a key's value and history and has a form for editing it.
 
 import { explained } from "./access.js";
-import { byId, count, element, readable, visible } from "./dom.js";
+import { byId, count, element, readable, sentence, visible } from "./dom.js";
+import { disabling } from "./presses.js";
 import { addressOf, valueOf } from "./rows.js";
 import { change, read } from "./server.js";
 import * as settings from "./settings.js";
@@ -13,11 +14,13 @@ let writable = false;
 let shown = null;
 /** Whether the user is editing the key, in which case the dialog is not refreshed. */
 let editing = false;
+/** The server's warning about the value that was just saved, if any. */
+let warning = null;
 
 export function begin() {
   const dialog = byId("key");
   dialog.addEventListener("close", () => {
-    shown = null;
+    shown = warning = null;
     if (location.hash.startsWith("#key=")) history.replaceState(null, "", location.pathname);
   });
   dialog.addEventListener("click", (event) => event.target === dialog && dialog.close()); // backdrop click
@@ -37,6 +40,7 @@ export function refresh(mayWrite, isChanged) {
 function follow() {
   const dialog = byId("key");
   const named = /^#key=(.*)$/.exec(location.hash);
+  warning = null;
   if (named) {
     open(decodeURIComponent(named[1]));
   } else if (dialog.open) {
@@ -65,6 +69,7 @@ function present(title, ...content) {
 
 function view(key, { entry, history: versions }) {
   return [
+    warning && element("p", { class: "warning", role: "alert" }, readable(sentence(warning, false))),
     entry
       ? [valueBox(entry.value), element("p", { class: "note" }, described(entry))]
       : element("p", { class: "note" }, "This key does not exist."),
@@ -91,22 +96,22 @@ function described({ create_revision: created, mod_revision: changed, version, l
 }
 
 function versionRow(key, version) {
-  const row = element(
+  return element(
     "div",
     { class: "row" },
     element("small", {}, count(version.revision)),
     valueOf(version),
     version.kind === "put" && version.value === undefined &&
-      element("button", { type: "button", click: () => expand(row, key, version.revision) }, "Show"),
+      element("button", { type: "button", click: ({ target }) => expand(target, key, version.revision) }, "Show"),
   );
-  return row;
 }
 
-async function expand(row, key, revision) {
+async function expand(button, key, revision) {
+  const row = button.parentElement;
   try {
-    const { entry } = await read("key", { key, revision });
+    const { entry } = await disabling([button], read("key", { key, revision }));
     row.after(valueBox(entry?.value ?? ""));
-    row.lastChild.remove();
+    button.remove();
   } catch (error) {
     row.after(element("p", { class: "bad" }, explained(error)));
   }
@@ -154,10 +159,13 @@ function edit(key, value, revision) {
 }
 
 async function send(what, values, key, place) {
-  try {
-    await change(what, values);
+  const saveAndShow = async () => {
+    ({ warning } = await change(what, values));
     history.replaceState(null, "", addressOf(key));
     await open(key);
+  };
+  try {
+    await disabling(place.querySelectorAll("button"), saveAndShow());
   } catch (error) {
     place.parentElement.querySelector(".bad")?.remove();
     place.after(element("p", { class: "bad", role: "alert" }, explained(error)));

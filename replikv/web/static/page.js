@@ -6,6 +6,7 @@ import * as jobs from "./jobs.js";
 import * as key from "./key.js";
 import * as keys from "./keys.js";
 import { show } from "./overview.js";
+import * as presses from "./presses.js";
 import { read } from "./server.js";
 import * as settings from "./settings.js";
 
@@ -77,6 +78,7 @@ function missing(error) {
 }
 
 document.addEventListener("visibilitychange", () => document.hidden || look());
+presses.begin();
 jobs.begin();
 keys.begin(look);
 key.begin();
