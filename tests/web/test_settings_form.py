@@ -2,23 +2,15 @@
 
 from __future__ import annotations
 
-import contextlib
-import json
-import socket
-import threading
 from typing import Literal
 
 import pytest
-import uvicorn
 from browser import CHROMIUM, Browser
+from forms import opened
 from pages import running
 from pydantic import BaseModel, Field, SecretStr
-from starlette.applications import Starlette
-from starlette.responses import RedirectResponse
-from starlette.routing import Mount
 
 from replikv.control.client import ControlClient
-from replikv.web import Access, status_page
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
 
@@ -37,74 +29,6 @@ class Shop(BaseModel):
     quota: int | None = 10
     mail: Mail = Mail()
     ids: list[int] = []
-
-
-@contextlib.contextmanager
-def mounted(cluster):
-    """Serve the dashboard at a sub-path, behind a login that trusts the ``user`` cookie, and yield its address."""
-
-    def authorize(request):
-        user = request.cookies.get("user")
-        return Access(user, write=user == "admin") if user else RedirectResponse("/login")
-
-    application = Starlette(routes=[Mount("/admin", status_page(cluster, authorize=authorize))])
-    server = uvicorn.Server(uvicorn.Config(application, log_config=None, lifespan="off", ws="none"))
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        thread = threading.Thread(target=server.run, args=[[listener]])
-        thread.start()
-        try:
-            yield f"http://127.0.0.1:{listener.getsockname()[1]}/admin/"
-        finally:
-            server.should_exit = True
-            thread.join()
-
-
-class Form:
-    """A user of the form. A target is the name of a setting or a CSS selector that starts with ``#``."""
-
-    def __init__(self, browser, address):
-        self.browser = browser
-        self.address = address
-
-    def sign_in(self, user):
-        self.browser.call("Network.setCookie", name="user", value=user, url=self.address)
-
-    def find(self, target, part=""):
-        selector = target if target.startswith("#") else f'[data-key="shop/{target}"]'
-        return f"document.querySelector({json.dumps(f'{selector} {part}')})"
-
-    def control(self, target):
-        return self.find(target, "" if target.startswith("#") else ".control [id]")
-
-    def focus(self, target):
-        self.browser.until(f"{self.control(target)}.checkVisibility() && !{self.control(target)}.disabled")
-        self.browser.run(f"{self.control(target)}.focus()")
-
-    def type(self, target, text):
-        self.focus(target)
-        self.browser.type(text)
-
-    def activate(self, target, label):
-        """Press Enter on the button or link whose text starts with the label."""
-        found = (
-            f"[...{self.find(target)}.querySelectorAll('button, a')]"
-            f".find((each) => each.checkVisibility() && each.textContent.startsWith({json.dumps(label)}))"
-        )
-        self.browser.until(f"({found}.focus(), true)")
-        self.browser.press("Enter")
-
-    def wait_for(self, target, text):
-        self.browser.until(f"{self.find(target)}.innerText.includes({json.dumps(text)})")
-
-    def value(self, target):
-        return self.browser.run(f"{self.control(target)}.value")
-
-    def has_focus(self, target):
-        return self.browser.run(f"document.activeElement === {self.control(target)}")
-
-    def save(self, *, ctrl=False):
-        self.browser.press("Enter", ctrl=ctrl)
-        self.browser.until("document.querySelector('#save-bar').hidden")
 
 
 @pytest.fixture
@@ -129,12 +53,8 @@ def browser(tmp_path_factory):
 
 @pytest.fixture
 def form(browser, cluster, shop):
-    with mounted(cluster) as address:
-        form = Form(browser, address)
-        form.sign_in("admin")
+    with opened(browser, cluster) as form:
         yield form
-        browser.call("Page.navigate", url="about:blank")
-    assert [] == [line for line in browser.console if not line.startswith("Failed to load resource")]
 
 
 def test_settings_can_be_found_changed_and_undone_on_a_phone(browser, form, cluster, shop):
@@ -150,7 +70,7 @@ def test_settings_can_be_found_changed_and_undone_on_a_phone(browser, form, clus
     browser.press(" ")
 
     # An invalid value blocks the whole save, and keeps the input.
-    for text, reason in [("", "Enter a whole number"), ("1,5", "“,” cannot be part"), ("95", "most 90")]:
+    for text, reason in [("", "Enter a whole number"), ("1,5", "without separators"), ("95", "most 90")]:
         form.type("discount", text)
         form.focus("#comment")
         browser.press("Enter")
@@ -247,3 +167,17 @@ def test_edits_survive_concurrent_changes_and_an_expired_login(browser, form, cl
     form.focus("ids")
     form.save(ctrl=True)
     assert 22 == shop.discount
+
+
+def test_a_key_that_only_resembles_a_setting_is_saved_with_a_warning(browser, form, cluster):
+    browser.show(form.address, 1400)
+    form.activate("#keys-section", "New key")
+    browser.type("discount")
+    form.type("#key textarea", "15")
+    form.activate("#key", "Save")
+    form.wait_for("#key .warning", "shop/discount")
+    cluster.store["discount"] = 16  # the warning survives a refresh of the dialog
+    form.wait_for("#key pre", "16")
+    form.wait_for("#key .warning", "shop/discount")
+    form.open_key("shop/log_level")
+    assert not browser.run("!!document.querySelector('#key .warning')")

@@ -6,20 +6,22 @@
 //   holds(json) whether this value is what is displayed
 //   problem()  optional; the reason that what is displayed cannot be sent, if any
 
-import { element, visible } from "./dom.js";
+import { isTemporal, temporal } from "./dates.js";
+import { element, saveOnEnter, visible } from "./dom.js";
+import { parseNumber, usesDecimalComma } from "./numbers.js";
 import { brief, indented, unquoted } from "./values.js";
 
 const ROWS_MAX = 12;
-/** Numbers that a number field can step through without rounding them. */
-const STEPPABLE = /^(-?(?=[\d.]{1,16}(e|$))\d+(\.\d+)?(e[+-]?\d{1,2})?)?$/i;
 const VERBATIM = { autocomplete: "off", autocapitalize: "none", spellcheck: "false" };
 
-/** Create the control for a row of `api/settings`. */
-export function controlFor(row) {
+/** Create the control for a row of `api/settings`. `latest` returns the setting's latest row. */
+export function controlFor(row, latest) {
   const orNull = row.nullable ? ["null"] : [];
   if (row.kind === "bool" && !row.secret) return row.nullable ? select(["true", "false", "null"]) : toggle();
   if (row.kind === "enum" && !row.secret) return select([...new Set([...row.choices, ...orNull])]);
-  const control = row.secret ? password() : ({ int: number, float: number, text }[row.kind] ?? json)(row);
+  const isNumber = ["int", "float"].includes(row.kind) || ["decimal", "duration"].includes(row.format);
+  const create = row.secret ? password : isNumber ? number : isTemporal(row) ? temporal : row.kind === "text" ? text : json;
+  const control = isNumber ? numeric(create(row), row) : create(row, latest);
   return row.nullable ? nullable(control, row) : control;
 }
 
@@ -61,7 +63,6 @@ function typed(input, format) {
   return {
     input,
     nodes: [input],
-    textOf,
     show(value) {
       input.placeholder = value === "null" ? "None" : "";
       if (input.value === textOf(value)) return;
@@ -69,42 +70,25 @@ function typed(input, format) {
       if (input === document.activeElement) input.select(); // otherwise the next keystroke is appended to the new value
     },
     change: () => ({ text: input.value }),
-    holds: (value) => input.value === textOf(value) && !input.validity.badInput,
+    holds: (value) => input.value === textOf(value),
   };
 }
 
-function number({ kind, bounds }) {
-  const whole = kind === "int";
-  const limit = (inclusive, exclusive, step) =>
-    inclusive ?? (whole && /^-?\d+$/.test(exclusive) ? BigInt(exclusive) + step : exclusive);
-  const range = { min: limit(bounds.ge, bounds.gt, 1n), max: limit(bounds.le, bounds.lt, -1n) };
-  const input = element("input", { class: "number", step: whole ? 1 : "any", ...range, ...VERBATIM });
-  const control = typed(input, unquoted);
-
-  // Browsers drop characters that cannot be part of a number, which would silently turn "1,5" into 15.
-  const decimalMark = (1.5).toLocaleString().charAt(1);
-  let dropped = null;
-  input.addEventListener("beforeinput", ({ data }) => {
-    const invalid = [...(data ?? "").trim()].find((each) => !/[\d.e+-]/i.test(each) && each !== decimalMark);
-    if (invalid && input.type === "number") dropped = invalid;
-  });
-  input.addEventListener("input", () => input.value || (dropped = null));
-
-  return {
-    ...control,
-    show(value) {
-      dropped = null;
-      if (input.validity.badInput) input.value = "";
-      input.type = STEPPABLE.test(control.textOf(value)) ? "number" : "text";
-      control.show(value);
-    },
-    problem() {
-      const ignored = dropped;
-      dropped = null;
-      if (!input.value.trim()) return whole ? "Enter a whole number." : "Enter a number.";
-      return ignored && `“${visible(ignored)}” cannot be part of a number and was left out. Check the value, then save again.`;
-    },
+/** Make a control accept only numbers. It must hold plain text, because type="number" drops characters: "1,5" becomes 15. */
+function numeric(control, { kind, format, secret }) {
+  const options = { whole: kind === "int", comma: usesDecimalComma(), secret };
+  const parse = () => {
+    const { text } = control.change();
+    const isWords = format === "duration" && /[a-df-z:]/i.test(text); // such as PT5M, which the server parses
+    return isWords ? { text } : parseNumber(text, options);
   };
+  return { ...control, change: parse, problem: () => parse().problem };
+}
+
+function number({ kind, bounds }) {
+  // A phone's numeric keypad may lack the minus sign and the decimal point.
+  const onlyDigits = kind === "int" && Number(bounds.ge ?? bounds.gt) >= 0;
+  return typed(element("input", { class: "number", inputmode: onlyDigits && "numeric", ...VERBATIM }), unquoted);
 }
 
 /** A text area that grows with its content. Unlike an input element, it keeps the line breaks in pasted text. */
@@ -201,15 +185,5 @@ function nullable(control, { name }) {
     change: () => (none.checked ? { json: "null" } : control.change()),
     holds: (value) => (value === "null" ? none.checked : !none.checked && control.holds(value)),
     problem: () => !none.checked && control.problem?.(),
-  };
-}
-
-/** Return a key handler that submits the form on Enter, for elements where browsers do not. Shift+Enter is left alone. */
-function saveOnEnter(applies) {
-  return (event) => {
-    const modified = event.shiftKey || event.ctrlKey || event.metaKey || event.altKey;
-    if (event.key !== "Enter" || modified || event.isComposing || !applies()) return;
-    event.preventDefault();
-    event.currentTarget.form.requestSubmit();
   };
 }

@@ -45,6 +45,16 @@ export function arrange(list, items) {
   }
 }
 
+/** Return a key handler that submits the form on Enter, for elements where browsers do not. Shift+Enter is left alone. */
+export function saveOnEnter(applies) {
+  return (event) => {
+    const modified = event.shiftKey || event.ctrlKey || event.metaKey || event.altKey;
+    if (event.key !== "Enter" || modified || event.isComposing || !applies()) return;
+    event.preventDefault();
+    event.currentTarget.form.requestSubmit();
+  };
+}
+
 const ANNOUNCE_MS = 6000;
 let announcement;
 

@@ -34,7 +34,7 @@ export class Field {
   constructor(row, panel) {
     this.row = row;
     this.#panel = panel;
-    this.#control = controlFor(row);
+    this.#control = controlFor(row, () => this.row);
     this.#history = new History(row, panel);
     this.item = this.#build(`setting-${(created += 1)}`);
     this.#control.show(row.value);

@@ -1,6 +1,7 @@
 // The Settings panel: loads the settings, keeps them current, and lists those that match the search.
 
 import { explained, readOnlyNote } from "./access.js";
+import { isTemporal } from "./dates.js";
 import { arrange, byId, count, counted, element, update, visible } from "./dom.js";
 import { Field } from "./field.js";
 import * as saveBar from "./save.js";
@@ -106,7 +107,7 @@ async function reload() {
 }
 
 function receive(rows) {
-  const shape = (row) => JSON.stringify([row.kind, row.nullable, row.secret, row.choices, row.bounds]);
+  const shape = (row) => JSON.stringify([row.kind, row.format, isTemporal(row), row.nullable, row.secret, row.choices, row.bounds]);
   const before = fields;
   fields = new Map();
   for (const row of rows) {
