@@ -138,7 +138,8 @@ class LiveSettings:
         row = {"key": key, "prefix": binding.prefix, "name": "/".join(one.path), "secret": is_secret}
         row |= to_json(describe_field(one))
         row |= {"value": shown(value), "default": shown(default), "initial": shown(one.initial)}
-        inputs = {"value": value, "initial": one.initial} if row["kind"] == "text" and not is_secret else {}
+        takes_text = row["kind"] == "text" or isinstance(one.field.default, str)
+        inputs = {"value": value, "initial": one.initial} if takes_text and not is_secret else {}
         texts = {name: effective.text_of(key, each) for name, each in inputs.items() if isinstance(each, _SPLIT)}
         row["texts"] = {name: shown(text) for name, text in texts.items() if text is not None}
         row |= {"source": source, "source_key": source_key, "stored": key in self._keyspace, "rejected": rejected}

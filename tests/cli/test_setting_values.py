@@ -135,6 +135,13 @@ def test_the_text_behind_a_split_value_is_listed(cluster, replikv):
     assert (["c", "d"], {"value": "c; d", "initial": "a;b"}) == (row["value"], row["texts"])
 
 
+def test_a_list_field_with_a_text_default_is_listed_with_its_text(cluster, replikv):
+    """Its validator may not accept a list."""
+    split = Annotated[list[str], BeforeValidator(lambda text: text.split(","))]
+    cluster.bind("s/", pydantic.create_model("Shop", x=(split, ""))(x="a,b"))
+    assert "a,b" == json.loads(replikv("settings", "--json"))["texts"]["value"]
+
+
 # -- files -------------------------------------------------------------------------------------------------------------
 
 
