@@ -212,8 +212,8 @@ class Cluster(ClusterBase):
                 field is live.
 
         Raises:
-            ConfigurationError: An argument is invalid, or objects of this class cannot be kept correct as their fields
-                change. The message gives the reason.
+            ConfigurationError: An argument is invalid, or the class's checks cannot be run again on this object. The
+                message gives the reason.
         """
         return self._for_read().bind(prefix, settings, fields=fields)
 

@@ -315,8 +315,8 @@ class Cluster(Runner):
                 field is live.
 
         Raises:
-            ConfigurationError: An argument is invalid, or objects of this class cannot be kept correct as their fields
-                change. The message gives the reason.
+            ConfigurationError: An argument is invalid, or the class's checks cannot be run again on this object. The
+                message gives the reason.
         """
         self._bindings.add(prefix, settings, fields)
         self._callbacks.add_binding(next(each for each in self._bindings if each.settings is settings))

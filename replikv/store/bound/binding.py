@@ -6,7 +6,7 @@ import contextlib
 import difflib
 import functools
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from replikv.errors import ConfigurationError, SchemaError
@@ -81,7 +81,7 @@ class Binding:
         self._add_fields(class_of(settings), settings, (), (), hidden=False)
         names = {self.key_of((*one.path[:-1], one.field.argument)): one for one in self.fields.values()} | self.fields
         self.credentials = Credentials(self.prefix, {key: _is_credential(one) for key, one in names.items()})
-        self._first_credentials = self._credentials_of(settings)
+        self._first_secrets = list(self._secrets_of(settings))
         self.paths = self.select(fields)
         """Maps the key of each live field to its attribute path, in the order of ``fields``."""
         reason = None
@@ -243,13 +243,13 @@ class Binding:
 
     def _without_secrets(self, reason: str, plain: Mapping[str, Any]) -> str:
         """Return the validator's error message, or a generic message if the original contains a secret."""
-        credentials = [*self._first_credentials, *(c for pair in plain.items() for c in self.credentials.found(*pair))]
-        secrets = [*self.secrets.values(), *(plain.get(key) for key in self.secrets), *credentials]
+        known = [*self._first_secrets, *(each for pair in plain.items() for each in self.credentials.found(*pair))]
+        secrets = [*known, *(plain.get(key) for key in self.secrets)]
         names = {name for one in self.fields.values() for name in (one.path[-1], one.field.argument)}
         with contextlib.suppress(RecursionError):
             texts = {*texts_of(secrets), *(set(texts_of(secrets, keys=True)) - names)}
             leaves = [value for key, value in plain.items() if key in self.secrets and not self.fields[key].is_nested]
-            is_quoted = redact(reason, [*self.secrets.values(), *leaves, *credentials]) != reason
+            is_quoted = redact(reason, [*known, *leaves]) != reason
             if not is_quoted and not any(quotes(reason, text) for text in texts):
                 return without_passwords(reason)[:REASON_CHARACTERS_MAX]
         return f"{self.name} rejected the value; the reason is hidden because it may contain a secret"
@@ -317,30 +317,24 @@ class Binding:
         names = {name for name in {*shown, *wanted} if wanted.get(name, MISSING) is not shown.get(name, MISSING)}
         names |= {n for n in wanted if not same(self._shown.inputs.get(n, MISSING), made.inputs.get(n, MISSING))}
         with contextlib.suppress(RecursionError):
-            if replaced := parts_of(self._secrets_of(self.settings, names)) - parts_of(
-                self._secrets_of(made.settings, names)
-            ):
+            old, new = self._secrets_of(self.settings, made.settings), self._secrets_of(made.settings, self.settings)
+            if replaced := parts_of(old) - parts_of(new):
                 self._former_secrets.append(replaced)
         update_in_place(self.settings, made.settings, names)
         self._shown = made
 
-    def _secrets_of(self, settings: object, names: Collection[str] | None = None) -> list[object]:
-        """Return the secrets and credentials in an object's top-level fields: the named ones, or all."""
-        paths = [self.fields[key].path for key in self.secrets]
-        found = [self.value_at(path, settings) for path in paths if names is None or path[0] in names]
-        return found + self._credentials_of(settings, names)
-
-    def _credentials_of(self, settings: object, names: Collection[str] | None = None) -> list[object]:
-        found: list[object] = []
+    def _secrets_of(self, settings: object, other: object = None) -> Iterator[object]:
+        """Yield the secrets and credentials in a version of the object, except in fields it shares with another."""
         for key, one in self.fields.items():
-            if len(one.path) == 1 and (names is None or one.path[0] in names):
-                found += self.credentials.found(key, displayed(self.value_at(one.path, settings), is_masked=False))
-        return found
+            value = self.value_at(one.path, settings)
+            is_covered = one.is_nested and type(value) is type(one.initial)  # by the keys of its own fields
+            if not is_covered and (other is None or value is not self.value_at(one.path, other)):
+                yield from [value] if key in self.secrets else ()
+                yield from self.credentials.found(key, displayed(value, is_masked=False))
 
     def known_secrets(self) -> list[object]:
         """Return the original, recent and current secrets and credentials. Thread-safe."""
-        original = [*self.secrets.values(), *self._first_credentials]
-        return [*original, *self._secrets_of(self.settings), *self._former_secrets.copy()]
+        return [*self._first_secrets, *self._secrets_of(self.settings), *self._former_secrets.copy()]
 
 
 def _is_credential(one: BoundField) -> bool:
