@@ -48,7 +48,7 @@ function figures({ at, status, latency }) {
       status.leader ? visible(status.leader) : element("em", {}, "none"),
       `term ${count(status.term)}, for ${duration(status.leader_for_s)}`,
     ),
-    figure("Keys", count(status.keys), "including internal"),
+    figure("Keys", count(status.keys), "in the map"),
     figure("Changes/s", rate === null ? "…" : decimal(rate), `revision ${count(status.revision)}`, chart(rates, "Changes per second")),
     figure("Put latency", time === null ? "–" : `${decimal(time)} ms`, "on this peer", chart(times, "Put latency over time")),
   );
