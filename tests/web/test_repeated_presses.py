@@ -157,3 +157,15 @@ def test_enter_can_still_be_repeated_to_type_blank_lines(browser, form):
     for held in (False, False, True):
         browser.press("Enter", after_s=0.1, held=held)
     assert "\n\n\n" == browser.run("document.activeElement.value")
+
+
+def test_a_key_opens_right_after_the_dialog_was_closed(browser, form):
+    """The browser reports the closing only later."""
+    form.open_key("obsolete")
+    browser.run(
+        "new Promise((closed) => { const dialog = document.querySelector('#key');"
+        " dialog.addEventListener('close', () => closed()); dialog.close(); location.hash = '#key=note'; })"
+    )
+    assert "#key=note" == browser.run("location.hash")
+    browser.until("document.querySelector('#key').open")
+    form.wait_for("#key h2", "note")

@@ -14,12 +14,16 @@ let writable = false;
 let shown = null;
 /** Whether the user is editing the key, in which case the dialog is not refreshed. */
 let editing = false;
+/** The URL fragment at the time when the dialog was last filled. */
+let presentedAt = "";
 /** The server's warning about the value that was just saved, if any. */
 let warning = null;
 
 export function begin() {
   const dialog = byId("key");
   dialog.addEventListener("close", () => {
+    // This event arrives late, possibly after the user has followed a link to another key.
+    if (dialog.open || (location.hash.startsWith("#key=") && location.hash !== presentedAt)) return;
     shown = warning = null;
     if (location.hash.startsWith("#key=")) history.replaceState(null, "", location.pathname);
   });
@@ -64,6 +68,7 @@ function present(title, ...content) {
   const dialog = byId("key");
   const close = element("button", { type: "button", class: "close", "aria-label": "Close", click: () => dialog.close() }, "×");
   dialog.replaceChildren(element("header", {}, element("h2", {}, title), close), ...content.flat().filter(Boolean));
+  presentedAt = location.hash;
   if (!dialog.open) dialog.showModal();
 }
 
