@@ -5,7 +5,7 @@ import datetime
 import decimal
 import enum
 import json
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NotRequired, TypedDict
 
 import msgspec
 import pydantic
@@ -213,6 +213,16 @@ def test_other_formats_keep_the_digits_of_a_number(cluster, replikv, tmp_path, n
     for prefix in ("s/", "other/"):
         replikv("import", file, "--prefix", prefix)
     assert ("1.10", 1.1) == (settings.version, cluster.store["other/version"])
+
+
+def test_yaml_keeps_its_text_for_an_optional_key_of_a_typed_dict(cluster, replikv, tmp_path):
+    class Address(TypedDict):
+        zip: NotRequired[str]
+
+    settings = cluster.bind("s/", dataclass(Address, {}))
+    (file := tmp_path / "shop.yaml").write_text("x: {zip: 01234}")
+    replikv("import", file, "--prefix", "s/", "--no-flatten")
+    assert {"zip": "01234"} == settings.x
 
 
 def test_a_dry_run_masks_credentials(cluster, replikv, tmp_path):

@@ -21,7 +21,15 @@ from typing import Any, Final
 from replikv.store.bound.annotations import alternatives
 from replikv.store.bound.fields import TIME_FORMS, InvalidValueError, class_of, fields_of, hints_of, library_of
 
-__all__ = ["convert", "first_accepted", "forbids_extras", "interpretations", "structured", "unknown_fields"]
+__all__ = [
+    "convert",
+    "entry_types",
+    "first_accepted",
+    "forbids_extras",
+    "interpretations",
+    "structured",
+    "unknown_fields",
+]
 
 _TRUTH: Final = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
 
@@ -174,6 +182,13 @@ def _typed_dict_hints(kind: Any) -> dict[str, Any]:
     }
 
 
+def entry_types(kind: Any) -> dict[str, Any]:
+    """Map the keys that a dict for a TypedDict or a settings class may have, including aliases, to their types."""
+    if not library_of(kind):
+        return _typed_dict_hints(kind)
+    return {key: one.annotation for name, one in fields_of(kind).items() for key in (name, one.argument)}
+
+
 def unknown_fields(annotation: Any, value: Any, current: object = None) -> list[tuple[str, ...]]:
     """Return the paths of the dict keys in a value that match no field, and that conversion therefore ignores.
 
@@ -202,14 +217,11 @@ def _unknown_in(member: Any, value: Any, current: object) -> list[tuple[str, ...
         return [path for each, item in zip(types_of_items, value, strict=False) for path in unknown_fields(each, item)]
     if kind in _MAPPINGS:
         return [path for item in value.values() for each in arguments[1:] for path in unknown_fields(each, item)]
-    if typing.is_typeddict(kind):
-        known = _typed_dict_hints(member)
-    elif not library_of(kind):
+    if not library_of(kind) and not typing.is_typeddict(kind):
         return None
-    elif library_of(kind) in ("pydantic", "msgspec") and not library_of(type(current)) and not forbids_extras(kind):
+    if library_of(kind) in ("pydantic", "msgspec") and not library_of(type(current)) and not forbids_extras(kind):
         return []
-    else:
-        known = {key: one.annotation for name, one in fields_of(member).items() for key in (name, one.argument)}
+    known = entry_types(member)
     found: list[tuple[str, ...]] = []
     for name, item in value.items():
         inner = unknown_fields(known[name], item, getattr(current, name, None)) if name in known else [()]

@@ -8,8 +8,9 @@ import types
 import typing
 from typing import Any, Final
 
-from replikv.store.bound.annotations import alternatives, is_unresolved
-from replikv.store.bound.fields import fields_of, hints_of, library_of
+from replikv.store.bound.annotations import alternatives
+from replikv.store.bound.conversion import entry_types
+from replikv.store.bound.fields import library_of
 
 __all__ = ["as_written"]
 
@@ -43,7 +44,7 @@ def _takes_text(member: Any, value: Any, literal: str) -> bool:
         return literal in typing.get_args(member)
     if isinstance(kind, enum.EnumType):
         return any(choice.value == literal for choice in typing.cast("Any", kind))
-    if is_unresolved(kind) or not isinstance(kind, type) or issubclass(kind, _NOT_TEXT):
+    if not isinstance(kind, type) or issubclass(kind, _NOT_TEXT):
         return False
     return not isinstance(value, datetime.date) or issubclass(kind, str)  # pydantic's date types are not subclasses
 
@@ -52,12 +53,10 @@ def _type_at(members: list[Any], position: Any) -> Any:
     """Return the type of a container's item, given its index or key."""
     for member in members:
         kind, arguments = typing.get_origin(member) or member, typing.get_args(member)
-        if library_of(kind):
-            known = {key: one.annotation for name, one in fields_of(member).items() for key in (name, one.argument)}
-        elif typing.is_typeddict(kind):
-            known = hints_of(member)
+        if library_of(kind) or typing.is_typeddict(kind):
+            known: dict[Any, Any] = entry_types(member)
         elif kind is tuple and Ellipsis not in arguments:
-            known = dict(enumerate(arguments))  # type: ignore[arg-type]
+            known = dict(enumerate(arguments))
         elif arguments and kind is not typing.Literal:
             return arguments[0 if kind is tuple else -1]
         else:
