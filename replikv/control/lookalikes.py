@@ -27,9 +27,10 @@ def ineffective_writes(call: Callable[[str], Any], keys: Collection[str]) -> lis
     prefixes = (RESERVED_PREFIX, *(each["prefix"] for each in bindings))
     computed = {key for each in bindings for key in each.get("overwritten", ())}
     found = [f"the application computes {key}, so the stored value has no effect" for key in keys if key in computed]
+    unbound = [key for key in keys if not key.startswith(prefixes)]
     meant: dict[str, str] = {}
     for binding in bindings:
-        meant = dict(_lookalikes(binding, [key for key in keys if not key.startswith(prefixes)])) | meant
+        meant = dict(_lookalikes(binding, unbound)) | meant
     found += [f"{key:.200} is not a setting; did you mean {meant[key]}?" for key in keys if key in meant]
     if len(found) > WARNINGS_MAX:
         found[WARNINGS_MAX - 1 :] = [f"{len(found) - WARNINGS_MAX + 1} more keys do not change a setting either"]

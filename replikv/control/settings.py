@@ -44,7 +44,7 @@ from replikv.store.bound.bindings import Bindings
 from replikv.store.bound.conversion import structured
 from replikv.store.bound.effective import EffectiveValues
 from replikv.store.bound.fields import MISSING, library_of
-from replikv.store.bound.history import RECORDS_MAX, SECRET, entries_of, undo_key
+from replikv.store.bound.history import RECORDS_MAX, SECRET, entries_of, undo_key, with_values
 from replikv.store.bound.listing import describe_field, displayed, is_in_environment
 from replikv.store.bound.objects import same
 from replikv.store.bound.secrets import HIDDEN
@@ -160,11 +160,7 @@ class LiveSettings:
 
     def _masked(self, record: dict[str, Any]) -> dict[str, Any]:
         """Return a record for display, without its credentials."""
-        return record | {
-            name: state | {"value": to_json(self._bindings.masked(record["key"], from_json(state["value"])))}
-            for name in ("old", "new")
-            if "value" in (state := record[name] or {})
-        }
+        return with_values(record, lambda value: to_json(self._bindings.masked(record["key"], from_json(value))))
 
     def _records(self, key: str, limit: int = RECORDS_MAX) -> list[dict[str, Any]]:
         records = self._bindings.recorder.records(key, limit)
@@ -185,6 +181,9 @@ class LiveSettings:
             if isinstance(key, str) and key in binding.paths:
                 return binding
         raise self._unknown(key)
+
+    def _effective_of(self, key: str) -> EffectiveValues:
+        return next(each for each in self._bindings.effective_values() if key in each.binding.paths)
 
     def _unknown(self, key: object) -> ConfigurationError:
         keys = [other for binding in self._bindings for other in binding.paths]
@@ -211,7 +210,7 @@ class LiveSettings:
 
     def _restored(self, key: str, value: Any) -> Any:
         """Return an edited value with the credentials that were masked in it."""
-        effective = next(each for each in self._bindings.effective_values() if key in each.binding.paths)
+        effective = self._effective_of(key)
         binding = effective.binding
         if binding.credentials.fields[key] or HIDDEN not in repr(value):
             return value
@@ -256,8 +255,7 @@ class LiveSettings:
 
     def _undo_target(self, key: str, records: list[dict[str, Any]]) -> dict[str, Any] | str:
         """Return the record that an undo of a setting would revert, or the reason why it would be refused."""
-        effective = next(each for each in self._bindings.effective_values() if key in each.binding.paths)
-        if parent := self._changed_through(key, _source_key(effective, key)):
+        if parent := self._changed_through(key, _source_key(self._effective_of(key), key)):
             return f"its latest change was made through {parent}; undo that key instead"
         if (target := _next_to_undo(records)) is None:
             return "there is no recorded change to undo"

@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from replikv.errors import ConfigurationError, SchemaError
 from replikv.machine.ranges import KeyRange
 from replikv.machine.values import decode_value
+from replikv.store.bound.attribution import current_attribution
 from replikv.store.bound.caches import guard_caches
 from replikv.store.bound.conversion import structured, unknown_fields
 from replikv.store.bound.credentials import Credentials, is_credential
@@ -27,6 +28,8 @@ from replikv.store.bound.fields import (
 )
 from replikv.store.bound.libraries import template_of
 from replikv.store.bound.listing import displayed
+from replikv.store.bound.literals import as_written
+from replikv.store.bound.misreadings import misreadings
 from replikv.store.bound.objects import attributes_of, same, update_in_place
 from replikv.store.bound.secrets import HIDDEN, holds_secret, parts_of, quotes, redact, texts_of, without_passwords
 from replikv.store.bound.templates import Version
@@ -210,6 +213,24 @@ class Binding:
                 field = ".".join((*one.path, *path))
                 return SchemaError(f"{key}: {field:.100}: there is no such field", key, field, self.masked(key, value))
         return None
+
+    def misreading(self, key: str, typed: Any, made: Version, previous: Version) -> str | None:
+        """Return the expected form if ``made`` does not hold a key's new value as its author meant it."""
+        one, origin = self.fields[key], current_attribution.get()
+        by_person = origin is not None and origin.via in ("cli", "dashboard")
+        if by_person and HIDDEN in self.credentials.found(key, typed):
+            return "the asterisks stand for a hidden credential: enter the real one"
+        before = one.initial if one.initial is not None else self.value_at(one.path, previous.settings)
+        with contextlib.suppress(RecursionError):
+            return next(misreadings(typed, self.value_at(one.path, made.settings), before, by_person=by_person), None)
+        return None
+
+    def as_written(self, key: str, value: Any, literal: Any) -> Any:
+        """Return a field's value from a file, with the text of its literals wherever the field takes text."""
+        one = self.fields[key]
+        with contextlib.suppress(RecursionError):
+            return as_written(one.field.type_with(one.initial), value, literal)
+        return value
 
     def _tree(self, plain: dict[str, Any]) -> dict[str, Any]:
         """Arrange the values in nested dicts.

@@ -24,8 +24,7 @@ from replikv.process.loop_thread import LoopThread
 from replikv.store.bound.attribution import current_attribution
 from replikv.store.bound.copies import LastValidCopies
 from replikv.store.bound.effective import LAST_VALID_PREFIX, EffectiveValues
-from replikv.store.bound.history import setting_of
-from replikv.store.bound.literals import as_written
+from replikv.store.bound.history import setting_of, with_values
 from replikv.store.bound.recorder import Recorder
 from replikv.store.bound.secrets import redactor
 from replikv.store.bound.writes import writes_of
@@ -159,25 +158,18 @@ class Bindings:
 
     def masked(self, key: str, value: Any) -> Any:
         """Return the plain value of any key, with placeholders for the credentials of the bound settings."""
-        if (setting := setting_of(key)) and type(value) is dict:
-            states = {name: value[name] for name in ("old", "new") if type(value.get(name)) is dict}
-            return value | {
-                name: state | {"value": self.masked(setting, state["value"])}
-                for name, state in states.items()
-                if "value" in state
-            }
-        for binding in () if setting else self:
-            if (subject := _subject_of(key)).startswith(binding.prefix):
+        if setting := setting_of(key):
+            return with_values(value, partial(self.masked, setting)) if type(value) is dict else value
+        subject = _subject_of(key)
+        for binding in self:
+            if subject.startswith(binding.prefix):
                 value = binding.credentials.masked(subject, value)
         return value
 
     def as_written(self, key: str, value: Any, literal: Any) -> Any:
         """Return a value from a file, with the text of its literals wherever the key's field takes text."""
-        for binding in self:
-            if one := binding.fields.get(key):
-                with contextlib.suppress(RecursionError):
-                    return as_written(one.field.type_with(one.initial), value, literal)
-        return value
+        binding = next((each for each in self if key in each.fields), None)
+        return value if binding is None else binding.as_written(key, value, literal)
 
     def effective_values(self) -> list[EffectiveValues]:
         """Return the values that are in effect for each binding, according to this replica."""

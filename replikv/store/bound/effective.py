@@ -10,10 +10,7 @@ from replikv.errors import EncodingError, SchemaError
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import unpack_record
 from replikv.machine.values import decode_value, encode_value
-from replikv.store.bound.attribution import current_attribution
-from replikv.store.bound.misreadings import misreadings
 from replikv.store.bound.objects import same
-from replikv.store.bound.secrets import HIDDEN
 
 if TYPE_CHECKING:
     from replikv.store.bound.binding import Binding, Values
@@ -76,7 +73,7 @@ class EffectiveValues:
                 raise error
         made = self._made_with(changes)
         for key, value in plain.items():
-            if changes[key] != self._used.get(key) and (reason := self._misreading(key, value, made)):
+            if changes[key] != self._used.get(key) and (reason := self.binding.misreading(key, value, made, self.made)):
                 field = ".".join(self.binding.paths[key])
                 raise SchemaError(f"{key}: {reason}", key, field, self.binding.masked(key, value))
 
@@ -85,19 +82,6 @@ class EffectiveValues:
             with contextlib.suppress(SchemaError):  # previously rejected values may be valid after these changes
                 return self.binding.make(self._stored, changes, self.made)
         return self.binding.make(self._used, changes, self.made)
-
-    def _misreading(self, key: str, typed: Any, made: Version) -> str | None:
-        binding, origin = self.binding, current_attribution.get()
-        by_person, (path, _, initial, _) = (
-            origin is not None and origin.via in ("cli", "dashboard"),
-            binding.fields[key],
-        )
-        if by_person and HIDDEN in binding.credentials.found(key, typed):
-            return "the asterisks stand for a hidden credential: enter the real one"
-        before = initial if initial is not None else binding.value_at(path, self.made.settings)
-        with contextlib.suppress(RecursionError):
-            return next(misreadings(typed, binding.value_at(path, made.settings), before, by_person=by_person), None)
-        return None
 
     def text_of(self, key: str, value: Any) -> str | None:
         """Return a text that the class would convert to this list or dict for a field, or None if none is known."""

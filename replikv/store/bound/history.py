@@ -7,6 +7,7 @@ outside every bound prefix, so a program that lists or watches its own keys does
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from replikv.errors import EncodingError
@@ -31,6 +32,7 @@ __all__ = [
     "state_of",
     "undo_key",
     "undone_by",
+    "with_values",
 ]
 
 FORMAT: Final = 1
@@ -105,6 +107,15 @@ def _content(data: bytes, *, is_secret: bool) -> dict[str, Any]:
         has_password = b"://" in data and any(without_passwords(text) != text for text in texts_of(value, keys=True))
         return SECRET if has_password else {"value": value}
     return UNKNOWN
+
+
+def with_values(record: dict[str, Any], convert: Callable[[Any], Any]) -> dict[str, Any]:
+    """Return a copy of a record in which the old and the new value, where recorded, have been converted."""
+    return record | {
+        name: state | {"value": convert(state["value"])}
+        for name in ("old", "new")
+        if type(state := record.get(name)) is dict and "value" in state
+    }
 
 
 def entries_of(keyspace: Keyspace, key: str) -> list[Entry]:
