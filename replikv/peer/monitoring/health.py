@@ -12,15 +12,8 @@ from replikv.lazy_dataclass import dataclass
 from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery
 from replikv.peer.membership.admission import EPHEMERAL, STORAGE, VOLATILE, is_durable
 from replikv.peer.membership.announcements import backup_failures
-from replikv.peer.monitoring.doctor import (
-    ELECTION_TIMEOUTS,
-    RECENT_S,
-    RECOVERY_NOTICE,
-    Contact,
-    FollowerLag,
-    Observations,
-    SnapshotSending,
-)
+from replikv.peer.monitoring.doctor import ELECTION_TIMEOUTS, RECENT_S, RECOVERY_NOTICE
+from replikv.peer.monitoring.observations import Contact, FollowerLag, Observations, SnapshotSending
 from replikv.peer.runtime import Runtime
 from replikv.process.logs import get_logger
 from replikv.raft.progress import Progress
