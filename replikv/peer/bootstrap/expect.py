@@ -29,7 +29,7 @@ import trio
 
 from replikv.errors import ConfigurationError
 from replikv.peer.bootstrap.joining import REPORT_AFTER_S
-from replikv.peer.membership.admission import EMPTY, INITIAL_MEMBERS, NAME, cluster_id_of
+from replikv.peer.membership.admission import BACKUP, EMPTY, EPHEMERAL, INITIAL_MEMBERS, NAME, cluster_id_of
 from replikv.peer.membership.initial_members import decode_initial_members, initial_cluster_id, initial_membership
 from replikv.process.logs import get_logger
 from replikv.raft.membership import Membership
@@ -65,6 +65,7 @@ class ExpectBootstrap:
         self._own = own
         self._expect = expect
         self._view = ""
+        self._is_resolved = False  # whether every name could be resolved in the last round
         self._since = trio.current_time()
         self._obstacle = "no process has answered yet"
         self._log = get_logger("joining", node=own.node_id)
@@ -123,11 +124,13 @@ class ExpectBootstrap:
         for address in [address for address, at in self._answered.items() if at < since]:
             del self._answered[address]
         known = list(self._answered)
+        self._is_resolved = True
 
         @trio.lowlevel.enable_ki_protection
         async def resolve(address: str) -> None:
             resolved = await self._transport.resolve(address)
             if not resolved:
+                self._is_resolved = False
                 silent.append(
                     f"{address} cannot be resolved; if the name is correct, it probably lists only ready pods, and"
                     " none is ready yet: set publishNotReadyAddresses: true on the headless Service"
@@ -178,7 +181,7 @@ class ExpectBootstrap:
         differing = sorted(hello.node_id for hello in others.values() if hello.attributes.get(VIEW) != self._view)
         count = f"{len(found)} of the {self._expect} expected processes are present"
         if silent:
-            self._obstacle = f"{count}; all addresses of join= must answer, but {min(silent)}"
+            self._obstacle = f"{count}; all addresses of join= must answer, but {min(silent)}{self._way_out()}"
         elif len(found) < self._expect:
             self._obstacle = (
                 f"{count}: start more, and make sure that the name in join= also lists pods that are not ready"
@@ -195,6 +198,24 @@ class ExpectBootstrap:
             self._log.info("founding a cluster", members=[hello.node_id for hello in initial_members])
             return initial_membership((hello.node_id, hello.address, hello.incarnation) for hello in initial_members)
         return None
+
+    def _way_out(self) -> str:
+        """Return advice for a rollout that is blocked by silent pods, or an empty string if none applies yet.
+
+        Kubernetes keeps crash-looping pods until this one is ready, and recreates them if they are deleted. From here,
+        they look the same as a healthy cluster behind a firewall, so the operator has to tell the two cases apart. The
+        advice is withheld while the silent pods may just be starting, or be left over in a stale DNS response.
+        """
+        is_stuck = trio.current_time() >= self._since + dns_staleness_max_s(self._settings)
+        if not (is_stuck and self._is_resolved and EPHEMERAL in self._own.attributes):
+            return ""
+        outcome = "from the latest backup" if BACKUP in self._own.attributes else "empty, because it has no backup"
+        return (
+            "; if any old pod is still running, or its node is unreachable, keep it and repair the network, because it"
+            " may hold the data; only if 'kubectl get pods' shows that every old pod keeps crashing, and the fix needs"
+            " new pods, scale the Deployment to zero and up again: that deletes the pods' data, and the cluster"
+            f" restarts {outcome}"
+        )
 
     # -- the transport's Receiver --------------------------------------------------------------------------------------
 
