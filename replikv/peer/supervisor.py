@@ -41,6 +41,7 @@ from replikv.peer.membership.admission import (
     ORIGIN,
     RECOVERS,
     RUN,
+    SPREADS,
     STORAGE,
     STRANDED,
     VERSION,
@@ -50,6 +51,7 @@ from replikv.peer.membership.admission import (
 )
 from replikv.peer.membership.announcements import Announcements
 from replikv.peer.membership.demotion import demote_self, is_last_copy, reclaim_vote
+from replikv.peer.monitoring.dns_listing import ListingCheck
 from replikv.peer.monitoring.doctor import diagnose
 from replikv.peer.monitoring.health import HealthTracker
 from replikv.peer.network.connections import Connections
@@ -174,6 +176,7 @@ class Supervisor:
         config, settings = self.config, self._settings
         attributes = {
             ZONE: settings.zone,
+            SPREADS: "yes" if settings.zone else "",
             VERSION: __version__,
             STORAGE: VOLATILE if isinstance(self.storage, VolatileStorage) else "",
             LEASE: f"{settings.election_ticks} {settings.heartbeat_interval_s:g}" if settings.lease_reads else "",
@@ -280,6 +283,10 @@ class Supervisor:
                     if self.storage.image.last_index() == 0:
                         await self._wait_bootstrap()
                     self.start_soon(partial(self._backup.run, self.announcements), "continuous backup")
+                if self.config.ephemeral and self.config.host is None and len(self.config.addresses) == 1:
+                    name = self.config.addresses[0]
+                    check = ListingCheck(self._transport, name, lambda: self.runtime, self.connections.hello)
+                    self.start_soon(partial(check.run, self.announcements), "DNS listing check")
                 task_status.started()
                 await trio.sleep_forever()
             finally:

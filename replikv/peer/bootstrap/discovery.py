@@ -16,7 +16,7 @@ from replikv.settings import Settings
 from replikv.transport.base import Hello, Transport
 from replikv.transport.links import Backoff
 
-__all__ = ["Discovery"]
+__all__ = ["Discovery", "call_all"]
 
 
 class Discovery:
@@ -102,3 +102,32 @@ class Discovery:
         if hello is not None:
             self._on_hello(address, hello)
         return hello
+
+
+async def call_all(
+    transport: Transport, settings: Settings, addresses: Iterable[str], hello: Callable[[], Hello]
+) -> tuple[list[Hello], list[str]]:
+    """Resolve and probe the addresses. Return the hellos received, and a reason for each address that failed."""
+    hellos: list[Hello] = []
+    silent: list[str] = []
+
+    @trio.lowlevel.enable_ki_protection
+    async def call(address: str) -> None:
+        try:
+            channel = await transport.call(address, hello(), settings)
+        except (OSError, ConfigurationError):
+            silent.append(f"{address} does not")
+            return
+        await channel.aclose()
+        if channel.hello is None:
+            silent.append(f"{address} cannot be identified")  # the transport does not expose the hello
+        else:
+            hellos.append(channel.hello)
+
+    async with trio.open_nursery() as nursery:
+        for address in sorted(addresses):
+            if not (resolved := await transport.resolve(address)):
+                silent.append(f"{address} cannot be resolved")
+            for one in resolved:
+                nursery.start_soon(call, one)
+    return hellos, silent

@@ -24,13 +24,14 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import trio
 
-from replikv.errors import ConfigurationError, StorageError
+from replikv.errors import StorageError
+from replikv.peer.bootstrap.discovery import call_all
 from replikv.peer.bootstrap.expect import dns_staleness_max_s
 from replikv.peer.membership.admission import REJOINS, STRANDED, is_durable, is_permanent_learner
 from replikv.peer.runtime import Runtime
@@ -142,14 +143,13 @@ class QuorumRecovery:
         if STRANDED not in own.attributes:
             self.obstacle = ""
             return []
-        hellos, silent = await self._call_all(self._addresses)
+        hellos, silent = await call_all(self._transport, self._settings, self._addresses, self._hello)
         listed = any(hello.incarnation == own.incarnation for hello in hellos)
         if not silent and not (listed and len(self._addresses) == 1):
             answered = {own.address, *(hello.address for hello in hellos)}
             records = membership_at(runtime, runtime.driver.node.raft.log.last_index()).members.values()
-            more, silent = await self._call_all(
-                {record.address for record in records if not is_permanent_learner(record.attributes)} - answered
-            )
+            others = {record.address for record in records if not is_permanent_learner(record.attributes)} - answered
+            more, silent = await call_all(self._transport, self._settings, others, self._hello)
             hellos += more
         own = self._hello()
         if self._runtime() is not runtime or STRANDED not in own.attributes:
@@ -163,30 +163,6 @@ class QuorumRecovery:
         if self.obstacle:
             self._log.warning("waiting to recover the quorum", node=own.node_id, reason=self.obstacle)
         return [] if self.obstacle else survivors
-
-    async def _call_all(self, addresses: Iterable[str]) -> tuple[list[Hello], list[str]]:
-        """Resolve and probe the addresses. Return the hellos received, and a reason for each address that failed."""
-        hellos: list[Hello] = []
-        silent: list[str] = []
-
-        @trio.lowlevel.enable_ki_protection
-        async def call(address: str) -> None:
-            try:
-                channel = await self._transport.call(address, self._hello(), self._settings)
-            except (OSError, ConfigurationError):
-                silent.append(f"{address} does not")
-                return
-            await channel.aclose()
-            assert channel.hello is not None  # expect= requires a transport that exposes the hello
-            hellos.append(channel.hello)
-
-        async with trio.open_nursery() as nursery:
-            for address in sorted(addresses):
-                if not (resolved := await self._transport.resolve(address)):
-                    silent.append(f"{address} cannot be resolved")
-                for one in resolved:
-                    nursery.start_soon(call, one)
-        return hellos, silent
 
     # -- the persisted timer -------------------------------------------------------------------------------------------
 

@@ -19,7 +19,7 @@ from replikv.peer.cluster_settings import versions_in
 from replikv.peer.membership.admission import ANNOUNCEMENT_PREFIX
 from replikv.peer.runtime import Runtime
 
-__all__ = ["BACKUP_FAILED", "Announcements", "backup_failures"]
+__all__ = ["BACKUP_FAILED", "Announcements", "announced_with", "backup_failures"]
 
 BACKUP_FAILED: Final = "backup-failed "
 """The announcement prefix for a member whose continuous backup is failing. The reason follows the prefix."""
@@ -30,7 +30,12 @@ FIRST_COMMANDS: Final = 3
 
 def backup_failures(runtime: Runtime) -> dict[str, str]:
     """Return the reason for each backup failure, by node id. Covers this peer and the members it is in contact with."""
-    admission, address_book, prefix = runtime.admission, runtime.address_book, ANNOUNCEMENT_PREFIX + BACKUP_FAILED
+    return announced_with(runtime, BACKUP_FAILED)
+
+
+def announced_with(runtime: Runtime, prefix: str) -> dict[str, str]:
+    """Return the rest of each announcement that starts with ``prefix``, by node id. Omits unreachable members."""
+    admission, address_book, prefix = runtime.admission, runtime.address_book, ANNOUNCEMENT_PREFIX + prefix
     attributes = {
         node_id: record.attributes
         for node_id, record in admission.membership.members.items()

@@ -144,6 +144,15 @@ def _recovered(seen: Observations) -> Iterator[str]:
         yield f"the quorum was recovered {seen.recovered_ago_s:.0f} s ago: {RECOVERY_NOTICE}; check the latest changes"
 
 
+def _unlisted(seen: Observations) -> Iterator[str]:
+    if seen.unlisted:
+        yield (
+            f"the DNS name in join= does not list {_listed(seen.unlisted)}, so replacing the listed pods can start a"
+            " second cluster: give every pod the labels that the headless Service selects, or start the unlisted ones"
+            " with learner=True and without expect="
+        )
+
+
 def _backup_failed(seen: Observations) -> Iterator[str]:
     for reason in dict.fromkeys(seen.backup_failures.values()):
         members = [node_id for node_id, theirs in seen.backup_failures.items() if theirs == reason]
@@ -423,6 +432,7 @@ _RULES: Final[tuple[Callable[[Observations], Iterable[str]], ...]] = (
     _lease_clock,
     _diverged,
     _recovered,
+    _unlisted,
     _refused,
     _disk_full,
     _disk_hangs,

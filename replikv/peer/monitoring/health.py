@@ -12,6 +12,7 @@ from replikv.lazy_dataclass import dataclass
 from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery
 from replikv.peer.membership.admission import EPHEMERAL, STORAGE, VOLATILE, is_durable
 from replikv.peer.membership.announcements import backup_failures
+from replikv.peer.monitoring.dns_listing import unlisted_members
 from replikv.peer.monitoring.doctor import ELECTION_TIMEOUTS, RECENT_S, RECOVERY_NOTICE
 from replikv.peer.monitoring.observations import Contact, FollowerLag, Observations, SnapshotSending
 from replikv.peer.runtime import Runtime
@@ -175,6 +176,7 @@ class HealthTracker:
             recovers_after_s=runtime.admission.recovers_after_s(),
             recovery_obstacle="" if self._recovery is None else self._recovery.obstacle,
             recovered_ago_s=now - self._recovered[1],
+            unlisted=unlisted_members(runtime),
             backup_failures=backup_failures(runtime),
             role=str(raft.role),
             election_timeout_s=settings.election_timeout_s,

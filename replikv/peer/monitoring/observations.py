@@ -99,6 +99,8 @@ class Observations:
     """The time without a leader after which quorum recovery starts, or infinity if it never does."""
     recovery_obstacle: str = ""
     recovered_ago_s: float = math.inf
+    unlisted: Collection[str] = ()
+    """The ephemeral members, possibly including this peer, that the DNS name in their ``join=`` does not list."""
 
     # -- other members -------------------------------------------------------------------------------------------------
     contacts: Collection[Contact] = ()
