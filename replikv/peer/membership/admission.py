@@ -49,6 +49,7 @@ __all__ = [
     "REPLACES",
     "RUN",
     "SILENT",
+    "SPREADS",
     "STORAGE",
     "STRANDED",
     "VERSION",
@@ -88,6 +89,9 @@ STORAGE: Final = "storage"
 VOLATILE: Final = "memory"
 ZONE: Final = "zone"
 """The attribute that holds a member's zone (``settings.zone``)."""
+SPREADS: Final = "spreads"
+"""The attribute that accompanies ``ZONE`` if the member knows that the leader may withhold its vote to spread the votes
+over zones. Absent in earlier releases, whose learners are not ready while there is a vacancy among the voters."""
 LEASE: Final = "lease"
 """The attribute that holds a member's vote lease, which is how long it refuses to vote after responding to a leader.
 Present only if ``settings.lease_reads`` is on. The value includes both the election timeout in ticks and the tick

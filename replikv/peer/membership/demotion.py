@@ -33,6 +33,7 @@ from replikv.peer.membership.admission import (
     recorded_attributes,
 )
 from replikv.peer.membership.messages import Accepted, ChangeRequest
+from replikv.peer.membership.zones import is_spare
 from replikv.peer.runtime import Runtime
 from replikv.raft.entries import NO_NODE
 from replikv.raft.membership import ChangeKind, MemberChange
@@ -116,11 +117,12 @@ def _needed(runtime: Runtime) -> bool:
 
 
 def _about_to_vote(runtime: Runtime) -> bool:
-    """Return whether there are at most ``VOTERS_ENOUGH`` voters and a connected learner could be promoted."""
-    admission = runtime.admission
-    return len(admission.membership.voters) <= VOTERS_ENOUGH and any(
+    """Return whether there are at most ``VOTERS_ENOUGH`` voters and a connected learner is due to be promoted."""
+    admission, membership = runtime.admission, runtime.admission.membership
+    return len(membership.voters) <= VOTERS_ENOUGH and any(
         admission.is_promotable(node_id) and runtime.address_book.connected(node_id)
-        for node_id in admission.membership.learners
+        for node_id in membership.learners
+        if not is_spare(membership, node_id)
     )
 
 

@@ -11,6 +11,7 @@ import trio
 
 from replikv.errors import AuthenticationError, ConfigurationError
 from replikv.peer.membership.admission import CATCHING_UP, is_permanent_learner
+from replikv.peer.membership.zones import is_spare
 from replikv.raft.membership import Membership
 from replikv.settings import Settings
 from replikv.transport.base import Hello, Transport
@@ -33,17 +34,17 @@ def unready_reason(node_id: str, membership: Membership, missing: Sequence[str],
     """Return why this peer is not ready, or an empty string if it has its final role and enough voters are reachable.
 
     The role is taken from the applied membership. A learner that is due to be promoted is not ready, because stopping a
-    voter at that point could lose the quorum. A learner is ready once the cluster has its maximum number of voters.
-    Enough voters means a majority plus one, so that any one of them can be stopped. With one or two voters, it means
-    all of them. ``missing`` lists the unreachable voters.
+    voter at that point could lose the quorum. A learner is ready once the cluster has its maximum number of voters, or
+    if its vote would give its zone half of the votes. Enough voters means a majority plus one, so that any one of them
+    can be stopped. With one or two voters, it means all of them. ``missing`` lists the unreachable voters.
     """
     if membership.joint:
         return "a membership change is in progress"
     if node_id not in membership.members:
         return f"{node_id} is not a member of the cluster"
     voters = len(membership.voters)
-    promotable = not is_permanent_learner(membership.members[node_id].attributes)
-    if node_id in membership.learners and promotable and voters < settings.voters_max:
+    promotable = node_id in membership.learners and not is_permanent_learner(membership.members[node_id].attributes)
+    if promotable and voters < settings.voters_max and not is_spare(membership, node_id):
         return f"{node_id} is a learner, and will become a voter once it has caught up"
     if voters - len(missing) < min(voters, voters // 2 + 2):
         return (

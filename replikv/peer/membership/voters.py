@@ -16,6 +16,17 @@ and replaces a lost voter with a caught-up learner, similar to dqlite's role man
 3.  Nothing is proposed without a quorum, and every new voter is alive. If a majority was alive before the change, a
     majority is therefore alive after it.
 
+Zones take precedence over the number of voters (``zones.py``). The invariant is that *once the leader has nothing left
+to change, no zone holds half of the votes or more*, provided that ``voters_max`` is at least three, every voter is
+healthy, and the voters and caught-up promotable learners span three zones. The leader picks the largest set of voters
+that achieves this, so four members spread 2, 1, 1 have three voters. Rules 1 and 2 give way only for this purpose:
+
+-   A healthy voter loses its vote without a replacement only if all remaining voters are healthy. The leader keeps its
+    own vote, since every zone may hold one.
+-   Spread votes are never moved for the sake of a more even spread, so the changes come to an end.
+-   While a promotable member with a zone runs an earlier release, votes are moved but not withheld, because that member
+    would wait for its vote forever. The invariant then holds only if there are enough members to fill every vacancy.
+
 A member that stays silent is removed (``plan_removals``). This never loses the quorum, because the live voters formed a
 majority before the removal and all of them remain.
 
@@ -36,7 +47,8 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
 from replikv.lazy_dataclass import dataclass
-from replikv.peer.membership.admission import EPHEMERAL, SILENT, ZONE, Admission, is_durable
+from replikv.peer.membership.admission import EPHEMERAL, SILENT, SPREADS, ZONE, Admission, is_durable
+from replikv.peer.membership.zones import Zone, is_spread, zone_key
 from replikv.process.logs import get_logger
 from replikv.raft.errors import ProposalDroppedError
 from replikv.raft.membership import ChangeKind, MemberChange, Membership, MembershipChange
@@ -71,8 +83,11 @@ class MemberState:
 
     node_id: str
     voter: bool
+    leader: bool = False
     zone: str = ""
     """The member's failure zone. If empty, the member is treated as being in a zone of its own."""
+    expects_vote: bool = False
+    """Whether the member has a zone and runs an earlier release, which does not expect its vote to be withheld."""
     promotable: bool = True
     """Whether the member may become a voter. False for permanent learners and members that are shutting down."""
     silent_s: float = 0.0
@@ -112,6 +127,7 @@ def plan_role_changes(
     replace_after_s: float,
     alive_within_s: float,
     ephemeral_after_s: float = math.inf,
+    spread: bool = True,
 ) -> tuple[MemberChange, ...]:
     """Return the role changes that the leader should now propose as a single membership change, if any.
 
@@ -121,6 +137,9 @@ def plan_role_changes(
     it, so the order of ``states`` does not matter. If this results in an even number of voters and no candidates
     remain, the voter that has been silent longest is demoted as well. Ephemeral voters count as lost after only
     ``ephemeral_after_s``.
+
+    If a zone would then hold half of the votes that are not lost, the voters are chosen again to avoid that, if that is
+    possible and safe. Pass ``spread=False`` to skip this step.
     """
     voters = [state for state in states if state.voter]
     alive = {state.node_id for state in states if state.silent_s < alive_within_s}
@@ -133,35 +152,66 @@ def plan_role_changes(
         if voter.node_id not in alive
         and (voter.silent_s >= replace_after_s or (voter.ephemeral and voter.silent_s >= ephemeral_after_s))
     }
-    candidates = {
-        state.node_id: state
-        for state in states
-        if not state.voter and state.promotable and state.caught_up and state.node_id in alive
-    }
+    healthy = {state.node_id for state in states if state.promotable and state.caught_up} & alive
+    candidates = [state for state in states if not state.voter and state.node_id in healthy]
     vacancies = len(gone) + max(0, voters_max - len(voters))
 
     # Count the remaining voters in each zone. Include silent voters that are not yet considered lost, because they will
     # probably return.
-    taken = collections.Counter(_zone(voter) for voter in voters if voter.node_id not in gone)
-    promoted: list[str] = []
-    while candidates and len(promoted) < vacancies:
-        _, node_id = min((taken[_zone(state)], state.node_id) for state in candidates.values())
-        taken[_zone(candidates.pop(node_id))] += 1
-        promoted.append(node_id)
+    promoted = _pick(candidates, vacancies, [voter for voter in voters if voter.node_id not in gone])
     replaced = sorted(gone, key=lambda node_id: (-gone[node_id], node_id))[: len(promoted)]
     unreplaced = sorted(each.node_id for each in voters if each.ephemeral and each.node_id in gone.keys() - replaced)
     replaced += unreplaced[: max(0, len(voters) + len(promoted) - len(replaced) - VOTERS_MIN)]
-    if not candidates and (len(voters) + len(promoted) - len(replaced)) % 2 == 0:
+    if len(promoted) == len(candidates) and (len(voters) + len(promoted) - len(replaced)) % 2 == 0:
         silent = [
             (-voter.silent_s, voter.node_id)
             for voter in voters
             if voter.silent_s >= SILENT_TIMEOUTS * alive_within_s and voter.node_id not in replaced
         ]
         replaced += [node_id for _, node_id in sorted(silent)[:1]]
+
+    kept = [voter for voter in voters if voter.node_id not in gone and voter.node_id not in replaced]
+    if spread and not is_spread([_zone(state) for state in kept + promoted]):
+        most = len(voters) + len(promoted) - len(replaced)
+        expected = any(state.expects_vote and state.promotable and state.silent_s < replace_after_s for state in states)
+        if chosen := _spread_voters(kept, candidates, healthy, least=most if expected else 1, most=most):
+            promoted = [state for state in chosen if not state.voter]
+            replaced = sorted(voter.node_id for voter in voters if voter not in chosen)
     return (
-        *(MemberChange(ChangeKind.ADD_VOTER, node_id) for node_id in promoted),
+        *(MemberChange(ChangeKind.ADD_VOTER, state.node_id) for state in promoted),
         *(MemberChange(ChangeKind.ADD_LEARNER, node_id) for node_id in replaced),
     )
+
+
+def _pick(candidates: Iterable[MemberState], count: int, voters: Iterable[MemberState]) -> list[MemberState]:
+    """Return up to ``count`` candidates to join the voters, each from the zone that has the fewest votes so far."""
+    taken, left = collections.Counter(map(_zone, voters)), list(candidates)
+    picked: list[MemberState] = []
+    while left and len(picked) < count:
+        picked.append(best := min(left, key=lambda state: (taken[_zone(state)], state.node_id)))
+        taken[_zone(best)] += 1
+        left.remove(best)
+    return picked
+
+
+def _spread_voters(
+    voters: Sequence[MemberState], candidates: Sequence[MemberState], healthy: Collection[str], *, least: int, most: int
+) -> list[MemberState]:
+    """Return the largest set of voters in which every zone holds fewer than half of the votes.
+
+    The result is empty if there is no such set of ``least`` to ``most`` voters, or if it is not safe to change to it.
+    """
+    ranked = sorted(voters, key=lambda voter: (not voter.leader, voter.node_id not in healthy, voter.node_id))
+    for size in range(most, least - 1, -1):
+        chosen: list[MemberState] = []
+        for voter in ranked:
+            if 2 * (1 + sum(_zone(other) == _zone(voter) for other in chosen)) < size:
+                chosen.append(voter)
+        chosen += _pick(candidates, size - len(chosen), chosen)
+        if len(chosen) >= size and is_spread([_zone(state) for state in chosen]):
+            safe = len(chosen) >= len(voters) or all(state.node_id in healthy for state in chosen)
+            return chosen if safe else []
+    return []
 
 
 def quorum_risk(states: Sequence[MemberState], voters_after: Collection[str], *, alive_within_s: float) -> str | None:
@@ -213,9 +263,8 @@ def quorum_risk(states: Sequence[MemberState], voters_after: Collection[str], *,
     return None
 
 
-def _zone(state: MemberState) -> tuple[str, str]:
-    """Return a key for the member's zone. A member without a zone gets a key that matches no named zone."""
-    return (state.zone, "") if state.zone else ("", state.node_id)
+def _zone(state: MemberState) -> Zone:
+    return zone_key(state.node_id, state.zone)
 
 
 def _majority(voters: Collection[str]) -> int:
@@ -332,7 +381,9 @@ class VoterManager:
                 MemberState(
                     node_id=node_id,
                     voter=node_id in membership.voters,
+                    leader=own,
                     zone=record.attributes.get(ZONE, ""),
+                    expects_vote=ZONE in record.attributes and SPREADS not in record.attributes,
                     promotable=self._admission.is_promotable(node_id),
                     ephemeral=EPHEMERAL in record.attributes
                     or (among_pods and (unheard or not is_durable(record.attributes))),
@@ -352,7 +403,8 @@ class VoterManager:
         """Return the changes that promote learners to replace the voters missing from ``after``.
 
         The promotions are part of the same membership change, so the number of voters never dips. Learners are promoted
-        even if one of the remaining voters is down, since that is when new voters are needed most.
+        even if one of the remaining voters is down, since that is when new voters are needed most. If this crowds a
+        zone, the leader corrects that in a later change, which takes the health of the voters into account.
         """
         before = self._node.raft.tracker.membership
         states = [
@@ -370,6 +422,7 @@ class VoterManager:
             voters_max=min(len(before.voters), self._settings.voters_max),
             replace_after_s=math.inf,
             alive_within_s=self._settings.election_timeout_s,
+            spread=False,
         )
 
     def silent_voter_demotions(self, after: Membership) -> tuple[MemberChange, ...]:
