@@ -17,6 +17,7 @@ from replikv.cli.arguments import hiding_passwords, read_address, read_path, spl
 from replikv.cli.run_config import read_config
 from replikv.cli.run_members import read_members
 from replikv.cluster.cluster import Cluster
+from replikv.cluster.environment import with_zone_from_env
 from replikv.errors import ConfigurationError
 from replikv.process.signals import stop_on_signal
 from replikv.settings import Settings
@@ -38,7 +39,7 @@ Run a peer until SIGTERM or Ctrl-C. With --etcd, the peer also serves etcd clien
 A single-member cluster only needs --data-dir. To bootstrap several members, start each with the same --members, and
 pass their addresses to --join as well. To add a member later, start it with --node-id, --address and --join. The data
 directory remembers the peer's identity and membership for the next start, but not the other arguments. Peers read their
-shared secret from the REPLIKV_SECRET environment variable.
+shared secret from the REPLIKV_SECRET environment variable, and their zone from REPLIKV_ZONE unless --set gives one.
 
 --config reads arguments from a TOML file. Arguments on the command line override those in the file:
 
@@ -105,7 +106,7 @@ def add_run(commands: Commands) -> None:
         nargs="+",
         action="extend",
         metavar="NAME=VALUE",
-        help="settings, e.g. history_revisions=100000; must be the same on every peer",
+        help="settings, e.g. history_revisions=100000; except for zone, they must be the same on every peer",
     )
     parser.set_defaults(run=functools.partial(_run_configured, parser), users=None)
 
@@ -142,7 +143,7 @@ def run_peer(options: argparse.Namespace) -> int:
     alone = not options.members and not options.join
     if node_id is None and alone and not (options.data_dir / META_NAME).exists():
         node_id = FIRST_NODE_ID
-    settings = _settings(options.set or ())
+    settings = with_zone_from_env(_settings(options.set or ()))
     cluster = Cluster(
         node_id,
         members=read_members(options.members, options.data_dir, settings) if options.members else None,

@@ -216,6 +216,7 @@ class Cluster(Runner):
             expect=expect,
             ephemeral=ephemeral,
             backup=backup,
+            settings=settings,
         ) as arguments:
             local = not arguments["address"] and not arguments["members"]
             if local and not workers and arguments["node_id"] is None:
@@ -230,7 +231,6 @@ class Cluster(Runner):
                 workers=workers and not local,
                 transport=transport,
                 machine=machine,
-                settings=settings,
             )
         cluster._is_local, cluster._is_from_env = local and workers, True
         created_from_env(cluster)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import difflib
+import hashlib
 import os
 import re
 import socket
@@ -17,10 +19,11 @@ from replikv.control.project import LOCAL_NODE_DIR, STATE_DIR, parse_path, state
 from replikv.control.sandbox import current_sandbox
 from replikv.errors import ConfigurationError
 from replikv.process.logs import get_logger
+from replikv.settings import ZONE_BYTES_MAX, Settings
 from replikv.storage.locations import BackupLocation
 from replikv.transport.base import Transport
 
-__all__ = ["arguments_from_env", "can_create", "has_data_dir", "is_sandboxed", "jobs_enabled"]
+__all__ = ["arguments_from_env", "can_create", "has_data_dir", "is_sandboxed", "jobs_enabled", "with_zone_from_env"]
 
 PREFIX: Final = "REPLIKV_"
 
@@ -117,7 +120,24 @@ VARIABLES: Final[Mapping[str, tuple[str, Callable[..., object]]]] = {
     "BACKUP": ("backup", BackupLocation),
 }
 """Maps each environment variable (without the ``REPLIKV_`` prefix) to the Cluster argument that it sets and the
-function that parses it. REPLIKV_SECRET and REPLIKV_JOBS are not listed, because they apply to every Cluster."""
+function that parses it. REPLIKV_SECRET and REPLIKV_JOBS are not listed, because they apply to every Cluster. Nor is
+REPLIKV_ZONE, which sets a field of ``settings``."""
+
+
+def with_zone_from_env(settings: Settings) -> Settings:
+    """Return the settings with their zone taken from REPLIKV_ZONE, unless they already have one.
+
+    The variable often holds the name of a Kubernetes node, which can be longer than a zone. Such a name is truncated
+    and ends in a hash, so that different nodes remain different zones.
+    """
+    name = os.fsencode(os.environ.get(PREFIX + "ZONE", "").strip())
+    if settings.zone or not name:
+        return settings
+    zone = name.decode(errors="ignore")
+    if len(name) > ZONE_BYTES_MAX or zone.encode() != name:
+        suffix = "-" + hashlib.sha256(name).hexdigest()[:16]
+        zone = name[: ZONE_BYTES_MAX - len(suffix)].decode(errors="ignore") + suffix
+    return dataclasses.replace(settings, zone=zone)
 
 
 @contextlib.contextmanager
@@ -142,6 +162,8 @@ def arguments_from_env(transport: Transport | None, **given: Any) -> Iterator[di
                 raise ConfigurationError(f"{PREFIX}{name}: {reason}") from None
             origins.append(f"{argument} is {PREFIX}{name}")
     _add_defaults(arguments)
+    if isinstance(settings := given["settings"], Settings | None):  # Cluster rejects any other type
+        arguments["settings"] = with_zone_from_env(settings or Settings())
     try:
         yield arguments
     except ConfigurationError as exc:
@@ -202,7 +224,7 @@ def _check_spelling(given: Mapping[str, Any]) -> None:
 
     Ignoring the typo could make each host form its own cluster, or run without a secret.
     """
-    known = {name: argument for name, (argument, _) in VARIABLES.items()} | {"SECRET": "secret", "JOBS": ""}
+    known = {name: argument for name, (argument, _) in VARIABLES.items()} | {"SECRET": "secret", "JOBS": "", "ZONE": ""}
     for variable in os.environ:
         name = variable.removeprefix(PREFIX)
         if name != variable and name not in known:
