@@ -11,6 +11,7 @@ import pytest
 
 from replikv import AuthenticationError, ConfigurationError, MemoryNetwork, MemoryTransport, Settings, UnavailableError
 from replikv.blocking import Cluster
+from replikv.cluster.environment import with_zone_from_env
 from replikv.control.project import default_data_dir
 from replikv.demo.ports import HOST, free_ports
 
@@ -36,6 +37,7 @@ def address_of(cluster):
         ("MEMBERS", "not-this-host=127.0.0.1:1"),
         ("MEMBERS", f"{socket.gethostname()}=127.0.0.1:1,b=127.0.0.1:1"),
         ("MEMBER", "a=127.0.0.1:1"),
+        ("ZONES", "a"),
         ("JOIN", "http://127.0.0.1:1"),
         ("ADDRESS", "127.0.0.1"),
         ("LISTEN", "127.0.0.1:port"),
@@ -138,3 +140,22 @@ def test_workers_read_without_a_majority_and_go_on_with_one(monkeypatch):
     finally:
         for cluster in (second, a, b, c):
             cluster.close()
+
+
+@pytest.mark.parametrize(("given", "expected"), [("", "node-1"), ("rack-2", "rack-2")])
+def test_the_zone_comes_from_the_environment_unless_the_settings_have_one(monkeypatch, given, expected):
+    """It applies to both the host's peer and the worker's."""
+    monkeypatch.setenv("REPLIKV_ZONE", " node-1\n")
+    with Cluster.from_env(settings=dataclasses.replace(SMALL, zone=given)) as cluster:
+        cluster.wait_ready(timeout_s=30)
+        assert [expected] * 2 == [member.zone for member in cluster.status().members.values()]
+
+
+@pytest.mark.parametrize("start", ["n" * 252, "é" * 100, "n" + "é" * 100, "\udcff"], ids=["long", "even", "odd", "raw"])
+def test_names_that_are_not_valid_zones_become_distinct_zones(monkeypatch, start):
+    zones = []
+    for last in "112":
+        monkeypatch.setenv("REPLIKV_ZONE", start + last)
+        zones.append(with_zone_from_env(Settings()).zone.encode())
+    assert zones[0] == zones[1] != zones[2]
+    assert len(zones[0]) <= 128
