@@ -59,6 +59,8 @@ spec:
               value: shop-peers:7001
             - name: REPLIKV_EXPECT # pods needed to bootstrap; at most `replicas`
               value: "3"
+            - name: REPLIKV_ZONE # spread the votes over nodes, so that losing one node does not lose the quorum
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: REPLIKV_DATA_DIR
               value: /data/replikv
             - name: REPLIKV_EPHEMERAL # the directory disappears with the pod

@@ -62,6 +62,8 @@ spec:
               value: $(REPLIKV_NODE).shop-peers:7001
             - name: REPLIKV_LISTEN # IPv6 and IPv4, or IPv4 alone on a host without IPv6
               value: "[::]:7001"
+            - name: REPLIKV_ZONE # spread the votes over nodes, so that losing one node does not lose the quorum
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: REPLIKV_DATA_DIR
               value: /data/replikv
             - name: REPLIKV_BACKUP # needs the s3 extra; a directory on a ReadWriteMany volume works too

@@ -96,7 +96,7 @@ def kubernetes(text: str, node: str) -> Started:
         match variable:
             case {"value": value}:
                 value = re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], value)
-            case {"valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}:
+            case {"valueFrom": {"fieldRef": {"fieldPath": "metadata.name" | "spec.nodeName"}}}:
                 value = node
             case {"valueFrom": {"secretKeyRef": _}}:
                 value = SECRET
@@ -377,6 +377,11 @@ def test_pods_are_spread_over_nodes_and_evicted_one_at_a_time(file: str) -> None
     [spread] = pod_of(file)["topologySpreadConstraints"]
     assert ("kubernetes.io/hostname", 1, pods) == (spread["topologyKey"], spread["maxSkew"], spread["labelSelector"])
     assert {"maxUnavailable": 1, "selector": pods} == spec_of(file, "PodDisruptionBudget")
+
+
+@pytest.mark.parametrize("file", MANIFESTS)
+def test_votes_are_spread_over_nodes(file: str) -> None:
+    assert {"fieldRef": {"fieldPath": "spec.nodeName"}} == variables_of(file)["REPLIKV_ZONE"]
 
 
 def test_the_deployment_spreads_each_revision_over_the_usable_nodes() -> None:

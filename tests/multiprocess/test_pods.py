@@ -43,7 +43,7 @@ def variables(directory: Path, ip: str, *, backup: Path | None = None) -> dict[s
                 value = f"{directory}{path}"
             case {"value": template}:
                 value = re.sub(r"\$\((\w+)\)", lambda name: found[name[1]], template).replace(":7001", f":{PEER_PORT}")
-            case {"valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}}:
+            case {"valueFrom": {"fieldRef": {"fieldPath": "status.podIP" | "spec.nodeName"}}}:
                 value = ip
             case {"valueFrom": {"secretKeyRef": _}}:
                 value = SECRET
