@@ -148,8 +148,7 @@ def _unlisted(seen: Observations) -> Iterator[str]:
     if seen.unlisted:
         yield (
             f"the DNS name in join= does not list {_listed(seen.unlisted)}, so replacing the listed pods can start a"
-            " second cluster: give every pod the labels that the headless Service selects, or start the unlisted ones"
-            " with learner=True and without expect="
+            " second cluster: give every pod the labels that the headless Service selects, or stop the unlisted ones"
         )
 
 
