@@ -55,14 +55,14 @@ _FREED_AT_ONCE: Final = 4096
 """The number of original records that can be freed without a pause."""
 
 
-def keyspace_chunks(keyspace: Keyspace, *, batched: bool = False) -> Iterator[bytes]:
+def keyspace_chunks(keyspace: Keyspace, *, batched: bool = False, history: bool = True) -> Iterator[bytes]:
     """Serialize the current keyspace into chunks. Some of the chunks may be empty (see ``pack_chunks``).
 
     The iterator holds a ``Pin``, which keeps the required revisions in memory until the iterator is exhausted or
-    discarded.
+    discarded. Without ``history``, the result is the same as if the keyspace had just been compacted.
     """
-    floor, revision = keyspace.floor, keyspace.revision
-    return _chunks(keyspace, keyspace.pin(floor), revision, batched)
+    revision = keyspace.revision
+    return _chunks(keyspace, keyspace.pin(keyspace.floor if history else revision), revision, batched)
 
 
 def _chunks(keyspace: Keyspace, pin: Pin, revision: int, batched: bool) -> Iterator[bytes]:

@@ -320,9 +320,10 @@ class KeyValueMachine(StateMachine):
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
-    def snapshot(self) -> Iterator[bytes]:
-        """Serialize the keyspace as of this call, including the history that has not been compacted."""
-        return keyspace_chunks(self.keyspace, batched=self.cluster_settings.versions.commands >= BATCHED_VERSION)
+    def snapshot(self, *, history: bool = True) -> Iterator[bytes]:
+        """Serialize the keyspace as of this call, by default including the history that has not been compacted."""
+        batched = self.cluster_settings.versions.commands >= BATCHED_VERSION
+        return keyspace_chunks(self.keyspace, batched=batched, history=history)
 
     def restorer(self) -> KeyspaceRestorer:
         """Return a builder that restores a keyspace from a snapshot, one chunk at a time.

@@ -45,6 +45,9 @@ covers a week at 1,600 commands per second, or 14 hours at 20,000. etcd recommen
 ``etcdutl snapshot restore --bump-revision``. 64 bits leave room for 18 billion such jumps.
 """
 
+_LEASE_IDS_SKIPPED_MAX: Final = 1 << 36
+"""Revisions can jump much further than this, which would move lease ids out of their range (``leases.NUMBERS``)."""
+
 _OK: Final = bytes([ResultStatus.OK])
 _FAILED: Final = bytes([ResultStatus.FAILED])
 _UNKNOWN_COMMAND: Final = bytes([ResultStatus.UNKNOWN_COMMAND])
@@ -257,7 +260,7 @@ class Replica:
         lease ids, whose holders may still be running.
         """
         self.position += numbers
-        self.map.leases.next_id += numbers
+        self.map.leases.next_id += min(numbers, _LEASE_IDS_SKIPPED_MAX)
         self.keyspace.advance(numbers)
         self.digests.clear()
 
@@ -338,19 +341,23 @@ class Replica:
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
-    def snapshot(self, *, empty_chunks: bool = False) -> Iterator[bytes]:
+    def snapshot(self, *, empty_chunks: bool = False, history: bool = True) -> Iterator[bytes]:
         """Serialize the current position and state into chunks. Each chunk takes at most a millisecond to produce.
 
         Commands that are applied during iteration do not affect the chunks. Chunk boundaries are part of the snapshot.
         The iterator may be discarded before it is exhausted. With ``empty_chunks``, it yields an empty chunk after a
         millisecond without output, so that the caller can pause for other work. Empty chunks are not part of the
-        snapshot.
+        snapshot. Without ``history``, the snapshot omits the map's past revisions and the sessions (the outcomes of
+        past commands), both of which a restored cluster discards.
         """
         upgraded = self.cluster_settings.versions != Versions(0, 0)
         header = _SNAPSHOT_HEADER.pack(
             _HEADER_SECTION, _FORMAT if upgraded else _FIRST_FORMAT, self.position, self.has_custom_state
         )
-        sections = [(_SESSIONS_SECTION, self.sessions.snapshot()), (_MAP_SECTION, self.map.snapshot())]
+        sections = [
+            (_SESSIONS_SECTION, self.sessions.snapshot(empty=not history)),
+            (_MAP_SECTION, self.map.snapshot(history=history)),
+        ]
         if upgraded:
             sections.insert(0, (_SETTINGS_SECTION, iter([self.cluster_settings.encode()])))
             sections.insert(2, (_LEASES_SECTION, self.map.leases.snapshot()))

@@ -220,9 +220,12 @@ class Sessions:
         wanted = (nonce, node_id.encode())
         return next((id_ for id_, one in reversed(self.table.items()) if (one.nonce, one.node_id) == wanted), None)
 
-    def snapshot(self) -> Iterator[bytes]:
-        """Serialize the table as of this call into chunks. Copies at most ``sessions_max * window`` references."""
-        copies = [(session_id, session.copy()) for session_id, session in self.table.items()]
+    def snapshot(self, *, empty: bool = False) -> Iterator[bytes]:
+        """Serialize the table as of this call into chunks. Copies at most ``sessions_max * window`` references.
+
+        With ``empty``, the result is the same as if every session had been evicted.
+        """
+        copies = [] if empty else [(session_id, session.copy()) for session_id, session in self.table.items()]
         header = _HEADER.pack(_VERSION, self.sessions_max, self.window, self.result_bytes_max)
         return _chunks(header, copies)
 
