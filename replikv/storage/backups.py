@@ -1,8 +1,8 @@
 """Backup files. A backup is a point-in-time copy of a cluster's state in a single portable file.
 
-A backup is written under a temporary name in the target directory, synced, and then renamed. A file with the final name
-is therefore complete unless it was damaged later. Each chunk has a checksum, and the trailer contains a digest of
-everything before it.
+A backup is written under a temporary name in the target directory, synced, and then renamed, unless the target is an
+object store whose uploads are atomic. A file with the final name is therefore complete unless it was damaged later.
+Each chunk has a checksum, and the trailer contains a digest of everything before it.
 """
 
 from __future__ import annotations
@@ -79,7 +79,9 @@ class BackupWriter:
         body = backup.encode()
         self._digest = _Digest()
         self._digest.add(body)
-        self._file = ChunkFileWriter(filesystem, temporary, _FORMAT, body)
+        self._file = ChunkFileWriter(
+            filesystem, self._path if filesystem.creates_atomically else temporary, _FORMAT, body
+        )
 
     def write(self, chunks: list[bytes]) -> None:
         """Append chunks to the backup."""
@@ -93,7 +95,8 @@ class BackupWriter:
         If the final directory sync fails, the backup is complete, but a crash may undo the rename.
         """
         self._file.finish(self._digest.value())
-        self._filesystem.rename(self._file.path, self._path)
+        if self._file.path != self._path:
+            self._filesystem.rename(self._file.path, self._path)
         self._file.close()
         self._filesystem.sync_directory(self._path.parent)
 

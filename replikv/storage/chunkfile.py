@@ -117,8 +117,9 @@ class ChunkFileWriter:
         """Delete the file, unless :meth:`close` was called. Disk errors are ignored."""
         if self._file is not None:
             self.close()
-            with contextlib.suppress(StorageError):
-                self._filesystem.unlink(self.path)
+            if not self._filesystem.creates_atomically:
+                with contextlib.suppress(StorageError):
+                    self._filesystem.unlink(self.path)
 
     def _add_block(self, kind: int, data: bytes) -> None:
         self._checksum = _crc32(data, self._checksum)

@@ -96,6 +96,8 @@ class FileSystem(abc.ABC):
 
     open_files_are_pinned: bool = False
     """Whether the system forbids renaming or removing an open file or its parent directories, as Windows does."""
+    creates_atomically: bool = False
+    """Whether a new file appears, complete, only when it is synced, as in an object store."""
 
     @abc.abstractmethod
     def open(self, path: Path, *, create: bool = False) -> File:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib.util
 import os
 import re
@@ -63,7 +64,8 @@ class BackupLocation:
 
     def touch(self, name: str) -> None:
         """Durably create an empty file, and check that it appears in the directory listing."""
-        self.files.open(self.path / name, create=True).close()
+        with contextlib.closing(self.files.open(self.path / name, create=True)) as file:
+            file.fsync()
         self.files.sync_directory(self.path)
         if name not in self.names():
             raise StorageError(f"{self.name} does not list a file that was just written to it")

@@ -27,6 +27,9 @@ T = TypeVar("T")
 BLOCK_BYTES: Final = 8 * 1024 * 1024
 """The size of one upload or download request. S3 needs at least 5 MiB."""
 
+ATOMIC_PROTOCOLS: Final = frozenset({"s3", "s3a", "gs", "gcs"})
+"""The protocols whose uploads are known to stay invisible until they are committed."""
+
 RECONNECT_AFTER_S: Final = 15.0
 """The minimum age at which the fsspec client is replaced after a failed call. Replacing it picks up new credentials,
 but takes a few tenths of a second of CPU time, which is too expensive to do on every retry."""
@@ -58,6 +61,7 @@ class RemoteFileSystem(FileSystem):
         self._protocol = url.partition("://")[0]
         if self._protocol not in {*fsspec.available_protocols(), *fsspec.registry}:
             raise ConfigurationError(f"the backup location {name} uses a protocol that fsspec does not support")
+        self.creates_atomically = self._protocol in ATOMIC_PROTOCOLS
         self._connection: _Connection | None = None
 
     @contextlib.contextmanager
@@ -92,6 +96,8 @@ class RemoteFileSystem(FileSystem):
 
     def open(self, path: Path, *, create: bool = False) -> File:
         """Implement :meth:`FileSystem.open`. The file is write-only with ``create``, and read-only otherwise."""
+        if create and self.creates_atomically:
+            return _Upload(self, path.name)
         with self.connected("write to" if create else "read from") as (client, root):
             if create and not client.async_impl:  # skipped for object stores, where makedirs would create a bucket
                 client.makedirs(root, exist_ok=True)
@@ -178,6 +184,46 @@ class _RemoteFile(File):
         if file is not None:
             with self._files.connected("write to"):
                 file.close()
+
+
+class _Upload(_RemoteFile):
+    """A new object, which ``fsync`` publishes and ``close`` otherwise discards. A small one takes a single request."""
+
+    def __init__(self, files: RemoteFileSystem, name: str) -> None:
+        super().__init__(files, None, 0)
+        self._name = name
+        self._pending = bytearray()
+
+    def pwrite(self, data: bytes | bytearray, offset: int) -> None:
+        assert offset == self._size
+        self._pending += data
+        self._size += len(data)
+        if self._size > BLOCK_BYTES:
+            with self._files.connected("write to") as (client, root):
+                if self._file is None:  # without autocommit, nothing but commit() can publish the upload
+                    self._file = client.open(f"{root}/{self._name}", "wb", block_size=BLOCK_BYTES, autocommit=False)
+                self._file.write(bytes(self._pending))
+            self._pending.clear()
+
+    def fsync(self) -> None:
+        with self._files.connected("write to") as (client, root):
+            if self._file is None:
+                client.pipe_file(f"{root}/{self._name}", bytes(self._pending))
+            else:
+                self._file.close()
+                self._file.commit()
+                self._file = None
+
+    def close(self) -> None:
+        file, self._file = self._file, None
+        if file is not None:
+            file.closed = True  # instead of close(), which would upload the buffer
+            with contextlib.suppress(StorageError), self._files.connected("write to"):
+                file.discard()
+
+    def __del__(self) -> None:
+        if self._file is not None:  # otherwise fsspec would upload the buffer, blocking whichever thread collects it
+            self._file.closed = True
 
 
 def _is_missing_bucket(error: FileNotFoundError) -> bool:
