@@ -10,6 +10,7 @@ import os
 import signal
 import sys
 import threading
+import weakref
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -49,6 +50,9 @@ def call_at_exit(function: Callable[[], object]) -> Callable[[], object]:
         _run(function)
 
     if not is_multiprocessing_child():
+        # The first finalizer registers the hook that runs all of them. That hook must run after this one, because
+        # libraries such as gcsfs use it to close the connections that the final backup needs.
+        weakref.finalize(run, int).detach()
         atexit.register(run)
         cancel: Callable[[], object] = lambda: atexit.unregister(run)  # noqa: E731
     else:  # ``multiprocessing`` children use their own list of finalizers instead of ``atexit``
