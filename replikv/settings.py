@@ -41,7 +41,7 @@ class Settings:
     cluster_name: str = ""
     """A name that becomes part of the cluster id. Two clusters on the same network need different names if they have
     the same member ids. A new peer with a different name cannot join, so it must be the same on all peers from the
-    first start."""
+    first start. Clusters with different names never take over each other's continuous backups."""
 
     zone: str = ""
     """This peer's rack or availability zone. Voters are spread across zones. The name can be up to 128 bytes long."""
@@ -214,7 +214,8 @@ class Settings:
     """The average bandwidth limit for backups. To stay within it, a large map is backed up less often than every
     ``backup_interval_s``."""
     backups_kept: int = 5
-    """The number of recent backups to keep. The same number of hourly backups and of daily backups is also kept."""
+    """The number of recent backups to keep. The last backup of this many clusters, days and hours is also kept, and the
+    hourly ones always cover at least 24 hours."""
 
     # -- the map -------------------------------------------------------------------------------------------------------
     history_revisions: int = 10_000

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from replikv.peer.membership.admission import is_durable
 from replikv.process.logs import get_logger
 from replikv.raft.entries import NO_NODE
 
@@ -24,7 +25,8 @@ class Departure:
         """``leader`` is the id of the last known leader at the time the shutdown started."""
         self._node_id = node_id = runtime.identity.node_id
         self._backup = backup
-        self._had_leader = leader != NO_NODE
+        # Durable voters lose their leader when they stop one after another. Ephemeral voters only do so in a crash.
+        self._has_every_write = leader != NO_NODE or is_durable(runtime.admission.hello().attributes)
         # The last voter to stop has every committed write. If voters are not demoted on shutdown, it is the last leader
         # that has every committed write.
         votes = runtime.admission.membership.is_voter(node_id)
@@ -36,7 +38,9 @@ class Departure:
     async def back_up(self) -> None:
         """Write a final backup, if there is a backup location. Failures are logged."""
         backup = self._backup
-        if backup and await backup.finish(cluster_continues=self._cluster_continues, had_leader=self._had_leader):
+        if backup and await backup.finish(
+            cluster_continues=self._cluster_continues, has_every_write=self._has_every_write
+        ):
             self.holds_last_copy = False
 
     def warn(self) -> None:

@@ -142,9 +142,7 @@ class Supervisor:
         )
         """The Receiver that the transport reports connections and frames to."""
         self.announcements = Announcements(lambda: self.runtime, self.start_soon)
-        self._backup = (
-            None if config.backup is None else ContinuousBackup(config.backup, settings, lambda: self.runtime)
-        )
+        self.backup = None if config.backup is None else ContinuousBackup(config.backup, settings, lambda: self.runtime)
         self._recovery = None
         if config.recovers_quorum:
             self._recovery = QuorumRecovery(
@@ -279,10 +277,10 @@ class Supervisor:
             await nursery.start(self._run_components, components)
             try:
                 await nursery.start(self._run_tasks, tasks)
-                if self._backup is not None:
+                if self.backup is not None:
                     if self.storage.image.last_index() == 0:
                         await self._wait_bootstrap()
-                    self.start_soon(partial(self._backup.run, self.announcements), "continuous backup")
+                    self.start_soon(partial(self.backup.run, self.announcements, self.barrier), "continuous backup")
                 if self.config.ephemeral and self.config.host is None and len(self.config.addresses) == 1:
                     name = self.config.addresses[0]
                     check = ListingCheck(self._transport, name, lambda: self.runtime, self.connections.hello)
@@ -332,9 +330,9 @@ class Supervisor:
                 successor_deadline = deadline - (1 - SUCCESSOR_SHARE) * limit_s
                 nursery.start_soon(demote_self, self.runtime, successor_deadline, transfer_deadline)
             await self.lease_holders.cancel_all(deadline - (1 - HOLDERS_SHARE) * limit_s)
-        if self.runtime.running and (self._backup or self.config.ephemeral):
+        if self.runtime.running and (self.backup or self.config.ephemeral):
             last_copy = self.config.ephemeral and is_last_copy(self.runtime)
-            self.departure = Departure(self.runtime, self._backup, leader=leader, last_copy=last_copy)
+            self.departure = Departure(self.runtime, self.backup, leader=leader, last_copy=last_copy)
         await self.runtime.step_down(transfer_deadline)
         self.runtime.save_commit()
         self.driver.persister.stop_timeout_s = max(deadline - trio.current_time(), (1 - TRANSFER_SHARE) * limit_s)
@@ -373,7 +371,7 @@ class Supervisor:
             async with trio.open_nursery() as nursery:
                 self.access.is_open = True
                 try:
-                    seeds = self._backup or self._recovery
+                    seeds = self.backup or self._recovery
                     await nursery.start(self._run_component, self._run_seeding if seeds else self._run_runtimes)
                     await nursery.start(self._run_component, self._run_transport)
                     self._listening = True
@@ -404,7 +402,7 @@ class Supervisor:
     @trio.lowlevel.enable_ki_protection
     async def _run_seeding(self, *, task_status: trio.TaskStatus[None]) -> None:
         """Run :meth:`_run_runtimes`, and interrupt it whenever this peer starts a new Raft log (see ``seeding.py``)."""
-        seeder = Seeder(lambda: self.runtime, self._recovery, self._backup, self._system.new_id)
+        seeder = Seeder(lambda: self.runtime, self._recovery, self.backup, self._system.new_id)
         while True:
             async with trio.open_nursery() as nursery:
                 await nursery.start(self._run_runtimes)

@@ -1,40 +1,50 @@
-"""The naming scheme for the files in a backup location (a directory or URL).
+"""The files in a backup location (a directory or URL), and the rules that apply to them.
 
 The file names alone determine which backup is the newest, which cluster owns the location, and which files are
-obsolete.
+obsolete. No file is ever overwritten, so peers can write concurrently without a lock.
 
-A location belongs to one cluster at a time, for one *epoch*. A cluster restored from the location starts the next epoch
-by writing an empty *claim* file. No file is ever overwritten, so peers can write concurrently without a lock.
+*Ownership.* A cluster that is restored from the location starts the next *epoch* by writing an empty *claim* file.
+Among the clusters with one ``cluster_name``, the one in the latest epoch owns the location, and the others never get it
+back. Clusters with different names ignore each other's files. Each cluster records its name in an empty *label* file,
+which release 0.2.0 neither reads nor writes, so a cluster without a label counts as having every name.
+
+*Numbering.* A new epoch starts above every revision that an earlier epoch may have used.
 """
 
 from __future__ import annotations
 
+import hashlib
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple, Self
 
-__all__ = ["Generation", "first_epoch", "generations_in", "newest_backup", "obsolete"]
+__all__ = ["Generation", "Label", "Listing", "generations_in", "hash_name", "labels_in", "newest_backup"]
 
-EPOCHS_KEPT: Final = 3
-"""The number of earlier epochs whose backups are retained. An epoch is a period in which one cluster owns the backup
-location."""
+HOURS_KEPT: Final = 25
+"""The number of hourly backups to keep: one for the current hour, and one for each of the 24 hours before it."""
+
+POSITIONS_PER_EPOCH: Final = 10_000_000_000
+"""How far a cluster may get beyond its newest file. This leaves room for several quorum recoveries, each of which skips
+a billion positions."""
+
+POSITIONS_PER_S: Final = 1_000_000
+"""More commands than a cluster can apply in a second. The Unix time multiplied by this fits in a double until 2255."""
 
 ABANDONED_AFTER: Final = timedelta(days=1)
 """The age at which an unfinished upload is deleted."""
 
 _TIME: Final = "%Y%m%dT%H%M%SZ"
-_NAME: Final = re.compile(r"([0-9]{6,})-([0-9a-f]{32})-([0-9]{20})-([0-9]{8}T[0-9]{6}Z)\.(backup|claim)")
+_PREFIX: Final = r"([0-9]{6,})-([0-9a-f]{32})-([0-9]{20})-"
+_NAME: Final = re.compile(_PREFIX + r"([0-9]{8}T[0-9]{6}Z)\.(backup|claim)")
+_LABEL: Final = re.compile(_PREFIX + r"([0-9a-f]{16})\.(label|stopped)")
 _UNFINISHED: Final = re.compile(r"(.+)\.[0-9a-f]{8}\.tmp")
 
 
 class Generation(NamedTuple):
     """The parsed name of a backup file or a claim file.
 
-    A claim file is an empty file that a cluster writes to take over a backup location.
-
-    The generation that sorts last is the newest, and the cluster that wrote it owns the location. The creation time is
-    used only to break ties.
+    The generation that sorts last is the newest. The creation time is used only to break ties.
     """
 
     epoch: int
@@ -55,6 +65,22 @@ class Generation(NamedTuple):
         return f"{self.epoch:06}-{self.origin}-{self.position:020}-{self.created:{_TIME}}.{kind}"
 
 
+class Label(NamedTuple):
+    """The parsed name of a label file, which records a cluster's name and a position that the cluster has reached."""
+
+    epoch: int
+    origin: str
+    position: int
+    name_hash: str
+    kind: str
+    """``"stopped"`` if the cluster shut down gracefully at this position, and ``"label"`` otherwise."""
+
+    @property
+    def name(self) -> str:
+        """The file name."""
+        return f"{self.epoch:06}-{self.origin}-{self.position:020}-{self.name_hash}.{self.kind}"
+
+
 def _parse(name: str) -> Generation | None:
     if (match := _NAME.fullmatch(name)) is None:
         return None
@@ -71,40 +97,118 @@ def generations_in(names: Iterable[str]) -> list[Generation]:
     return sorted(filter(None, map(_parse, names)))
 
 
+def labels_in(names: Iterable[str]) -> list[Label]:
+    """Parse the names of label files. Other names are ignored."""
+    matches = filter(None, map(_LABEL.fullmatch, names))
+    return [Label(int(match[1]), match[2], int(match[3]), match[4], match[5]) for match in matches]
+
+
+def hash_name(cluster_name: str) -> str:
+    """Return the form in which a label stores a ``cluster_name``."""
+    return hashlib.sha256(cluster_name.encode(errors="replace")).hexdigest()[:16]
+
+
 def newest_backup(generations: Iterable[Generation]) -> Generation | None:
-    """Return the newest backup, which is the one to restore from, or None if there is no backup."""
+    """Return the newest backup, or None if there is no backup."""
     return max((each for each in generations if each.position), default=None)
 
 
-def first_epoch(generations: Iterable[Generation], origin: str) -> int:
-    """Return the first epoch in which a cluster wrote to the backup location.
+class Listing:
+    """A location's files, as seen by the cluster that has this name and origin (the cluster's unique id)."""
 
-    ``origin`` is the cluster's unique id. At least one item in ``generations`` must belong to that cluster.
-    """
-    return min(each.epoch for each in generations if each.origin == origin)
+    def __init__(self, names: Sequence[str], name_hash: str, origin: str) -> None:
+        self._names = names
+        self._origin = origin
+        self.name_hash = name_hash
+        self._generations, self._labels = generations_in(names), labels_in(names)
+        namesakes = {origin, *(each.origin for each in self._labels if each.name_hash == name_hash)}
+        others = {each.origin for each in self._labels} - namesakes
+        self.own = [each for each in self._generations if each.origin not in others]
+        """The backups and claims of the clusters with this name, oldest first."""
+        self._foreign = [each for each in self._generations if each.origin in others]
+        labels = [each for each in self._labels if each.name_hash == name_hash]
+        self.has_label = any(each.origin == origin and each.kind == "label" for each in labels)
+        """Whether this cluster has recorded its name."""
+        self.stopped = [each.name for each in labels if each.kind == "stopped"]
+        """The files which say that a cluster with this name shut down gracefully. A running cluster deletes them."""
 
+    @property
+    def is_shared(self) -> bool:
+        """Whether a cluster with a different name has written a backup since the last one with this name."""
+        own, foreign = ([each.created for each in part if each.position] for part in (self.own, self._foreign))
+        return bool(foreign) and max(foreign) >= max(own or foreign)
 
-def obsolete(names: Sequence[str], written: Generation, kept: int) -> list[str]:
-    """Return the files that a cluster should delete after writing a backup.
+    def label(self, epoch: int, position: int, kind: str = "label") -> Label:
+        """Return a new label for this cluster."""
+        return Label(epoch, self._origin, position, self.name_hash, kind)
 
-    An epoch is a period in which one cluster owns the backup location. The cluster prunes the backups from its own
-    epoch, but keeps all the backups from an earlier epoch until ``EPOCHS_KEPT`` later epochs exist.
-    """
-    older = [each for each in generations_in(names) if each < written]
-    own = [written, *(each for each in reversed(older) if each.position and each[:2] == written[:2])]
-    keep = set(own[:kept])
-    for period in ("%Y%m%d%H", "%Y%m%d"):
-        last: dict[str, Generation] = {}
-        for each in own:
-            last.setdefault(each.created.strftime(period), each)
-        keep.update(list(last.values())[:kept])
-    earlier = sorted({each[:2] for each in older if each.position} - {written[:2]})[-EPOCHS_KEPT:]
-    keep.update(each for each in older if each.position and each[:2] in earlier)
-    abandoned = [
-        name
-        for name in names
-        if (match := _UNFINISHED.fullmatch(name))
-        and (begun := _parse(match[1]))
-        and begun.created < written.created - ABANDONED_AFTER
-    ]
-    return [each.name for each in older if each not in keep] + abandoned
+    # -- restoring -----------------------------------------------------------------------------------------------------
+
+    def to_restore(self) -> Generation | None:
+        """Return the backup that a new cluster starts from.
+
+        Another name's backup is used only if this name has none, as after a rename or in a copy of the location.
+        """
+        return newest_backup(self.own) or newest_backup(self._foreign)
+
+    def is_final(self, backup: Generation) -> bool:
+        """Return whether the backup has every write, because its cluster shut down gracefully and had no successor."""
+        stopped = [each[:3] for each in self._labels if each.kind == "stopped"]
+        return backup[:3] in stopped and all(each.epoch <= backup.epoch for each in self.own)
+
+    @property
+    def next_epoch(self) -> int:
+        """The epoch of a cluster that is restored now."""
+        return 1 + max([0, *(each.epoch for each in self._generations), *(each.epoch for each in self._labels)])
+
+    def next_position(self, restored: int) -> int:
+        """Return the first position of a cluster that is restored now, from a backup at position ``restored``.
+
+        A revision never exceeds its position, so the result is above every earlier fencing token, however old the
+        backup is. Without labels, the location may have been emptied by hand, and only the clock gives a bound.
+        """
+        epoch = self.next_epoch
+        known = [each[:3] for each in self._generations if each.position] + [each[:3] for each in self._labels]
+        bounds = [position + (epoch - since) * POSITIONS_PER_EPOCH for since, _, position in known]
+        by_clock = 0 if self._labels else int(datetime.now(UTC).timestamp() * POSITIONS_PER_S)
+        return max(restored + POSITIONS_PER_EPOCH, by_clock, *bounds)
+
+    # -- writing -------------------------------------------------------------------------------------------------------
+
+    def epoch_to_write(self) -> int | None:
+        """Return the epoch in which this cluster writes backups, or None if another cluster owns the location."""
+        if self.own and self.own[-1].origin == self._origin:
+            return self.own[-1].epoch
+        return None if newest_backup(self.own) else 1 + max((each.epoch for each in self._generations), default=0)
+
+    def obsolete(self, written: Generation, kept: int) -> list[str]:
+        """Return the files to delete after writing a backup.
+
+        One rule covers all the backups with this name, whichever cluster wrote them: group them by file, by cluster, by
+        hour and by day, and keep the newest backup in each of the most recent groups.
+        """
+        older = [each for each in self.own if each < written]
+        newest_first = [written, *(each for each in reversed(older) if each.position)]
+        groupings: list[tuple[Callable[[Generation], object], int]] = [
+            (lambda each: each, kept),
+            (lambda each: each.origin, kept),
+            (lambda each: (each.created.date(), each.created.hour), max(kept, HOURS_KEPT)),
+            (lambda each: each.created.date(), kept),
+        ]
+        keep: set[Generation] = set()
+        for group_of, count in groupings:
+            newest: dict[object, Generation] = {}
+            for each in newest_first:
+                newest.setdefault(group_of(each), each)
+            keep.update(list(newest.values())[:count])
+        deleted = [each for each in older if each not in keep]
+        remaining = {self._origin, *(each.origin for each in {*self._generations}.difference(deleted))}
+        labels = [each for each in self._labels if each.origin not in remaining and each.epoch < written.epoch]
+        abandoned = [
+            name
+            for name in self._names
+            if (match := _UNFINISHED.fullmatch(name))
+            and (begun := _parse(match[1]))
+            and begun.created < written.created - ABANDONED_AFTER
+        ]
+        return [*(each.name for each in deleted), *(each.name for each in labels), *abandoned]

@@ -4,23 +4,25 @@ from __future__ import annotations
 
 import re
 import shutil
-import subprocess
 import uuid
 from pathlib import Path
 
 import pytest
 import trio
 from structlog.testing import capture_logs
-from support.pages import ROOT
+from support.clusters import QuickDisk
+from support.disks import using_disk
 from support.pods import NOTICED_S, deployment, logged, until
 
 from replikv import Cluster, ConfigurationError, Settings, StateMachine, UpgradeRequiredError
 from replikv.machine.envelope import unpack_commands
+from replikv.machine.leases import NUMBERS
 from replikv.machine.replica import Replica
 from replikv.offline.restore import read_backup
 from replikv.peer.snapshots.backup import back_up
-from replikv.storage.generations import Generation
+from replikv.storage.generations import Generation, generations_in
 
+GOLDEN = Path(__file__).parents[1] / "storage/golden"
 MEMBERS = {name: f"{name}:7000" for name in "abc"}
 KINDS = {
     "pods": {},
@@ -33,6 +35,12 @@ KINDS = {
 @pytest.fixture
 def location(tmp_path):
     return tmp_path / "backups"
+
+
+@pytest.fixture
+def quick_disk():
+    with using_disk(QuickDisk):
+        yield
 
 
 def backups(location):
@@ -80,6 +88,7 @@ async def test_a_new_cluster_has_everything_from_before_a_clean_shutdown(autojum
         assert pods.all[0].store.revision > revision
         await until(lambda: len(pods.voters()) == 3, 2)
         assert [] == logged(logs, "cluster bootstrapped empty") + logged(logs, "the last copy of the data is stopping")
+        assert [] == logged(logs, "restored backup may be out of date")
 
 
 async def test_a_change_is_saved_within_ten_seconds_by_one_peer(autojump_clock, tmp_path, location):
@@ -228,21 +237,164 @@ async def test_an_unrelated_cluster_leaves_the_location_alone(autojump_clock, tm
     assert before == sorted(location.iterdir())
 
 
-@pytest.mark.slow
-async def test_a_running_cluster_takes_its_location_back_from_a_second_one(autojump_clock, location):
-    """Staging was started with production's manifest."""
-    async with Cluster("production", backup=location) as production:
-        await production.store.put("discount", 15)
+async def test_a_replaced_cluster_never_gets_the_location_back(autojump_clock, location):
+    """A blue/green deploy: the old cluster keeps running for a while, and then shuts down gracefully."""
+    async with trio.open_nursery() as nursery:
+        await nursery.start((blue := Cluster("blue", backup=location)).run)
+        await blue.store.put("discount", 15)
         await trio.sleep(5)
-        first = backups(location)
-        async with Cluster("staging", backup=location) as staging:
-            for number in range(20):
-                await staging.store.put("discount", 100 + number)
+        async with Cluster("green", backup=location) as green:
+            await blue.store.put("discount", 20)
+            await trio.sleep(5)
+            assert "belongs to another cluster" in blue.doctor()[0]
+            await blue.shutdown()
+            await green.store.put("discount", 30)
+            await trio.sleep(5)
+            assert 0 == green.metrics().failing_backups
+    async with Cluster("a", backup=location) as cluster:
+        assert (30, []) == (cluster.store["discount"], cluster.doctor())
+
+
+async def test_a_restore_warns_if_the_replaced_cluster_outlived_its_successor(autojump_clock, location):
+    """A blue/green deploy is abandoned, so the latest writes are in the cluster that lost the location."""
+    async with Cluster("blue", backup=location) as blue:
+        await blue.store.put("discount", 15)
+        await trio.sleep(5)
+        await write(location, discount=20)
+        await blue.store.put("discount", 30)
+    async with Cluster("a", backup=location) as cluster:
+        assert "later writes may be lost" in cluster.doctor()[0]
+
+
+def named(name, location):
+    return Cluster("a", backup=location, settings=Settings(cluster_name=name))
+
+
+@pytest.mark.parametrize("names", [("production", "staging"), ("", "staging"), ("production", "")])
+@pytest.mark.parametrize("staging_is_first", [False, True])
+async def test_clusters_with_different_names_keep_their_own_backups(autojump_clock, location, names, staging_is_first):
+    async with trio.open_nursery() as nursery:
+        production, staging = (named(name, location) for name in names)
+        for cluster in (staging, production) if staging_is_first else (production, staging):
+            await nursery.start(cluster.run)
+            await cluster.store.put("payments", "live" if cluster is production else "sandbox")
+            await trio.sleep(4)
+        assert "different cluster_name" in (production if staging_is_first else staging).doctor()[0]
+        for _ in range(2):
+            await production.shutdown()
+            for _ in range(7):
+                await staging.store.increment("visits")
                 await trio.sleep(4)
-            assert "belongs to another cluster" in staging.doctor()[0]
-        assert [] == production.doctor()
-    assert set(first) < set(backups(location))
-    assert {"discount": 15} == await read(location)
+            with capture_logs() as logs:
+                await nursery.start((production := named(names[0], location)).run)
+                await production.wait_ready()
+            assert "live" == production.store["payments"]
+            assert "different cluster_name" in logged(logs, "restored backup may be out of date")[0]
+        nursery.cancel_scope.cancel()
+    async with named(names[1], location) as staging:
+        assert {"payments": "sandbox", "visits": 14} == dict(staging.store)
+
+
+async def test_a_renamed_cluster_keeps_its_data(autojump_clock, location):
+    await write(location, discount=15)
+    for discount in (15, 20):
+        async with named("shop", location) as cluster:
+            assert discount == cluster.store["discount"]
+            await cluster.store.put("discount", 20)
+
+
+@pytest.mark.parametrize("after_a_restart", [False, True])
+async def test_a_restore_after_a_crash_is_reported_by_every_worker(autojump_clock, tmp_path, location, after_a_restart):
+    """That includes a crash so soon after a graceful restart that the newest backup is still the final one."""
+    async with deployment(tmp_path, backup=location) as pods:
+        await pods.begin()
+        await until(lambda: saved(location))
+        if after_a_restart:
+            await pods.delete("abc")
+            pods.start("abc")
+            await pods.ready()
+        await pods.kill("abc")
+        with capture_logs() as logs:
+            pods.start("ddef")
+            await pods.check()
+        assert logged(logs, "restored backup may be out of date")
+        for worker in pods.all:
+            assert re.match(r"the cluster was restored \d+ s ago, and the backup was \d+ s old", worker.doctor()[0])
+
+
+async def test_the_warning_about_a_restore_ends_after_ten_minutes(autojump_clock, location):
+    shutil.copytree(GOLDEN / "location-1", location)
+    async with Cluster(
+        "a", backup=location, settings=Settings(heartbeat_interval_s=5, election_timeout_s=50)
+    ) as cluster:
+        assert "not the final backup" in cluster.doctor()[0]
+        await trio.sleep(601)
+        assert [] == cluster.doctor()
+
+
+async def test_a_durable_cluster_that_restarts_withdraws_its_final_backup(autojump_clock, tmp_path, location):
+    async with deployment(tmp_path, backup=location, expect=1, ephemeral=False) as pods:
+        await pods.begin("a")
+        await pods.stop("a")
+        pods.start("a")
+        await pods.check()
+        await pods.kill("a")
+    async with Cluster("a", backup=location) as cluster:
+        assert "later writes may be lost" in cluster.doctor()[0]
+
+
+async def test_a_location_that_is_ahead_of_the_cluster_is_reported(autojump_clock, quick_disk, tmp_path, location):
+    """The disk was restored from an image."""
+    disk, image = tmp_path / "disk", tmp_path / "image"
+    for count in (1, 50):
+        async with Cluster("a", data_dir=disk, backup=location) as cluster:
+            for _ in range(count):
+                await cluster.store.increment("visits")
+            await trio.sleep(5)
+            assert [] == cluster.doctor()
+        if not image.exists():
+            shutil.copytree(disk, image)
+    async with Cluster(data_dir=image, backup=location) as cluster:
+        await cluster.store.increment("visits")
+        await until(cluster.doctor, 5)
+        assert "has newer data than this cluster" in cluster.doctor()[0]
+    assert {"visits": 51} == await read(location)
+
+
+async def test_a_backup_is_about_as_large_as_the_live_map(autojump_clock, quick_disk, tmp_path, location):
+    """Neither the history nor the sessions of earlier processes count, and they do not slow backups down."""
+    for _ in range(20):
+        async with Cluster("a", data_dir=tmp_path / "disk") as cluster:
+            await cluster.store.put("report", bytes(1000))
+    settings = Settings(backup_bytes_per_s=1000)
+    async with Cluster(data_dir=tmp_path / "disk", backup=location, settings=settings) as cluster:
+        for key in ("first", "second"):
+            await cluster.store.put(key, 1)
+            await until(lambda key=key: saved(location, key), 5)
+    assert backups(location)[-1].stat().st_size < 1800
+
+
+async def test_status_shows_the_last_backup_on_every_voter(autojump_clock, tmp_path, location):
+    async with deployment(tmp_path, backup=location, workers=False) as pods:
+        await pods.begin()
+        assert (str(location), None) == (pods["a"].status().backup_location, pods["a"].status().last_backup_time)
+        await trio.sleep(8)
+        [newest] = generations_in(path.name for path in backups(location))
+        assert {newest.created.timestamp()} == {pod.status().last_backup_time for pod in pods.all}
+
+
+async def test_recovery_retries_a_location_that_fails_briefly(autojump_clock, tmp_path, location):
+    async with deployment(tmp_path, backup=location, workers=False) as pods:
+        await pods.begin()
+        with pods.partitioned("ab", "c"):
+            await pods["a"].store.update({"discount": 20, "later": 1})
+            await until(lambda: saved(location, "later"))
+            await pods.kill("ab")
+        break_location(location)
+        with capture_logs() as logs:
+            await until(lambda: logged(logs, "cannot restore the backup"))
+        repair_location(location)
+        await pods.check(20)
 
 
 async def test_a_cluster_that_was_replaced_does_not_take_the_location_back(autojump_clock, tmp_path, location):
@@ -319,7 +471,7 @@ async def test_recovery_keeps_a_log_that_goes_beyond_the_backup(autojump_clock, 
         state.apply_some(unpack_commands(log.slice(log.last_index() - 1, log.last_index())[0].data))
         assert 21 == state.custom.total
         name = Generation.now(1, runtime.admission.origin, state.position).name
-        await back_up(state, runtime.identity, location / name)
+        await back_up(state, runtime.identity, location / name, history=False)
 
         await trio.sleep(NOTICED_S)
         await pods.ready()
@@ -343,20 +495,29 @@ async def test_a_url_is_opened_by_fsspec(autojump_clock):
     assert {f"key{number}": number for number in range(7)} == await read(url)
 
 
-async def test_a_one_off_backup_is_restored_under_the_name_that_the_manual_gives(autojump_clock, tmp_path, location):
-    async with Cluster("a") as cluster:
-        await cluster.store.update({"discount": 15})
-        await cluster.backup(tmp_path / "monday.backup")
-    [command] = re.findall(r"^cp monday.backup .*", (ROOT / "docs/backup.md").read_text("utf-8"), re.MULTILINE)
-    location.mkdir()
-    subprocess.run(["sh", "-c", command.replace("/mnt/backups/shop", "backups")], cwd=tmp_path, check=True)  # noqa: ASYNC221
-    await write(location, plan="pro")
+@pytest.mark.parametrize("emptied", [False, True])
+async def test_tokens_grow_if_an_earlier_backup_is_put_back_by_hand(autojump_clock, tmp_path, location, emptied):
+    """Scripts written for release 0.2.0 do this, and may have made up the file's name."""
+    await write(location, discount=15)
+    monday = shutil.copy(backups(location)[-1], tmp_path)
+    for _ in range(3):
+        highest = await write(location, discount=20)
+    for path in location.glob("*" if emptied else "*.backup"):
+        path.unlink()
+    shutil.copy(monday, location / f"{1:06}-{0:032}-{1:020}-20000101T000000Z.backup" if emptied else location)
+    assert highest < await write(location, plan="pro") < 2**53
     assert {"discount": 15, "plan": "pro"} == await read(location)
 
 
-async def test_the_golden_location_is_restored(autojump_clock, location):
-    shutil.copytree(Path(__file__).parents[1] / "storage/golden/location-1", location)
-    assert {"discount": 20, "name": "shop"} == await read(location)
+@pytest.mark.parametrize("golden", ["location-1", "location-2"])
+async def test_the_golden_location_is_restored(autojump_clock, location, golden):
+    """The second one has labels, and a later backup from a cluster with a different name."""
+    shutil.copytree(GOLDEN / golden, location)
+    async with Cluster("a", backup=location) as cluster:
+        assert {"discount": 20, "name": "shop"} == dict(cluster.store)
+        assert ("not the final backup" in cluster.doctor()[0]) == (golden == "location-1")
+        async with cluster.store.lease(10) as lease:
+            assert lease.id < NUMBERS.start
 
 
 @pytest.mark.parametrize("wrong", ["", 5, Path("s3://bucket/shop"), "nonsense://user:hunter2@host/shop"])

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
-from replikv.storage.generations import Generation, generations_in, newest_backup, obsolete
+from replikv.storage.generations import Generation, Label, Listing, generations_in, hash_name, newest_backup
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
 ONE, OTHER = "1" * 32, "f" * 32
+SHOP, STAGING = hash_name("shop"), hash_name("staging")
 
 
 def test_the_newest_backup_does_not_depend_on_clocks_or_other_files():
@@ -18,23 +19,58 @@ def test_the_newest_backup_does_not_depend_on_clocks_or_other_files():
     assert ([later_clock, newest, claim], newest) == (found, newest_backup(found))
 
 
+def after_writing(backups, kept, names=()):
+    """Return the files that remain once each backup has been written, by a cluster that has labelled itself."""
+    names = list(names)
+    for written in backups:
+        listing = Listing(names, SHOP, written.origin)
+        labels = [] if listing.has_label else [listing.label(written.epoch, written.position).name]
+        deleted = listing.obsolete(written, kept)
+        names = [*(name for name in names if name not in deleted), *labels, written.name]
+    return names
+
+
 def test_backups_are_thinned_out_by_hours_and_days():
     """One is written every ten minutes for a week."""
-    names = []
-    for number in range(7 * 144):
-        written = Generation(1, ONE, number + 1, START + number * timedelta(minutes=10))
-        deleted = obsolete(names, written, 3)
-        names = [*(name for name in names if name not in deleted), written.name]
-    assert ["05 23:50", "06 23:50", "07 21:50", "07 22:50", "07 23:30", "07 23:40", "07 23:50"] == [
-        f"{each.created:%d %H:%M}" for each in generations_in(names)
+    backups = [Generation(1, ONE, number + 1, START + number * timedelta(minutes=10)) for number in range(7 * 144)]
+    hourly = ["06 23:50", *(f"07 {hour:02}:50" for hour in range(23))]
+    assert ["05 23:50", *hourly, "07 23:30", "07 23:40", "07 23:50"] == [
+        f"{each.created:%d %H:%M}" for each in generations_in(after_writing(backups, 3))
     ]
 
 
-def test_three_earlier_clusters_keep_all_their_backups():
-    """Old claims and abandoned uploads are deleted. Newer files and uploads in progress are not."""
-    earlier = [Generation(epoch, OTHER, position, START) for epoch in (1, 2, 3, 4) for position in (1, 2, 3)]
+def test_new_clusters_do_not_displace_older_backups():
+    """After a week, the cluster is recreated twenty times within an hour, and writes two backups each time."""
+    week = after_writing([Generation(1, ONE, hour + 1, START + timedelta(hours=hour)) for hour in range(7 * 24)], 3)
+    now = START + timedelta(hours=7 * 24 - 1, minutes=30)
+    recreated = [Generation(epoch, f"{epoch:032}", position, now) for epoch in range(2, 22) for position in (1, 2)]
+    names = after_writing(recreated, 3, week)
+    assert [*generations_in(week)[:-1], recreated[-5], *recreated[-3:]] == generations_in(names)
+    assert 4 == sum(name.endswith(".label") for name in names)
+
+
+def test_only_old_claims_and_abandoned_uploads_are_deleted_besides_backups():
+    """Newer files, uploads in progress and the files of a cluster with another name stay."""
+    staging = [Generation(1, OTHER, position, START) for position in range(9)]
     written = Generation(5, ONE, 7, START + timedelta(days=2))
     claim, newer = written._replace(position=0), written._replace(position=8)
-    uploads = [f"{each.name}.0123abcd.tmp" for each in (earlier[0], newer)]
-    names = [*(each.name for each in (*earlier, claim, newer)), *uploads]
-    assert [*(each.name for each in (*earlier[:3], claim)), uploads[0]] == obsolete(names, written, 1)
+    uploads = [f"{each.name}.0123abcd.tmp" for each in (staging[1], newer)]
+    names = [*(each.name for each in (*staging, Label(1, OTHER, 1, STAGING, "label"), claim, newer)), *uploads]
+    assert [claim.name, uploads[0]] == Listing(names, SHOP, ONE).obsolete(written, 1)
+
+
+def test_the_latest_cluster_of_each_name_owns_its_backups():
+    blue, green, staging, unlabelled = (Generation(epoch, f"{epoch:032}", 5, START) for epoch in (1, 2, 3, 4))
+    hashes = {blue: SHOP, green: SHOP, staging: STAGING}
+    names = [name for each in hashes for name in (each.name, Label(*each[:3], hashes[each], "label").name)]
+    assert [None, 2, 3] == [Listing(names, hashes[each], each.origin).epoch_to_write() for each in hashes]
+    assert [green, staging] == [Listing(names, name_hash, ONE).to_restore() for name_hash in (SHOP, STAGING)]
+    # After a rollback to release 0.2.0, which writes no labels, its backups are the newest.
+    assert unlabelled == Listing([*names, unlabelled.name], SHOP, ONE).to_restore()
+
+
+def test_a_new_epoch_starts_beyond_every_position_that_may_have_been_used():
+    old, label = Generation(1, ONE, 5, START), Label(2, OTHER, 7 * 10**10, SHOP, "label")
+    claim = Generation(3, "3" * 32, 0, START)
+    listing = Listing([old.name, label.name, claim.name], SHOP, "4" * 32)
+    assert (4, 9 * 10**10, 11 * 10**10) == (listing.next_epoch, listing.next_position(5), listing.next_position(10**11))

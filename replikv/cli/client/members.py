@@ -11,6 +11,7 @@ from rich.text import Text
 
 from replikv.cli.client.command import Exit, command
 from replikv.cli.client.output import console, print_if_tty, printable, styled, table, write_json
+from replikv.cli.client.times import format_time
 from replikv.control.client import ControlClient
 from replikv.transport.addresses import parse_address
 
@@ -33,6 +34,7 @@ def status(peer: ControlClient, as_json: bool) -> None:
         "map": f"{info['keys']:,} keys, revision {info['revision']:,}",
         "log": f"entries {info['first_index']:,} to {info['last_index']:,}, applied {info['applied_index']:,}",
         "cluster": info["cluster_id"],
+        **({"backup": _last_backup(info)} if info.get("backup_location") else {}),
     }.items():
         summary.add_row(Text(name, "dim"), Text(printable(text)))
     screen = console()
@@ -41,6 +43,12 @@ def status(peer: ControlClient, as_json: bool) -> None:
     screen.print(member_table(info))
     for reason in peer.call("doctor"):
         print(f"\n{styled(printable(reason), 'bad')}")
+
+
+def _last_backup(info: dict[str, Any]) -> str:
+    if (at := info["last_backup_time"]) is None:
+        return f"none yet in {info['backup_location']}"
+    return f"{format_time(at)} UTC in {info['backup_location']}"
 
 
 def member_table(info: dict[str, Any]) -> Any:

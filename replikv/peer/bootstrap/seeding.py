@@ -29,6 +29,7 @@ from replikv.errors import CorruptionError, StorageError
 from replikv.machine.envelope import unpack_commands
 from replikv.machine.opaque import OpaqueMachine
 from replikv.machine.replica import NUMBERS_LEFT_OUT, Replica
+from replikv.peer.bootstrap.expect import dns_staleness_max_s
 from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery, StrandedMember, membership_at
 from replikv.peer.membership.admission import (
     LEARNER,
@@ -37,14 +38,16 @@ from replikv.peer.membership.admission import (
     is_permanent_learner,
     recorded_attributes,
 )
+from replikv.peer.monitoring.restores import RestoreMark
 from replikv.peer.runtime import Runtime
-from replikv.peer.snapshots.continuous import ContinuousBackup
+from replikv.peer.snapshots.continuous import ContinuousBackup, RestoredBackup
 from replikv.peer.snapshots.slices import chunks_in_slices
 from replikv.peer.snapshots.taking import call_storage, write_all
 from replikv.process.logs import get_logger
 from replikv.raft.entries import NO_NODE, EntryKind, HardState, SnapshotMetadata
 from replikv.raft.membership import MemberRecord, Membership
 from replikv.raft.stable import Write
+from replikv.settings import Settings
 from replikv.storage.base import Storage
 
 __all__ = ["Seeder"]
@@ -104,17 +107,17 @@ class Seeder:
                 try:
                     if others := ", ".join(sorted(bootstrap.without_backup)):
                         raise StorageError(f"{others} must have the same backup location")
-                    state = await self._restored(self._backup, origin)
+                    restored = await self._restored(self._backup, origin)
                 except StorageError as exc:
                     bootstrap.restore_obstacle = _blocked(exc)
                     self._log.error("cannot restore the backup", reason=bootstrap.restore_obstacle)
                     pause_s = runtime.settings.election_timeout_s
                 else:
                     bootstrap.restore_obstacle = ""
-                    if state is None:
+                    if restored is None:
                         runtime.driver.node.raft.awaits_log = False
                     elif runtime is self._runtime() and self._is_new(runtime):
-                        return partial(self._bootstrap, runtime, state, origin)
+                        return partial(self._bootstrap, runtime, restored, origin)
             await trio.sleep(pause_s)
         return None
 
@@ -123,20 +126,21 @@ class Seeder:
         return runtime.running and runtime.unused and runtime.awaits_restore
 
     @staticmethod
-    async def _restored(backup: ContinuousBackup, origin: str) -> Replica | None:
-        """Return the newest backup's state as ``replikv restore`` would produce it, or None if there is no backup."""
-        if (found := await backup.restore(origin)) is None:
-            return None
-        state, gap = found
-        state.sessions.table.clear()
-        await _skip(state, gap)
-        return state
+    async def _restored(backup: ContinuousBackup, origin: str) -> RestoredBackup | None:
+        """Return the newest backup, prepared as ``replikv restore`` would prepare it, or None if there is no backup."""
+        if (restored := await backup.restore(origin)) is not None:
+            restored.state.sessions.table.clear()
+            await _skip(restored.state, restored.position - restored.state.position)
+        return restored
 
-    async def _bootstrap(self, runtime: Runtime, state: Replica, origin: str) -> None:
-        first, own = runtime.admission.membership, runtime.identity.node_id
-        attributes = recorded_attributes(runtime.admission.hello().attributes) | {ORIGIN: origin}
+    async def _bootstrap(self, runtime: Runtime, restored: RestoredBackup, origin: str) -> None:
+        first, own, now = runtime.admission.membership, runtime.identity.node_id, time.time()
+        age_s = max(0, int(now - restored.created.timestamp()))
+        mark = RestoreMark(int(now), age_s, restored.is_final, restored.is_shared)
+        attributes = recorded_attributes(runtime.admission.hello().attributes)
+        attributes |= {ORIGIN: origin, RECOVERED: mark.encode()}
         record = dataclasses.replace(first.members[own], address=runtime.identity.address, attributes=attributes)
-        await _write(runtime, state, 1, 1, {own}, {**first.members, own: record})
+        await _write(runtime, restored.state, 1, 1, {own}, {**first.members, own: record})
 
     # -- after quorum loss ---------------------------------------------------------------------------------------------
 
@@ -153,12 +157,12 @@ class Seeder:
             if self._backup is None or survivors[0].last_index:
                 return partial(self._recover, runtime, survivors, origin, None)
             try:  # no survivor has any data, so this is a bootstrap after all
-                state = await self._restored(self._backup, origin)
+                restored = await self._restored(self._backup, origin)
             except StorageError as exc:
                 self._log.error("cannot restore the backup", reason=_blocked(exc))
                 await trio.sleep(runtime.settings.election_timeout_s)
             else:
-                return partial(self._recover, runtime, survivors, origin, state)
+                return partial(self._recover, runtime, survivors, origin, restored.state if restored else None)
 
     async def _recover(
         self, runtime: Runtime, survivors: Sequence[StrandedMember], origin: str, state: Replica | None
@@ -200,7 +204,7 @@ class Seeder:
         """
         replica = runtime.replica
         await _apply_committed(runtime)
-        commands, backup = await _uncommitted_commands(runtime), await self._newer_backup()
+        commands, backup = await _uncommitted_commands(runtime), await self._newer_backup(runtime.settings)
         if backup is not None and (behind := backup.position - replica.position) <= len(commands):
             await _apply(runtime, commands[:behind])
             if await _digest(replica) == await _digest(backup):
@@ -211,17 +215,29 @@ class Seeder:
             listener()
         return backup or await _copy(replica)
 
-    async def _newer_backup(self) -> Replica | None:
-        """Return the backup's state if it is newer. Lost voters may have backed up writes that no survivor received."""
-        try:
-            return None if self._backup is None else await self._backup.newer_state()
-        except StorageError as exc:
-            self._log.error("cannot restore the backup", reason=f"{exc}; recovering from this replica alone")
-            return None
+    async def _newer_backup(self, settings: Settings) -> Replica | None:
+        """Return the backup's state if it is newer. Lost voters may have backed up writes that no survivor received.
+
+        Errors are retried, but not forever, because an unusable location must not keep the cluster down.
+        """
+        deadline = trio.current_time() + dns_staleness_max_s(settings)
+        while self._backup is not None:
+            try:
+                return await self._backup.newer_state()
+            except StorageError as exc:
+                gives_up = isinstance(exc, CorruptionError) or trio.current_time() >= deadline
+                action = "recovering from this replica alone" if gives_up else "trying again"
+                self._log.error("cannot restore the backup", reason=f"{exc}; {action}")
+                if gives_up:
+                    break
+            await trio.sleep(settings.election_timeout_s)
+        return None
 
 
 def _blocked(error: StorageError) -> str:
-    advice = "; to restore the previous backup, move that file away" if isinstance(error, CorruptionError) else ""
+    advice = (
+        "; to use an earlier backup, run 'replikv restore --location'" if isinstance(error, CorruptionError) else ""
+    )
     return f"to avoid starting empty, the cluster does not start until its backup location works: {error}{advice}"
 
 
@@ -249,9 +265,9 @@ async def _apply(runtime: Runtime, commands: Sequence[bytes]) -> None:
 
 
 async def _digest(replica: Replica) -> bytes:
-    """Hash the replica's snapshot, yielding to the event loop between chunks."""
+    """Hash the state that a continuous backup contains, yielding to the event loop between chunks."""
     digest = hashlib.sha256()
-    for chunk in replica.snapshot(empty_chunks=True):
+    for chunk in replica.snapshot(empty_chunks=True, history=False):
         digest.update(chunk)
         await trio.lowlevel.checkpoint()
     return digest.digest()

@@ -142,6 +142,8 @@ def _no_quorum(seen: Observations) -> Iterator[str]:
 def _recovered(seen: Observations) -> Iterator[str]:
     if seen.recovered_ago_s <= RECENT_S:
         yield f"the quorum was recovered {seen.recovered_ago_s:.0f} s ago: {RECOVERY_NOTICE}; check the latest changes"
+    if seen.restore_notice and seen.restored_ago_s <= RECENT_S:
+        yield f"the cluster was restored {seen.restored_ago_s:.0f} s ago, and {seen.restore_notice}"
 
 
 def _unlisted(seen: Observations) -> Iterator[str]:

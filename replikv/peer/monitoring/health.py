@@ -15,8 +15,10 @@ from replikv.peer.membership.announcements import backup_failures
 from replikv.peer.monitoring.dns_listing import unlisted_members
 from replikv.peer.monitoring.doctor import ELECTION_TIMEOUTS, RECENT_S, RECOVERY_NOTICE
 from replikv.peer.monitoring.observations import Contact, FollowerLag, Observations, SnapshotSending
+from replikv.peer.monitoring.restores import RestoreMark
 from replikv.peer.runtime import Runtime
 from replikv.process.logs import get_logger
+from replikv.raft.membership import Membership
 from replikv.raft.progress import Progress
 from replikv.raft.roles import Role
 from replikv.transport.refusals import Rejection
@@ -50,6 +52,9 @@ class HealthTracker:
         self._recovery = recovery
         # The index and time of the last observed quorum recovery.
         self._recovered = 0, -math.inf
+        # The warning about the backup that the cluster was restored from, and the time of the restore.
+        self._restored = "", -math.inf
+        self._searched: Membership | None = None
         self._doctor = doctor
         now = trio.current_time()
         self._leader = ""
@@ -67,6 +72,7 @@ class HealthTracker:
         # The time at which the leader was lost. None until a warning about the loss has been logged.
         self._leaderless_since: float | None = None
         self._log = get_logger("peer", node=runtime.identity.node_id)
+        self._record_recovery(now)
 
     @property
     def leader_for_s(self) -> float:
@@ -124,6 +130,13 @@ class HealthTracker:
             self._recovered = index, now - ago_s
             if ago_s <= RECENT_S:
                 self._log.warning("quorum recovered", reason=RECOVERY_NOTICE)
+        if (membership := self._runtime.admission.membership) is not self._searched and not self._restored[0]:
+            self._searched = membership
+            if (mark := RestoreMark.find(membership)) and mark.notice:
+                ago_s = max(0.0, time.time() - mark.unix_time)
+                self._restored = mark.notice, now - ago_s
+                if ago_s <= RECENT_S:
+                    self._log.warning("restored backup may be out of date", reason=mark.notice)
 
     def _bootstrap_diagnosis(self) -> str | None:
         runtime, bootstrap = self._runtime, self._runtime.bootstrap
@@ -176,6 +189,8 @@ class HealthTracker:
             recovers_after_s=runtime.admission.recovers_after_s(),
             recovery_obstacle="" if self._recovery is None else self._recovery.obstacle,
             recovered_ago_s=now - self._recovered[1],
+            restored_ago_s=now - self._restored[1],
+            restore_notice=self._restored[0],
             unlisted=unlisted_members(runtime),
             backup_failures=backup_failures(runtime),
             role=str(raft.role),

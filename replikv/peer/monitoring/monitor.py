@@ -81,7 +81,7 @@ class Monitor:
         def read() -> Status:
             runtime, health = self._supervisor.runtime, self._supervisor.health
             leader_for_s = 0.0 if health is None else health.leader_for_s
-            return status_of(runtime.identity, runtime.driver, leader_for_s=leader_for_s)
+            return status_of(runtime.identity, runtime.driver, self._supervisor.backup, leader_for_s=leader_for_s)
 
         return self._access.call(read, self._settings.election_timeout_s)
 

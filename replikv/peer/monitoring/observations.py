@@ -99,6 +99,9 @@ class Observations:
     """The time without a leader after which quorum recovery starts, or infinity if it never does."""
     recovery_obstacle: str = ""
     recovered_ago_s: float = math.inf
+    restored_ago_s: float = math.inf
+    restore_notice: str = ""
+    """What may be wrong with the backup that the cluster was restored from, or an empty string."""
     unlisted: Collection[str] = ()
     """The ephemeral members, possibly including this peer, that the DNS name in their ``join=`` does not list."""
 

@@ -8,6 +8,7 @@ from replikv.lazy_dataclass import dataclass
 from replikv.peer.driver import Driver
 from replikv.peer.membership.admission import ZONE
 from replikv.peer.monitoring.unavailability import unreachable_voters
+from replikv.peer.snapshots.continuous import ContinuousBackup
 from replikv.raft.roles import Role
 from replikv.storage.base import Identity
 
@@ -65,9 +66,13 @@ class Status:
     origin: str = ""
     """A random identifier that distinguishes clusters with the same ``cluster_id``. Empty until the first leader has
     recorded it."""
+    backup_location: str = ""
+    """Where this peer writes continuous backups, without credentials. Empty if it writes none, as in a worker."""
+    last_backup_time: float | None = None
+    """The Unix time of the cluster's newest continuous backup, as of this peer's last check, or None."""
 
 
-def status_of(identity: Identity, driver: Driver, *, leader_for_s: float) -> Status:
+def status_of(identity: Identity, driver: Driver, backup: ContinuousBackup | None, *, leader_for_s: float) -> Status:
     """Return the peer's current status."""
     raft = driver.node.raft
     membership = driver.admission.membership
@@ -110,4 +115,6 @@ def status_of(identity: Identity, driver: Driver, *, leader_for_s: float) -> Sta
         machine_version=driver.replica.cluster_settings.versions.machine,
         leader_for_s=leader_for_s,
         origin=driver.admission.origin,
+        backup_location=backup.location.name if backup else "",
+        last_backup_time=backup.last_created.timestamp() if backup and backup.last_created else None,
     )

@@ -10,6 +10,7 @@ from typing import Any
 
 import trio
 
+from replikv.errors import StorageError
 from replikv.machine.replica import Replica
 from replikv.peer.snapshots.slices import chunks_in_slices
 from replikv.process.threads import run_in_thread
@@ -25,6 +26,7 @@ async def back_up(
     identity: Identity,
     path: str | os.PathLike[str],
     *,
+    history: bool = True,
     filesystem: FileSystem | None = None,
     run: Callable[..., Awaitable[Any]] = run_in_thread,
 ) -> Backup:
@@ -43,14 +45,14 @@ async def back_up(
         machine=replica.has_custom_state,
     )
     # There is no checkpoint between building the metadata and taking this snapshot, so both describe the same state.
-    with contextlib.closing(_closable(replica.snapshot())) as chunks:
+    with contextlib.closing(_closable(replica.snapshot(history=history))) as chunks:
         writer = await run(BackupWriter, filesystem or OsFileSystem(private=True), path, backup)
         try:
             while batch := await chunks_in_slices(chunks):
                 await run(writer.write, batch)
             await run(writer.commit)
         finally:
-            with trio.CancelScope(shield=True):
+            with trio.CancelScope(shield=True), contextlib.suppress(StorageError):  # keep the original error
                 await run(writer.abort)
     return backup
 

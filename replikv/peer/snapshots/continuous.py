@@ -4,9 +4,8 @@ There is no designated writer. After a change, each peer waits, lists the locati
 backup does not include that change. The leader has the shortest delay, so it is normally the only writer, but another
 voter steps in if the leader fails to write. A replica contains only committed state, so any peer's backup is valid.
 
-A cluster writes only to a location that it owns (see ``storage/generations.py``) or that contains no backups. If a
-second cluster is restored from the location while the first is still running, the first cluster reclaims the location,
-and the second reports that its backups are failing.
+The backups omit the history, so each one is about as large as the live map. ``storage/generations.py`` decides which
+cluster may write to a location, and which files are kept.
 """
 
 from __future__ import annotations
@@ -15,15 +14,15 @@ import contextlib
 import itertools
 import math
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from datetime import UTC, datetime
-from typing import ClassVar, Final, TypeVar
+from typing import ClassVar, Final, NamedTuple, TypeVar
 
 import trio
 
-from replikv.errors import InternalError, StorageError
+from replikv.errors import ClusterClosedError, InternalError, StorageError, UnavailableError
 from replikv.machine.opaque import OpaqueMachine
-from replikv.machine.replica import NUMBERS_LEFT_OUT, Replica
+from replikv.machine.replica import Replica
 from replikv.peer.membership.announcements import BACKUP_FAILED, Announcements
 from replikv.peer.runtime import Runtime
 from replikv.peer.snapshots.backup import back_up
@@ -33,10 +32,10 @@ from replikv.process.threads import run_in_thread
 from replikv.raft.entries import NO_NODE
 from replikv.raft.roles import Role
 from replikv.settings import Settings
-from replikv.storage.generations import Generation, first_epoch, generations_in, newest_backup, obsolete
+from replikv.storage.generations import Generation, Listing, generations_in, hash_name, newest_backup
 from replikv.storage.locations import BackupLocation
 
-__all__ = ["ContinuousBackup"]
+__all__ = ["ContinuousBackup", "RestoredBackup"]
 
 T = TypeVar("T")
 
@@ -44,14 +43,23 @@ CHECK_S: Final = 60.0
 """How often an idle leader checks that its backup still exists. This is also the extra delay before a learner writes a
 backup itself."""
 
-RESTORE_GAP: Final = 10 * NUMBERS_LEFT_OUT
-"""The amount added to revisions and positions when a backup is restored. This skips any numbers that the old cluster
-may have used in quorum recoveries after its last backup."""
-
 REASON_CHARACTERS_MAX: Final = 300
 """The maximum length of an error message shared with other members. It is sent in hellos, which must stay small."""
 
 CHUNKS_PER_READ: Final = 64
+
+
+class RestoredBackup(NamedTuple):
+    """The state that a new cluster starts from."""
+
+    state: Replica
+    position: int
+    """The position that the state must skip to."""
+    created: datetime
+    is_final: bool
+    """Whether the backup is known to contain every write of the previous cluster."""
+    is_shared: bool
+    """Whether the location's latest backup is from a cluster with a different name."""
 
 
 class ContinuousBackup:
@@ -67,9 +75,9 @@ class ContinuousBackup:
         # The position of this cluster's newest backup as of the last listing, and its creation time on trio's clock.
         self._saved = 0
         self._saved_at = -math.inf
-        # The first epoch in which this cluster owned the backup location. It is None until this process has seen that
-        # the cluster is the owner.
-        self._owned_since: int | None = None
+        self.last_created: datetime | None = None
+        """When this cluster's newest backup was written, as of the last listing."""
+        self._has_listed = self._has_warned = False
         # Allow one call at a time, so that threads do not pile up behind a call that hangs.
         self._limiter = trio.CapacityLimiter(1)
         self._log = get_logger("backup", location=location.name)
@@ -77,13 +85,14 @@ class ContinuousBackup:
     # -- writing -------------------------------------------------------------------------------------------------------
 
     @trio.lowlevel.enable_ki_protection
-    async def run(self, announcements: Announcements) -> None:
+    async def run(self, announcements: Announcements, barrier: Callable[[], Awaitable[None]]) -> None:
         """Keep the location up to date until cancelled. While backups fail, announce the error to all members."""
         wanted, failing = 0, False
         with contextlib.ExitStack() as announced:
             while True:
                 try:
-                    await self._save(wanted, is_leader=self._runtime().driver.node.raft.role is Role.LEADER)
+                    await self._save(wanted)
+                    await self._check_not_ahead(barrier)
                 except StorageError as exc:
                     self._log.error("backup failed", reason=str(exc))
                     if not failing:
@@ -98,7 +107,7 @@ class ContinuousBackup:
                 failing = False
                 wanted = await self._wait_due()
 
-    async def finish(self, *, cluster_continues: bool, had_leader: bool) -> bool:
+    async def finish(self, *, cluster_continues: bool, has_every_write: bool) -> bool:
         """Write a final backup after the peer has stopped, and return whether this replica's state is backed up.
 
         If the map is large and the cluster keeps running, the backup is left to the other members.
@@ -107,7 +116,7 @@ class ContinuousBackup:
             return False
         self.finishing.add(self)
         try:
-            await self._save(self._position(), is_leader=had_leader)
+            await self._save(self._position(), is_final=has_every_write and not cluster_continues)
         except StorageError as exc:
             self._log.error("backup failed", reason=str(exc), at="shutdown")
             return False
@@ -125,8 +134,10 @@ class ContinuousBackup:
 
     def _interval_s(self) -> float:
         runtime = self._runtime()
-        keyspace = runtime.replica.keyspace
-        size = max(keyspace.state_bytes + keyspace.history_bytes, runtime.storage.snapshot_bytes)
+        # Only the last snapshot tells how large a StateMachine's state is.
+        size = max(
+            runtime.replica.keyspace.state_bytes, runtime.replica.has_custom_state * runtime.storage.snapshot_bytes
+        )
         return max(self._settings.backup_interval_s, size / self._settings.backup_bytes_per_s)
 
     async def _wait_due(self) -> int:
@@ -151,82 +162,107 @@ class ContinuousBackup:
             if now >= due_at:
                 return wanted
 
-    async def _save(self, wanted: int, *, is_leader: bool) -> None:
+    async def _list(self, origin: str) -> Listing:
+        names = await self._call(self.location.names)
+        cluster_name = self._settings.cluster_name or max(self._runtime().admission.names(), default="")
+        return Listing(names, hash_name(cluster_name), origin)
+
+    async def _save(self, wanted: int, *, is_final: bool = False) -> None:
         """Write a backup, unless an existing backup of this cluster already covers the replica position ``wanted``.
 
-        Raises StorageError on failure.
+        ``is_final`` records that the cluster has shut down gracefully. Raises StorageError on failure.
         """
-        names = await self._call(self.location.names)
-        runtime, generations = self._runtime(), generations_in(names)
-        if not (origin := runtime.admission.origin):
+        listing = await self._list(origin := self._runtime().admission.origin)
+        if not origin:
             if wanted:
                 raise StorageError("the cluster has no origin yet: upgrade all voters to this version of replikv")
             return
-        epoch = self._epoch(generations, origin, is_leader=is_leader)
-        newest = newest_backup(each for each in generations if each[:2] == (epoch, origin))
+        if (epoch := listing.epoch_to_write()) is None:
+            if listing.has_label:
+                # This cluster was displaced, but has outlived its successor, whose final backup thus misses writes.
+                await self._remove(listing.stopped)
+            raise StorageError(
+                f"{self.location.name} belongs to another cluster (origin {listing.own[-1].origin[:8]}): if that"
+                " cluster replaces this one, stop this one; otherwise, give each its own location, or move the other"
+                " cluster's files away"
+            )
+        newest = newest_backup(each for each in listing.own if each[:2] == (epoch, origin))
         if newest is not None and newest.position != self._saved:
             self._saved_at = trio.current_time() - max(0.0, (datetime.now(UTC) - newest.created).total_seconds())
-        self._saved = 0 if newest is None else newest.position
-        if self._saved >= min(wanted, self._position()):
-            return
-        written = Generation.now(epoch, origin, self._position())
-        path = self.location.path / written.name
-        await back_up(runtime.replica, runtime.identity, path, filesystem=self.location.files, run=self._call)
-        self._saved, self._saved_at = written.position, trio.current_time()
-        self._owned_since = self._owned_since or epoch
-        self._log.debug("backup written", name=written.name)
-        for name in obsolete(names, written, self._settings.backups_kept):
-            await self._call(self.location.remove, name)
+        self._saved, self.last_created = (0, None) if newest is None else (newest.position, newest.created)
+        is_due = self._saved < min(wanted, self._position())
+        if is_due or self._saved:
+            await self._update_labels(listing, epoch, is_final=is_final)
+        if is_due:
+            await self._write(listing, epoch, origin)
+        stopped = listing.label(epoch, self._saved, "stopped").name
+        if is_final and self._saved == self._position() > 0 and stopped not in listing.stopped:
+            await self._call(self.location.touch, stopped)
 
-    def _epoch(self, generations: list[Generation], origin: str, *, is_leader: bool) -> int:
-        """Return the epoch (the numbered period of ownership of the backup location) under which to write backups.
-
-        Raises StorageError if another cluster owns the location.
-        """
-        if not generations:
-            return 1
-        owner = generations[-1]
-        if owner.origin == origin:
-            self._owned_since = self._owned_since or first_epoch(generations, origin)
-            return owner.epoch
-        if newest_backup(generations) is None:
-            return owner.epoch + 1
-        if is_leader and self._owned_since is not None and self._owned_since < first_epoch(generations, owner.origin):
+    async def _update_labels(self, listing: Listing, epoch: int, *, is_final: bool) -> None:
+        """Record this cluster's name, and that the cluster is running again if it had shut down."""
+        if not listing.has_label:
+            await self._call(self.location.touch, listing.label(epoch, self._position()).name)
+        # A follower may merely be slow to stop, unless it has only just started.
+        if not is_final and (not self._has_listed or self._runtime().driver.node.raft.role is Role.LEADER):
+            await self._remove(listing.stopped)
+        self._has_listed = True
+        if listing.is_shared and not self._has_warned:
+            self._has_warned = True
             reason = (
-                f"cluster {owner.origin} was restored from this location while this cluster was running: give each"
-                " cluster its own location"
+                "it has a different cluster_name, so its backups are kept apart; give each cluster its own location"
             )
             self._log.warning("another cluster uses the backup location", reason=reason)
-            return owner.epoch + 1
-        raise StorageError(
-            f"{self.location.name} belongs to another cluster (origin {owner.origin[:8]}), so this cluster will not"
-            " write to it: give each cluster its own location, or move the other cluster's files away"
-        )
+
+    async def _write(self, listing: Listing, epoch: int, origin: str) -> None:
+        runtime, written = self._runtime(), Generation.now(epoch, origin, self._position())
+        path, files = self.location.path / written.name, self.location.files
+        await back_up(runtime.replica, runtime.identity, path, history=False, filesystem=files, run=self._call)
+        self._saved, self._saved_at, self.last_created = written.position, trio.current_time(), written.created
+        self._log.debug("backup written", name=written.name)
+        await self._remove(listing.obsolete(written, self._settings.backups_kept))
+
+    async def _remove(self, names: list[str]) -> None:
+        for name in names:
+            await self._call(self.location.remove, name)
+
+    async def _check_not_ahead(self, barrier: Callable[[], Awaitable[None]]) -> None:
+        """Raise StorageError if the newest backup has writes that the cluster has lost.
+
+        A backup contains only committed state, so a replica that is merely lagging reaches it after a read barrier.
+        """
+        if self._saved > self._position():
+            with contextlib.suppress(UnavailableError, ClusterClosedError):
+                await barrier()
+                if self._saved > self._position():
+                    raise StorageError(
+                        f"{self.location.name} has newer data than this cluster, whose disks went back in time: to"
+                        " restore that data, restart all peers with empty directories; to keep the current data, use"
+                        " a new location"
+                    )
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
-    async def restore(self, origin: str) -> tuple[Replica, int] | None:
+    async def restore(self, origin: str) -> RestoredBackup | None:
         """Read the newest backup, and claim the backup location for the new cluster whose id is ``origin``.
 
-        Returns the restored state and the amount to add to its revision and position. Returns None if the location is
-        usable but contains no backup.
-
-        Raises StorageError on failure, or UpgradeRequiredError if this program cannot use the state.
+        Returns None if the location is usable but contains no backup. Raises StorageError on failure, or
+        UpgradeRequiredError if this program cannot use the state.
         """
-        generations = generations_in(await self._call(self.location.names))
-        if (newest := newest_backup(generations)) is None:
+        listing = await self._list(origin)
+        if (newest := listing.to_restore()) is None:
             # Only a write can distinguish an empty location from a missing or read-only one.
             probe = f"probe-{uuid.uuid4().hex}"
             await self._call(self.location.touch, probe)
             await self._call(self.location.remove, probe)
             return None
-        state = await self._read(newest)
-        claim = Generation.now(generations[-1].epoch + 1, origin)
-        await self._call(self.location.touch, claim.name)
+        created, state = await self._read(newest)
+        epoch, position = listing.next_epoch, listing.next_position(state.position)
+        # The label comes first, because a claim without one would apply to clusters of every name.
+        await self._call(self.location.touch, listing.label(epoch, position).name)
+        await self._call(self.location.touch, Generation.now(epoch, origin).name)
         self._log.info("restoring backup", name=newest.name, keys=len(state.keyspace))
-        # Each change of owner since that backup starts a new epoch. Skip a range of revisions for every such epoch,
-        # even if no backup was written during it.
-        return state, (claim.epoch - newest.epoch) * RESTORE_GAP
+        return RestoredBackup(state, position, created, listing.is_final(newest), listing.is_shared)
 
     async def newer_state(self) -> Replica | None:
         """Return the state from this cluster's newest backup, or None unless that backup is ahead of the replica.
@@ -236,9 +272,9 @@ class ContinuousBackup:
         runtime = self._runtime()
         generations = generations_in(await self._call(self.location.names))
         newest = newest_backup(each for each in generations if each.origin == runtime.admission.origin)
-        return await self._read(newest) if newest and newest.position > runtime.replica.position else None
+        return (await self._read(newest))[1] if newest and newest.position > runtime.replica.position else None
 
-    async def _read(self, generation: Generation) -> Replica:
+    async def _read(self, generation: Generation) -> tuple[datetime, Replica]:
         state = Replica(OpaqueMachine())
         restorer = state.restorer()
         reader = await self._call(self.location.read, generation.name)
@@ -260,7 +296,7 @@ class ContinuousBackup:
             raise own.upgrade_required(
                 f"the backup {reader.path} is from a cluster that uses", state.cluster_settings.versions
             )
-        return state
+        return reader.backup.created, state
 
     async def _call(self, call: Callable[..., T], *args: object) -> T:
         """Run a blocking call on the location in a thread. If it hangs, raise StorageError without delaying others."""

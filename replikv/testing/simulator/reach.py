@@ -22,7 +22,7 @@ COUNTED_EVENTS: Final = {
     "waiting to recover the quorum": "quorum recoveries postponed",
     "restoring backup": "backups restored",
     "cannot restore the backup": "bootstraps delayed by the backup location",
-    "another cluster uses the backup location": "backup locations reclaimed from another cluster",
+    "another cluster uses the backup location": "backup locations shared with another cluster",
     "copy refused": "cloned directories refused",
 }
 """Maps peer log events to the counters that they increment."""

@@ -6,6 +6,7 @@ docs/kubernetes.md describes which data is preserved.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import datetime
 import errno
 import itertools
@@ -18,6 +19,7 @@ import trio
 from replikv.errors import ConfigurationError, LeaseExpiredError, OutcomeUnknownError, UnavailableError
 from replikv.machine.record import mod_revision_of
 from replikv.peer.bootstrap.expect import dns_staleness_max_s
+from replikv.peer.monitoring.restores import RestoreMark
 from replikv.raft.errors import InvalidChangeError, ProposalDroppedError
 from replikv.raft.membership import ChangeKind, MemberChange, MembershipChange, Transition
 from replikv.storage.generations import Generation
@@ -238,8 +240,16 @@ class Recoveries(Disasters):
                 world.after(4.0, site.backups.disk.heal)
             self._origin = self._expect_writable(site.enabled_hosts(), None)
             self._check_data(site, kept, renumbered=True)
+            self._check_loss_is_reported()
             self._acknowledged = {key: one for key, one in self._acknowledged.items() if key in kept}
         return True
+
+    def _check_loss_is_reported(self) -> None:
+        """Check that a restore which has lost an acknowledged write carries a warning."""
+        for node in _nodes(self._site.enabled_hosts()):
+            mark = RestoreMark.find(node.driver.admission.membership)
+            if mark and mark.is_final and any(key not in node.replica.keyspace for key in self._acknowledged):
+                violated("recovery keeps the newest data", f"{node.node_id} silently restored an incomplete backup")
 
     def _delete_first_initial_member(self) -> None:
         """Delete the initial member that is supposed to restore the backup, before the restore happens.
@@ -260,10 +270,10 @@ class Recoveries(Disasters):
                 if (
                     (peer := cluster._peer)
                     and peer.monitor.is_leader
-                    and peer.supervisor._backup
+                    and peer.supervisor.backup
                     and len(self._hosts) > 1
                 ):
-                    peer.supervisor._backup.location = SimulatedBackupLocation(
+                    peer.supervisor.backup.location = SimulatedBackupLocation(
                         Mount(Volume(SimulatedDisk(self._random)), process)
                     )
                     self._intervals_behind = 2.5
@@ -271,12 +281,13 @@ class Recoveries(Disasters):
     def _start_staging(self) -> None:
         """Start a second cluster that uses the same backup location, as if by mistake.
 
-        The original cluster must reclaim the location.
+        It has a different name, so the original cluster must keep its backups.
         """
         other = Site(self._site.network, "x")
         other.oracle.closed, other.backups = True, self._site.backups
         self._sites.append(other)
         for host in other.initial_hosts:
+            host.settings = dataclasses.replace(host.settings, cluster_name="staging")
             host.enable()
         self._expect_writable(other.initial_hosts, None)
         self._world.advance(3.0)
@@ -352,11 +363,7 @@ class Recoveries(Disasters):
         """Return the keys that must have been backed up by ``now``."""
         backups = [process.cluster._host_runner or process.cluster for process in self._site.processes()]
         interval_s = max(
-            (
-                one._peer.supervisor._backup._interval_s()
-                for one in backups
-                if one._peer and one._peer.supervisor._backup
-            ),
+            (one._peer.supervisor.backup._interval_s() for one in backups if one._peer and one._peer.supervisor.backup),
             default=0,
         )
         lag_s = self._intervals_behind * interval_s + 0.5 + 40 * self._options.write_s
