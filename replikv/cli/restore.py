@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from replikv.cli.recover import bullet_list, parse_members, start_steps
 from replikv.cluster.config import check_node_id
 from replikv.errors import ConfigurationError
+from replikv.offline.locations import list_backups, restore_to_location
 from replikv.offline.restore import Restored, check_backup, restore
 from replikv.storage.backups import Backup
 from replikv.storage.system_calls import user_id
@@ -25,6 +26,9 @@ Create a new cluster from the state in a backup. The cluster that wrote the back
 
 To start with one member, restore the backup once; other peers then join with empty directories. To start with
 several members, restore the same backup on each of their hosts, with the same --members.
+
+If the cluster has a continuous backup location, use --location instead. Without BACKUP, it lists the backups in the
+location. With BACKUP, it makes that backup the newest one, which the peers restore when they start without data.
 """
 
 
@@ -36,8 +40,12 @@ def add_restore(commands: Commands) -> None:
         description=DESCRIPTION,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("backup", type=Path, metavar="BACKUP", help="a file written by cluster.backup()")
-    parser.add_argument("--check", action="store_true", help="verify and describe the backup without restoring it")
+    parser.add_argument(
+        "backup", type=Path, nargs="?", metavar="BACKUP", help="a backup file, or a name that --location lists"
+    )
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--check", action="store_true", help="verify and describe the backup without restoring it")
+    mode.add_argument("--location", metavar="LOCATION", help="the cluster's backup location, as in REPLIKV_BACKUP")
     add_directory(parser, required=False)
     parser.add_argument(
         "--members",
@@ -49,9 +57,9 @@ def add_restore(commands: Commands) -> None:
     )
     parser.add_argument(
         "--cluster-name",
-        default="",
         metavar="NAME",
-        help="use a new name each time you restore the same backup with the same set of two or more members",
+        help="use a new name each time you restore the same backup with the same set of two or more members; with"
+        " --location, the cluster's own name, if the location has several",
     )
     parser.set_defaults(run=run_restore)
 
@@ -72,6 +80,10 @@ def add_directory(parser: argparse.ArgumentParser, *, required: bool) -> None:
 
 def run_restore(options: argparse.Namespace) -> int:
     """Run the restore and return the exit code. Raise ReplikvError on failure."""
+    if options.location is not None:
+        return _run_in_location(options)
+    if options.backup is None:
+        raise ConfigurationError("name a backup file, or pass --location to list the backups in a location")
     if options.check:
         print(_format_backup(options.backup, check_backup(options.backup)))
         return 0
@@ -84,9 +96,32 @@ def run_restore(options: argparse.Namespace) -> int:
         options.node_id,
         members=members,
         listen=checked_address(options.listen, listening=True) or None,
-        cluster_name=options.cluster_name,
+        cluster_name=options.cluster_name or "",
     )
     print(report("RESTORED", restored))
+    return 0
+
+
+def _run_in_location(options: argparse.Namespace) -> int:
+    if options.data_dir or options.node_id or options.address or options.listen or options.members:
+        raise ConfigurationError("--location writes no data directory, so it combines only with --cluster-name")
+    if options.backup is None:
+        if not (names := list_backups(options.location, cluster_name=options.cluster_name)):
+            raise ConfigurationError("there are no backups: check --location and --cluster-name")
+        print(*names, sep="\n")
+        return 0
+    backup = restore_to_location(options.backup, options.location, cluster_name=options.cluster_name)
+    steps = [
+        "Stop all peers. If they are still running, they keep their current data and no longer back it up.",
+        "Move their data directories aside (a Deployment loses them anyway), and start the peers again.",
+        "To undo this, restore the previous backup in the same way. Nothing was deleted.",
+    ]
+    print(f"""\
+READY TO RESTORE
+    map         {backup.keys} keys as of {backup.created.isoformat(timespec="seconds")}
+
+NEXT
+{bullet_list(steps)}""")
     return 0
 
 

@@ -53,6 +53,7 @@ __all__ = [
     "import_items",
     "import_map",
     "read_backup",
+    "read_state",
     "restore",
 ]
 
@@ -126,12 +127,17 @@ def read_backup(path: str | os.PathLike[str]) -> tuple[Backup, Replica]:
     The whole file is verified. Raises CorruptionError or StorageError.
     """
     with BackupReader(path) as reader:
-        replica = Replica(OpaqueMachine())
-        restorer = replica.restorer()
-        for chunk in reader.chunks():
-            restorer.feed(chunk)
-        restorer.finish()
-    return reader.backup, replica
+        return reader.backup, read_state(reader)
+
+
+def read_state(reader: BackupReader) -> Replica:
+    """Return the replica in an open backup. See :func:`read_backup`."""
+    replica = Replica(OpaqueMachine())
+    restorer = replica.restorer()
+    for chunk in reader.chunks():
+        restorer.feed(chunk)
+    restorer.finish()
+    return replica
 
 
 def check_backup(path: str | os.PathLike[str]) -> Backup:

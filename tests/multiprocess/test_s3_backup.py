@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import json
 import os
 import select
@@ -27,7 +28,9 @@ pytest.importorskip("s3fs")
 import botocore.config
 import botocore.session
 
+from replikv.storage.backups import Backup, BackupWriter
 from replikv.storage.generations import generations_in
+from replikv.storage.locations import BackupLocation
 from replikv.storage.remote import BLOCK_BYTES
 
 pytestmark = [
@@ -142,6 +145,10 @@ class Server:
     def files(self, bucket: str) -> dict[str, int]:
         """The size of each object, by its key."""
         return {each["Key"]: each["Size"] for each in self._admin.list_objects_v2(Bucket=bucket).get("Contents", [])}
+
+    def uploads(self, bucket: str) -> list[object]:
+        """The multipart uploads that are neither complete nor aborted."""
+        return self._admin.list_multipart_uploads(Bucket=bucket).get("Uploads", [])
 
     def backups(self, bucket: str) -> set[str]:
         return {key for key in self.files(bucket) if key.endswith(".backup")}
@@ -286,7 +293,7 @@ def test_a_program_that_exits_without_close_backs_up_everything(server: Server, 
     first.exit()
     assert [] == complaints(first.stderr())
     assert BLOCK_BYTES < max(server.files(bucket).values())
-    assert server.backups(bucket) == server.files(bucket).keys()
+    assert {"backup", "label", "stopped"} == {key.rpartition(".")[2] for key in server.files(bucket)}
 
     second = run(ONLY_AT_EXIT)
     assert written == second.started()
@@ -374,6 +381,43 @@ def test_an_outage_is_reported_until_backups_work_again(server: Server, bucket: 
     assert {"discount": "10"} == run(OFTEN).started()
 
 
+@pytest.mark.parametrize("megabytes", [1, 20])
+@pytest.mark.parametrize("ending", ["commit", "abort", "collect"])
+def test_an_upload_appears_only_once_it_is_complete(server, bucket, monkeypatch, megabytes, ending):
+    """No temporary object is ever created, and the garbage collector does not publish an abandoned upload."""
+    for name, value in server.variables(bucket).items():
+        monkeypatch.setenv(name, value)
+    location, chunks = BackupLocation(f"s3://{bucket}/shop"), [os.urandom(1 << 20) for _ in range(megabytes)]
+    writer = BackupWriter(location.files, location.path / "a.backup", Backup("c", "a", datetime.now(UTC), 1, 1, False))
+    writer.write(chunks)
+    assert {} == server.files(bucket)
+    if ending != "collect":
+        getattr(writer, ending)()
+        assert [] == server.uploads(bucket)
+    del writer
+    gc.collect()
+    assert ["a.backup"] * (ending == "commit") == location.names()
+    if ending == "commit":
+        with location.read("a.backup") as reader:
+            assert chunks == list(reader.chunks())
+
+
+def test_the_command_goes_back_to_a_listed_backup(server, bucket, run):
+    def replikv(*args):
+        command = [sys.executable, "-m", "replikv", "restore", "--location", f"s3://{bucket}/shop", *args]
+        done = subprocess.run(command, env=os.environ | server.variables(bucket), capture_output=True, check=False)
+        assert (0, b"") == (done.returncode, done.stderr)
+        return done.stdout.decode().splitlines()
+
+    for discount in ("10", "20"):
+        program = run(ONLY_AT_EXIT)
+        program.started()
+        program.call("put", "discount", discount)
+        program.exit()
+    replikv(replikv()[0])
+    assert {"discount": "10"} == run(ONLY_AT_EXIT).started()
+
+
 def test_old_generations_are_pruned(server: Server, bucket: str, run: Run) -> None:
     program = run(OFTEN | {"backups_kept": 2})
     program.started()
@@ -382,6 +426,6 @@ def test_old_generations_are_pruned(server: Server, bucket: str, run: Run) -> No
         program.call("put", "discount", str(number))
         seen |= wait_until(lambda seen=seen: server.backups(bucket) - seen)
     program.exit()
-    kept = server.files(bucket).keys()
+    kept = server.backups(bucket)
     assert len(kept) in (2, 3)  # if the hour has just changed, the last backup of the previous one stays, too
     assert max(seen) <= max(kept)

@@ -15,6 +15,7 @@ INTEGRATIONS = [
     "replikv.opentelemetry",
     "replikv.openfeature",
     "replikv.control.client",
+    "replikv.offline.locations",
     "replikv.offline.recover",
     "replikv.offline.restore",
 ]

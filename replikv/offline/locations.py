@@ -1,0 +1,81 @@
+"""List the backups in a continuous backup location, and choose the one that the next cluster starts from.
+
+All functions are blocking and need no event loop.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import uuid
+
+from replikv.errors import ConfigurationError
+from replikv.offline.restore import read_backup, read_state
+from replikv.storage.backups import Backup, BackupWriter
+from replikv.storage.generations import Generation, Listing, hash_name, labels_in
+from replikv.storage.locations import BackupLocation
+
+__all__ = ["list_backups", "restore_to_location"]
+
+
+def list_backups(location: str | os.PathLike[str], *, cluster_name: str | None = None) -> list[str]:
+    """Return the file names of the backups in a location, oldest first. Each name ends with its time in UTC.
+
+    See :func:`restore_to_location` for the arguments.
+    """
+    return [each.name for each in _list(BackupLocation(location), cluster_name, "").own if each.position]
+
+
+def restore_to_location(
+    backup: str | os.PathLike[str], location: str | os.PathLike[str], *, cluster_name: str | None = None
+) -> Backup:
+    """Make a backup the newest one in a location, so that the next cluster to bootstrap starts from it.
+
+    This verifies the backup and writes a copy whose revisions continue above all those used so far. Nothing is deleted.
+    A cluster that is still running keeps its data but can no longer write to the location, so restart all of its peers
+    with empty directories.
+
+    Args:
+        backup: a name from :func:`list_backups`, or the path of a backup file.
+        location: the cluster's ``backup=``.
+        cluster_name: the cluster's ``Settings.cluster_name``. Needed only if the location has several.
+
+    Returns:
+        The metadata of the copy.
+
+    Raises:
+        CorruptionError: the backup is corrupt. Nothing was written.
+        ConfigurationError: the location is invalid, or ``cluster_name`` is needed.
+        StorageError: the backup or the location cannot be accessed.
+    """
+    target, origin = BackupLocation(location), uuid.uuid4().hex
+    if (name := os.fspath(backup)) in list_backups(location, cluster_name=cluster_name):
+        with target.read(name) as reader:
+            metadata, state = reader.backup, read_state(reader)
+    else:
+        metadata, state = read_backup(backup)
+    listing = _list(target, cluster_name, origin)  # the cluster may have moved on while the backup was being read
+    state.advance(listing.next_position(state.position) - state.position)
+    written = Generation.now(listing.next_epoch, origin, state.position)
+    if listing.name_hash:
+        target.touch(listing.label(written.epoch, written.position).name)
+    metadata = dataclasses.replace(metadata, revision=state.keyspace.revision)
+    writer = BackupWriter(target.files, target.path / written.name, metadata)
+    try:
+        for chunk in state.snapshot(history=False):
+            writer.write([chunk])
+        writer.commit()
+    finally:
+        writer.abort()
+    return metadata
+
+
+def _list(location: BackupLocation, cluster_name: str | None, origin: str) -> Listing:
+    names = location.names()
+    hashes = {label.name_hash for label in labels_in(names)} if cluster_name is None else {hash_name(cluster_name)}
+    if len(hashes) > 1:
+        raise ConfigurationError(
+            f"{location.name} has backups under several values of cluster_name: pass the one that your cluster uses"
+            " (--cluster-name), even if it is empty"
+        )
+    return Listing(names, max(hashes, default=""), origin)

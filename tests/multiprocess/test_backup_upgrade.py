@@ -1,0 +1,139 @@
+"""Real processes of this release and of 0.2.0 share a backup location."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from releases import check_out
+from serving import separate_hosts, wait_for
+
+import replikv
+from replikv.offline.locations import list_backups, restore_to_location
+from replikv.offline.restore import read_backup
+
+pytestmark = pytest.mark.slow
+
+CURRENT = Path(replikv.__file__).parents[1]
+
+
+@pytest.fixture
+def location(tmp_path):
+    return tmp_path / "backups"
+
+
+@pytest.fixture
+def released(tmp_path):
+    return check_out("1f7432b", tmp_path / "released")
+
+
+@pytest.fixture
+def start(tmp_path, location):
+    """Starts ``backed_up.py`` from a source tree, by default in an empty directory."""
+    processes = []
+
+    def start(source, directory=None, **variables):
+        cwd = tmp_path / (directory or str(len(processes)))
+        cwd.mkdir(exist_ok=True)
+        settings = {"backup_interval_s": 0.2, "cluster_name": "shop"}
+        process = subprocess.Popen(
+            [sys.executable, Path(__file__).with_name("backed_up.py"), json.dumps(settings)],
+            cwd=cwd,
+            env=os.environ | {"PYTHONPATH": str(source), "REPLIKV_BACKUP": str(location)} | variables,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        processes.append(process)
+        return process
+
+    yield start
+    for process in processes:
+        with process:
+            process.kill()
+
+
+def reply(process):
+    return json.loads(process.stdout.readline())
+
+
+def call(process, *command):
+    print(json.dumps(command), file=process.stdin, flush=True)
+    return reply(process)
+
+
+def stop(process):
+    process.stdin.close()
+    assert 0 == process.wait()
+
+
+def newest(location):
+    """The keys in the newest backup. There is none at first, and it can be deleted before it is opened."""
+    try:
+        return read_backup(location / list_backups(location)[-1])[1].keyspace
+    except (IndexError, replikv.StorageError):
+        return ()
+
+
+def test_each_release_restores_what_the_other_wrote(start, released, location):
+    expected = {}
+    for number, source in enumerate((released, CURRENT, released, CURRENT)):
+        process = start(source)
+        assert expected == reply(process)
+        expected[f"key{number}"] = "value"
+        call(process, "put", f"key{number}", "value")
+        stop(process)
+    restore_to_location(list_backups(location)[0], location)
+    assert {"key0": "value"} == reply(start(released))
+
+
+def test_backups_continue_throughout_a_rolling_upgrade(start, released, location):
+    hosts = separate_hosts("abc")
+    processes = {node: start(released, node, **hosts[node]) for node in hosts}
+    assert [{}] * 3 == [reply(process) for process in processes.values()]
+    for node in hosts:
+        stop(processes[node])
+        processes[node] = start(CURRENT, node, **hosts[node])
+        reply(processes[node])
+        call(processes[node], "put", node, "upgraded")
+        wait_for(lambda node=node: node in newest(location))
+        assert [[0, []]] * 3 == [call(process, "health") for process in processes.values()]
+    for process in processes.values():
+        process.kill()
+    assert dict.fromkeys("abc", "upgraded") == reply(start(CURRENT))
+
+
+CLOSES_AT_EXIT = """
+import sys, weakref
+import fsspec
+from fsspec.implementations.local import LocalFileSystem
+from replikv import Settings
+from replikv.blocking import Cluster
+
+class Sessions(LocalFileSystem):
+    def __init__(self, **options):
+        super().__init__(**options)
+        self.finalizer = weakref.finalize(self, int)
+
+    @classmethod
+    def _strip_protocol(cls, path):
+        return path.removeprefix("sessions://")
+
+    def ls(self, *args, **options):
+        assert self.finalizer.alive, "Session is closed"
+        return super().ls(*args, **options)
+
+fsspec.register_implementation("sessions", Sessions)
+cluster = Cluster("a", backup=f"sessions://{sys.argv[1]}", settings=Settings(backup_interval_s=3600))
+cluster.start()
+cluster.store["discount"] = 15
+"""
+
+
+def test_the_final_backup_precedes_the_finalizers_of_the_client_library(location):
+    """Like gcsfs, this file system closes its session in a finalizer, which Python also runs at exit."""
+    pytest.importorskip("fsspec")
+    subprocess.run([sys.executable, "-c", CLOSES_AT_EXIT, location], check=True)
+    assert "discount" in newest(location)
