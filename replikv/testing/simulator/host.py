@@ -20,6 +20,7 @@ from replikv.errors import (
     UpgradeRequiredError,
     WrongClusterError,
 )
+from replikv.peer.membership.admission import is_permanent_learner
 from replikv.raft.roles import Role
 from replikv.settings import Settings
 from replikv.store.leases import Lease
@@ -28,7 +29,7 @@ from replikv.testing.simulator.base_process import BaseProcess
 from replikv.testing.simulator.disks import BACKUPS, DIRECTORY, Mount, SimulatedBackupLocation, Volume
 from replikv.testing.simulator.jobs import Jobs
 from replikv.testing.simulator.network import Network
-from replikv.testing.simulator.oracle import ObservedNode, Oracle
+from replikv.testing.simulator.oracle import ObservedNode, Oracle, crowded_zone
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.state_machine import StateMachineFactory
 from replikv.testing.simulator.transport import SimulatedTransport
@@ -116,6 +117,16 @@ class Site:
         """Return the processes that currently have their ``Cluster`` open."""
         return [process for host in self.hosts for process in host.processes.values() if process.is_open]
 
+    def crowded_zone(self) -> str:
+        """Return a zone that holds half of the votes or more although the running hosts could avoid that, if any."""
+        membership = self.oracle.membership
+        zones = {host.zone for host in self.enabled_hosts() if self._may_vote(host)}
+        return crowded_zone(membership, membership.voters) if len(zones) >= 3 else ""
+
+    def _may_vote(self, host: Host) -> bool:
+        record = self.oracle.membership.members.get(host.node_id)
+        return record is not None and not is_permanent_learner(record.attributes)
+
     def leader(self) -> ObservedNode | None:
         """Return the leader with the highest term, or None if there is no leader."""
         leaders = [node for node in self.oracle.running() if node.raft.role is Role.LEADER]
@@ -135,6 +146,8 @@ class Host(BaseHost):
         self.workers = options.workers if has_workers else 0
         self.ephemeral = options.pods
         self.settings = _randomize_timing(site.settings, self.random) if options.own_timing else site.settings
+        self.zone = f"z{self.random.randrange(options.zones)}" if options.zones and not options.drills else ""
+        self.settings = dataclasses.replace(self.settings, zone=self.zone)
         self.enabled = False
         """Whether the host is supposed to be running."""
         self.down = False

@@ -71,6 +71,11 @@ class Options:
     """The number of initial voters, from 1 to 7."""
     spares: int = _one_of([0, 1, 1, 2], default=1)
     """The number of spare nodes that can join later."""
+    zones: int = 0
+    """The number of zones to which hosts are randomly assigned, or 0 for none. A fifth of the seeds use 3 or 4.
+
+    This is ignored with ``drills``, whose scripts assume that every vacancy among the voters is filled.
+    """
     start: str = _one_of(["members", "members", "both", "both", "expect"], default="members")
     """How the cluster is bootstrapped.
 
@@ -250,6 +255,7 @@ class Options:
         drawn = cls(seed=seed, focus=focus, **{name: draw(random) for name, draw in draws.items()})
         if Random(f"snapshots of {seed}").random() < 1 / 3:  # noqa: S311  # as above
             drawn = dataclasses.replace(drawn, bulk_snapshot_keys=2)
+        drawn = dataclasses.replace(drawn, zones=Random(f"zones of {seed}").choice((*[0] * 12, 3, 3, 4)))  # noqa: S311
         if focus != "none":
             without = {name: type(getattr(drawn, name))(0) for name in _DISTURBANCES}
             drawn = dataclasses.replace(drawn, **FOCUSES[focus].draw(seed, random, without))
@@ -353,7 +359,7 @@ class Options:
         """
         without = (
             *["duplication", "snapshots", "absences", "remove_after_s", "late_starts", "in_memory", "workers"],
-            *["warm", "ambushes", "straggler", "backup", "jobs", "own_timing"],
+            *["warm", "ambushes", "straggler", "backup", "jobs", "own_timing", "zones"],
             *FAULT_GROUPS[1],
             *FAULT_GROUPS[2],
         )
@@ -396,7 +402,7 @@ class Options:
         if self.chaos_s > 2:
             yield replace(self, chaos_s=round(self.chaos_s / 2, 2))
             yield replace(self, chaos_s=round(self.chaos_s * 0.8, 2))
-        for name in ("clients", "watchers", "holders", "spares", "users", "jobs", "workers", "drills", "keys"):
+        for name in ("clients", "watchers", "holders", "spares", "users", "jobs", "workers", "drills", "keys", "zones"):
             least = int(name in ("clients", "keys"))
             value = getattr(self, name)
             if value > least:
@@ -419,7 +425,9 @@ _PROBABILITIES: Final = (
     *("drift", "moves", "late_starts", "busy", "ambushes"),
 )
 """The options that must be between 0 and 1. All other float options are rates or durations."""
-_MAY_BE_ZERO: Final = frozenset({"spares", "clients", "watchers", "holders", "users", "jobs", "workers", "drills"})
+_MAY_BE_ZERO: Final = frozenset(
+    {"spares", "zones", "clients", "watchers", "holders", "users", "jobs", "workers", "drills"}
+)
 _BOOLEANS: Final = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 
 

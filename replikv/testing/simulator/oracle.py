@@ -11,7 +11,7 @@ import collections
 import itertools
 import math
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from replikv.errors import CompactedError
@@ -38,7 +38,7 @@ from replikv.testing.simulator.state_machine import StateMachineFactory
 from replikv.testing.simulator.world import World, violated
 from replikv.testing.watch_validation import WatchStream
 
-__all__ = ["ObservedNode", "Oracle", "describe"]
+__all__ = ["ObservedNode", "Oracle", "crowded_zone", "describe"]
 
 _MAP: Final = 1
 _CUSTOM: Final = int(CommandKind.CUSTOM)
@@ -529,6 +529,12 @@ class Oracle:
                 f"after the same {replica.position} commands, the state machine on {node.node_id} differs from other"
                 " replicas: apply, snapshot and restore must depend only on the commands",
             )
+
+
+def crowded_zone(membership: Membership, voters: Collection[str]) -> str:
+    """Return a zone whose loss would leave no majority of these voters, or an empty string."""
+    zones = [membership.members[node_id].attributes.get("zone", "") for node_id in sorted(voters)]
+    return next((zone for zone in zones if zone and 2 * zones.count(zone) >= len(zones)), "")
 
 
 def describe(membership: Membership) -> str:

@@ -1,8 +1,8 @@
 """Liveness checks while a minority stays broken, modeled on the liveness mode of TigerBeetle's simulator.
 
-After the other faults stop, a minority of the voters remains crashed, partitioned or stuck on a hung disk. The rest of
-the cluster must keep accepting writes without long or repeated stalls, regardless of what the operator requests during
-the outage.
+After the other faults stop, a minority of the voters remains crashed, partitioned or stuck on a hung disk. If the votes
+are spread over zones, that minority is a whole zone. The rest of the cluster must keep accepting writes without long or
+repeated stalls, regardless of what the operator requests during the outage.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from replikv.errors import OutcomeUnknownError, UnavailableError
 from replikv.testing.simulator.chaos import Chaos
 from replikv.testing.simulator.host import Host
 from replikv.testing.simulator.network import between
-from replikv.testing.simulator.oracle import describe
+from replikv.testing.simulator.oracle import crowded_zone, describe
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.world import violated
 
@@ -56,12 +56,18 @@ class Outage:
 
     def run(self) -> None:
         """Break a minority of the voters, check that the rest keep working, and then heal the minority."""
-        site, world, membership = self._site, self._world, self._site.oracle.membership
+        site, world = self._site, self._world
+        if world.options.zones:
+            world.advance_until(lambda: not site.crowded_zone() and self._is_settled(), _RESUME_S)
+        membership = site.oracle.membership
         voters = [host for host in site.enabled_hosts() if host.node_id in membership.voters and host.node is not None]
         kind = "partitioned" if world.options.in_memory else world.options.outage
         if len(voters) < 3 or not all(membership.members[voter].incarnation for voter in membership.voters):
             return
         self._faulty_hosts = self._random.sample(voters, self._random.randint(1, (len(voters) - 1) // 2))
+        if (zone := self._faulty_hosts[0].zone) and not crowded_zone(membership, membership.voters):
+            self._faulty_hosts = [host for host in site.enabled_hosts() if host.zone == zone]
+            world.counts["zones lost"] += self._is_minority()
         if not self._is_minority():
             return
         world.log(f"outage: {[host.name for host in self._faulty_hosts]} stay {kind}")

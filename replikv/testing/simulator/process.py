@@ -26,7 +26,7 @@ from replikv.storage.base import Storage
 from replikv.testing.simulator.base_process import BaseProcess
 from replikv.testing.simulator.disks import CheckedStorage, Mount, SimulatedLeaseNotes, SimulatedPersister, Volume
 from replikv.testing.simulator.observers import ObservedApplier, ObservedSnapshotTaker, Observer
-from replikv.testing.simulator.oracle import ObservedNode, Oracle, describe
+from replikv.testing.simulator.oracle import ObservedNode, Oracle, crowded_zone, describe
 from replikv.testing.simulator.world import BaseHost, violated
 
 __all__ = ["Process"]
@@ -82,6 +82,8 @@ class Process(BaseProcess):
         node_id = peer.supervisor.config.host.node_id if peer.supervisor.config.host else peer.node_id
         record = membership.members.get(node_id)
         waits = node_id in membership.learners and len(membership.voters) < peer.settings.voters_max
+        if waits and not crowded_zone(membership, membership.voters):
+            waits = not crowded_zone(membership, membership.voters | {node_id})
         if record is None or membership.joint or (waits and not is_permanent_learner(record.attributes)):
             violated(
                 "accurate readiness",

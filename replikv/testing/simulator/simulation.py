@@ -307,6 +307,8 @@ class Simulation(World):
                     return f"the address or origin of {node.node_id} has not been recorded"
             if host.enabled and not host.ready:
                 return f"{host.name} is not ready: {host.doctor_findings()}"
+        if zone := self.site.crowded_zone():
+            return f"zone {zone} holds half of the votes or more: {describe(membership)}"
         gone = membership.ids - {node.node_id for node in self.oracle.running()}
         if gone and self.options.remove_after_s and self.options.disposable:
             return f"{min(gone)} is gone, but has not been removed"

@@ -161,6 +161,7 @@ class VariationChecks(Checks):
         silent_s, ephemeral = random.choice((0, 0, 0, 0, 0, 0, 2, 4, 50)), random.random() < 0.5
         return dataclasses.replace(
             state,
+            zone="",  # the spread over zones is checked on the real membership
             silent_s=silent_s,
             promotable=random.random() < 0.8,
             caught_up=random.random() < 0.8,

@@ -17,7 +17,7 @@ from replikv.peer.placement import LeaderPlacement
 from replikv.raft.changer import apply_change
 from replikv.raft.membership import ChangeKind, MemberChange, Membership, MembershipChange
 from replikv.raft.progress import ProgressState
-from replikv.testing.simulator.oracle import ObservedNode, describe
+from replikv.testing.simulator.oracle import ObservedNode, crowded_zone, describe
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.rules.hooks import Checks, node_of
 from replikv.testing.simulator.world import violated
@@ -148,8 +148,15 @@ class VoterChecks(Checks):
 
     def _check_demotions(self, leader: ObservedNode, after: Membership) -> None:
         before, settings = leader.raft.membership, leader.driver.settings
+        alive = {one for one in before.voters if _silent_s(leader, one) < settings.election_timeout_s}
+        # The voters that have been silent longest may already count as lost.
+        ranked = sorted(before.voters, key=lambda one: (_silent_s(leader, one), one))
+        crowded = any(crowded_zone(before, ranked[:count]) for count in range(len(alive), len(ranked) + 1))
+        spread = crowded and not crowded_zone(after, after.voters) and len(after.voters) >= 3
+        if leader.node_id not in after.voters:
+            violated("voter selection", f"the leader {leader.node_id} demoted itself: {describe(after)}")
         for node_id in sorted(before.voters & after.ids - after.voters):
-            self._world.counts["unresponsive voters demoted"] += 1
+            self._world.counts["votes moved out of a zone" if node_id in alive else "unresponsive voters demoted"] += 1
             silent_s, odd = _silent_s(leader, node_id) + 1e-6, len(after.voters) % 2 == 1
             replaced = silent_s >= settings.voter_replace_after_s and len(after.voters) >= len(before.voters)
             evened = odd and silent_s >= 3 * settings.election_timeout_s and len(after.voters) >= len(before.voters) - 1
@@ -158,7 +165,7 @@ class VoterChecks(Checks):
                 and silent_s >= settings.ephemeral_voter_replace_after_s
                 and len(after.voters) >= min(len(before.voters), _VOTERS_MIN)
             )
-            if not (replaced or evened or vanished):
+            if not (replaced or evened or vanished or spread):
                 violated(
                     "voter selection",
                     f"{node_id} was incorrectly demoted after {silent_s:.1f} s without contact: {describe(after)}",
