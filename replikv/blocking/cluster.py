@@ -157,11 +157,11 @@ class Cluster(ClusterBase):
         """Create a cluster for any number of worker processes, configured from ``REPLIKV_*`` environment variables.
 
         The variables are REPLIKV_NODE (which defaults to the hostname), REPLIKV_MEMBERS, REPLIKV_JOIN, REPLIKV_ADDRESS,
-        REPLIKV_LISTEN, REPLIKV_EXPECT, REPLIKV_DATA_DIR, REPLIKV_EPHEMERAL, REPLIKV_BACKUP and REPLIKV_SECRET. Explicit
-        arguments take precedence, and have the same meaning as for :class:`Cluster`. If no address is set, processes
-        that share a data directory form a single-host cluster. The default directory is the project's ``.replikv``,
-        which is also found from a subdirectory; a test run uses a temporary one instead. For the variables, see
-        docs/clustering.md.
+        REPLIKV_LISTEN, REPLIKV_EXPECT, REPLIKV_DATA_DIR, REPLIKV_EPHEMERAL, REPLIKV_BACKUP, REPLIKV_SECRET and
+        REPLIKV_ZONE (which applies if ``settings.zone`` is empty). Explicit arguments take precedence, and have the
+        same meaning as for :class:`Cluster`. If no address is set, processes that share a data directory form a
+        single-host cluster. The default directory is the project's ``.replikv``, which is also found from a
+        subdirectory; a test run uses a temporary one instead. For the variables, see docs/clustering.md.
 
         Unless you start it explicitly, the cluster starts on the first use of the map, a lock or a leadership. It
         restarts automatically in a forked child process.
@@ -394,9 +394,10 @@ class Cluster(ClusterBase):
         """Wait until this peer is a caught-up voter and it is safe to stop another peer. Use this in rolling restarts.
 
         When this returns, the peer has applied every write that was acknowledged before the call. It is a voter, unless
-        it is a permanent learner or there are already ``settings.voters_max`` other voters. With three or more voters,
-        the cluster can also survive the loss of any one of them, which means that the call waits for other voters that
-        are down. With ``workers``, these conditions apply to the host's peer.
+        it is a permanent learner, there are already ``settings.voters_max`` other voters, or its vote is withheld to
+        keep its zone below half of the votes. With three or more voters, the cluster can also survive the loss of any
+        one of them, which means that the call waits for other voters that are down. With ``workers``, these conditions
+        apply to the host's peer.
 
         There is no built-in timeout; :meth:`status` and :meth:`doctor` show which members are missing. A call that
         times out or is interrupted has no side effects. Raises ClusterClosedError if the cluster is not running.
@@ -506,6 +507,9 @@ class Cluster(ClusterBase):
 
     def promote(self, node_id: str, *, force: bool = False, timeout_s: float | None = None) -> None:
         """Promote a learner to voter, even if that exceeds ``settings.voters_max``.
+
+        If its zone then holds half of the votes or more and there are three zones, the leader demotes a voter in that
+        zone, possibly this one. To move a vote within a zone, use :meth:`change_members`.
 
         Returns once this peer has applied the final configuration. Raises the same errors as :meth:`add_member`, and
         ConfigurationError if the node is not a member.
