@@ -5,6 +5,7 @@ import os
 import queue
 import shutil
 import socket
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -147,8 +148,11 @@ def test_the_zone_comes_from_the_environment_unless_the_settings_have_one(monkey
     """It applies to both the host's peer and the worker's."""
     monkeypatch.setenv("REPLIKV_ZONE", " node-1\n")
     with Cluster.from_env(settings=dataclasses.replace(SMALL, zone=given)) as cluster:
-        cluster.wait_ready(timeout_s=30)
-        assert [expected] * 2 == [member.zone for member in cluster.status().members.values()]
+        zones, deadline = [], time.monotonic() + 30
+        while len(zones) < 2 and time.monotonic() < deadline:  # the leader records zones shortly after its election
+            time.sleep(0.01)
+            zones = [member.zone for member in cluster.status().members.values() if member.zone]
+    assert [expected] * 2 == zones
 
 
 @pytest.mark.parametrize("start", ["n" * 252, "é" * 100, "n" + "é" * 100, "\udcff"], ids=["long", "even", "odd", "raw"])

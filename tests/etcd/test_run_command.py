@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import subprocess
 import sys
+import time
 
 import pytest
 import trio
@@ -46,6 +48,18 @@ def test_a_directory_is_enough(tmp_path):
     file.write_text(f'data_dir = "{tmp_path / "data"}"\nset = {{ request_timeout_s = 30 }}\n', "utf-8")
     with running_peer("--config", file) as (_, address):
         assert [b"this is etcd"] == trio.run(get, address, b"myKey")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("arguments", "zone"), [((), "node-1"), (("--set", "zone=rack-2"), "rack-2")])
+def test_the_zone_defaults_to_the_environment_variable(tmp_path, monkeypatch, capsys, arguments, zone):
+    monkeypatch.setenv("REPLIKV_ZONE", "node-1")
+    with running_peer("--data-dir", tmp_path / "data", *arguments):
+        recorded, deadline = "", time.monotonic() + 30
+        while not recorded and time.monotonic() < deadline:  # the leader records the zone shortly after its election
+            assert 0 == main(["members", "--json", "--data-dir", str(tmp_path / "data")])
+            recorded = json.loads(capsys.readouterr().out)["a"]["zone"]
+    assert zone == recorded
 
 
 @pytest.mark.slow
