@@ -23,6 +23,7 @@ that achieves this, so four members spread 2, 1, 1 have three voters. Rules 1 an
 
 -   A healthy voter loses its vote without a replacement only if all remaining voters are healthy. The leader keeps its
     own vote, since every zone may hold one.
+-   Lost voters count toward no zone. They are demoted without a replacement if that replacement would crowd a zone.
 -   Spread votes are never moved for the sake of a more even spread, so the changes come to an end.
 -   While a promotable member with a zone runs an earlier release, votes are moved but not withheld, because that member
     would wait for its vote forever. The invariant then holds only if there are enough members to fill every vacancy.

@@ -88,6 +88,7 @@ def membership_of(states: Sequence[MemberState]) -> Membership:
         pytest.param("x1 y1:silent z1", "x2", 5, "", id="a pause does not release a withheld vote"),
         pytest.param("x1 y1:lost z1", "x2", 5, "+x2 -y1", id="a lost voter is replaced from any zone"),
         pytest.param("x1 x2:lost y1 y2 z1", "", 5, "-x2 -y2", id="a lost vote does not count"),
+        pytest.param("w1:lost w2:lost x1 y1 z1", "x2", 5, "-w1 -w2", id="a replacement would crowd a zone"),
         pytest.param("x1 x2 x3 y1 y2 z1", "z2", 5, "+z2 -x3", id="an operator's extra voter is kept"),
         pytest.param("x1 y1 z1", "x2:old", 5, "+x2", id="an earlier release gets the vote that it waits for"),
         pytest.param("x1 x2 x3:old y1 z1", "y2:old", 5, "+y2 -x3", id="an earlier release takes part in a swap"),

@@ -152,20 +152,24 @@ class VoterChecks(Checks):
         # The voters that have been silent longest may already count as lost.
         ranked = sorted(before.voters, key=lambda one: (_silent_s(leader, one), one))
         crowded = any(crowded_zone(before, ranked[:count]) for count in range(len(alive), len(ranked) + 1))
-        spread = crowded and not crowded_zone(after, after.voters) and len(after.voters) >= 3
+        spread = not crowded_zone(after, after.voters) and len(after.voters) >= 3
+        willing = filter(leader.driver.admission.is_promotable, before.learners & after.learners)
+        withheld = spread and any(crowded_zone(after, after.voters | {one}) for one in willing)
         if leader.node_id not in after.voters:
             violated("voter selection", f"the leader {leader.node_id} demoted itself: {describe(after)}")
         for node_id in sorted(before.voters & after.ids - after.voters):
             self._world.counts["votes moved out of a zone" if node_id in alive else "unresponsive voters demoted"] += 1
             silent_s, odd = _silent_s(leader, node_id) + 1e-6, len(after.voters) % 2 == 1
-            replaced = silent_s >= settings.voter_replace_after_s and len(after.voters) >= len(before.voters)
+            replaced = silent_s >= settings.voter_replace_after_s and (
+                len(after.voters) >= len(before.voters) or withheld
+            )
             evened = odd and silent_s >= 3 * settings.election_timeout_s and len(after.voters) >= len(before.voters) - 1
             vanished = (
                 self._options.pods
                 and silent_s >= settings.ephemeral_voter_replace_after_s
                 and len(after.voters) >= min(len(before.voters), _VOTERS_MIN)
             )
-            if not (replaced or evened or vanished or spread):
+            if not (replaced or evened or vanished or (crowded and spread)):
                 violated(
                     "voter selection",
                     f"{node_id} was incorrectly demoted after {silent_s:.1f} s without contact: {describe(after)}",
