@@ -110,11 +110,14 @@ def planted(name: str | None) -> Iterator[Bug | None]:
 
 
 def find(name: str, seeds: Iterable[int] | None = None) -> Report | None:
-    """Return the report of the first run that detects the bug, or None if no seed does."""
+    """Return the report of the first run that detects the bug, or None if no seed does.
+
+    The runs have no zones, because withheld votes make the membership changes that some bugs need less frequent.
+    """
     entry = CATALOGUE[name]
     with planted(name):
         for seed in seeds if seeds is not None else range(1, entry.seeds + 1):
-            report = run(Options.draw(seed).with_values(entry.options))
+            report = run(Options.draw(seed).with_values({"zones": "0", **entry.options}))
             if report.failure is not None:
                 return report
     return None
