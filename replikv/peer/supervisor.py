@@ -131,7 +131,7 @@ class Supervisor:
         """In a worker process, the loader for snapshots in the data directory of the host's peer."""
         self._enrollment = Enrollment(config, transport, self._attributes, self._random, self.loader)
         self.health: HealthTracker | None = None
-        self._listening = False
+        self._listening = self._is_seeding = False
         self.caught_up = False
         """Whether this peer has a leader, and has applied every entry committed before it discovered a leader."""
         # The nursery for the store's tasks.
@@ -191,7 +191,8 @@ class Supervisor:
 
     def _progress(self) -> dict[str, str]:
         """Return the hello attributes that report whether this peer is catching up or waiting for quorum recovery."""
-        stranded = self._recovery.report() if self._recovery and not self.shutdown_deadline.peer_is_stopping else ""
+        is_busy = self._is_seeding or self.shutdown_deadline.peer_is_stopping
+        stranded = self._recovery.report() if self._recovery and not is_busy else ""
         attributes = {CATCHING_UP: "" if self.caught_up else "yes", STRANDED: stranded}
         return {name: value for name, value in attributes.items() if value}
 
@@ -409,6 +410,7 @@ class Supervisor:
                 task_status.started()
                 task_status = trio.TASK_STATUS_IGNORED
                 seed = await seeder.wait()
+                self._is_seeding = True  # or another peer could start a second log at the same time
                 nursery.cancel_scope.cancel()
             self._disconnect_runtime()
             self.storage, self._enrollment.step = self.runtime.storage, None
@@ -418,6 +420,7 @@ class Supervisor:
                 self.current = self._new_runtime()
                 await self.current.restore()
                 nursery.cancel_scope.cancel()
+            self._is_seeding = False
 
     @trio.lowlevel.enable_ki_protection
     async def _run_runtimes(self, *, task_status: trio.TaskStatus[None]) -> None:

@@ -19,6 +19,7 @@ from replikv.machine.envelope import unpack_commands
 from replikv.machine.leases import NUMBERS
 from replikv.machine.replica import Replica
 from replikv.offline.restore import read_backup
+from replikv.peer.membership.admission import STRANDED
 from replikv.peer.snapshots.backup import back_up
 from replikv.storage.generations import Generation, generations_in
 
@@ -184,6 +185,32 @@ async def test_the_other_founders_restore_if_the_first_is_deleted(autojump_clock
         await pods.kill("a")
         repair_location(location)
         await pods.check()
+
+
+async def test_a_member_that_is_restoring_does_not_invite_a_quorum_recovery(autojump_clock, tmp_path, location):
+    """The location is down for so long that the waiting members are already checking whether to recover.
+
+    The restoring member drops its connections. If it still claimed to be stranded, another would restore as well.
+    """
+    await write(location, discount=15)
+    break_location(location)
+    async with deployment(tmp_path, backup=location, workers=False) as pods:
+        pods.start("abc")
+        await trio.sleep(14)
+        supervisor = pods["a"]._created_peer.supervisor
+        assert STRANDED in supervisor.connections.hello().attributes
+        hellos, waiting = [], supervisor.runtime
+
+        class Sampler(trio.abc.Instrument):
+            def after_task_step(self, task):
+                if not waiting.running and supervisor.runtime is waiting:
+                    hellos.append(supervisor.connections.hello())
+
+        trio.lowlevel.add_instrument(sampler := Sampler())
+        repair_location(location)
+        await pods.check()
+        trio.lowlevel.remove_instrument(sampler)
+        assert {False} == {STRANDED in hello.attributes for hello in hellos}
 
 
 @pytest.mark.parametrize("fault", ["damaged", "no parent"])

@@ -240,7 +240,9 @@ def _quorum_obstacle(runtime: Runtime, survivors: Sequence[StrandedMember]) -> s
     present = set(filter(runtime.address_book.connected, membership.ids))
     for survivor in survivors:
         known = membership.members.get(survivor.node_id)
-        if known is not None and known.incarnation == survivor.hello.incarnation and not survivor.rejoins:
+        # No incarnation is recorded before the restore, and the member that restores drops its connections to do so.
+        accepted = (survivor.hello.incarnation, "") if runtime.awaits_restore else (survivor.hello.incarnation,)
+        if known is not None and known.incarnation in accepted and not survivor.rejoins:
             present.add(survivor.node_id)
     halves = filter(None, (membership.voters, membership.outgoing))
     has_quorum = all(2 * len(half & present) > len(half) for half in halves)
