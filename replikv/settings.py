@@ -44,7 +44,8 @@ class Settings:
     first start. Clusters with different names never take over each other's continuous backups."""
 
     zone: str = ""
-    """This peer's rack or availability zone. Voters are spread across zones. The name can be up to 128 bytes long."""
+    """This peer's rack or availability zone. Given three zones, none holds half of the votes. The name can be up to 128
+    bytes long. If it is empty, ``Cluster.from_env()`` reads ``REPLIKV_ZONE``."""
 
     control_socket: str = "control.sock"
     """The path of the Unix socket that the CLI connects to, relative to ``data_dir``. An empty string disables the
@@ -84,9 +85,9 @@ class Settings:
 
     # -- roles ---------------------------------------------------------------------------------------------------------
     voters_max: int = 5
-    """The maximum number of voters. A joining peer becomes a voter while there are fewer than this. Other peers remain
-    learners, which support the same reads, puts and watches. Five voters survive the loss of two, and with more voters
-    each put waits for more disks. dqlite defaults to 3 voters."""
+    """The maximum number of voters. A joining peer becomes a voter while there are fewer than this, unless its zone
+    would then hold half of the votes. Other peers remain learners, which support the same reads, puts and watches. Five
+    voters survive the loss of two, and with more voters each put waits for more disks. dqlite defaults to 3 voters."""
     move_busy_leader: bool = True
     """Whether a leader whose application is CPU-bound transfers leadership to a less busy voter. This does not apply to
     a leader that was chosen with ``transfer_leadership``. Turn it off on all peers if only failures and your own

@@ -154,6 +154,11 @@ def _unlisted(seen: Observations) -> Iterator[str]:
         )
 
 
+def _crowded_zone(seen: Observations) -> Iterator[str]:
+    if seen.crowded_zone:
+        yield seen.crowded_zone
+
+
 def _backup_failed(seen: Observations) -> Iterator[str]:
     for reason in dict.fromkeys(seen.backup_failures.values()):
         members = [node_id for node_id, theirs in seen.backup_failures.items() if theirs == reason]
@@ -442,6 +447,7 @@ _RULES: Final[tuple[Callable[[Observations], Iterable[str]], ...]] = (
     _lagging,
     _unapplied,
     _stalled,
+    _crowded_zone,
     _disk_ahead,
     _backup_failed,
     _snapshot_failed,

@@ -12,6 +12,7 @@ from replikv.lazy_dataclass import dataclass
 from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery
 from replikv.peer.membership.admission import EPHEMERAL, STORAGE, VOLATILE, is_durable
 from replikv.peer.membership.announcements import backup_failures
+from replikv.peer.membership.zones import CROWDED_S, crowded_zone_finding
 from replikv.peer.monitoring.dns_listing import unlisted_members
 from replikv.peer.monitoring.doctor import ELECTION_TIMEOUTS, RECENT_S, RECOVERY_NOTICE
 from replikv.peer.monitoring.observations import Contact, FollowerLag, Observations, SnapshotSending
@@ -66,6 +67,7 @@ class HealthTracker:
         self._matches: dict[str, tuple[int, float]] = {}
         # Maps each member to whether its link is up (or not needed), and the time at which that last changed.
         self._links: dict[str, tuple[bool, float]] = {}
+        self._crowded_since = math.inf
         self._stall = Peak()
         self._jump = Peak()
         self._offset_s = wall_offset_s()
@@ -98,6 +100,9 @@ class HealthTracker:
         self._log_leader(now)
         self._record_recovery(now)
         self._check_links(raft.tracker.membership.ids, now)
+        if driver.ticks % runtime.settings.election_ticks == 0:
+            crowded = crowded_zone_finding(raft.membership, runtime.settings.voters_max)
+            self._crowded_since = min(self._crowded_since, now) if crowded else math.inf
         if not raft.tracker.membership.joint and raft.pending_membership_index <= raft.log.applied:
             self._settled_at = now
         if driver.applier.index >= raft.log.committed:
@@ -182,6 +187,7 @@ class HealthTracker:
         # A stall may have just ended, in which case no tick has recorded it yet.
         self._stall.record(max(0.0, now - runtime.tick_due), now)
         self._record_recovery(now)
+        was_crowded = now - self._crowded_since >= CROWDED_S
         return Observations(
             node_id=own,
             address=runtime.identity.address,
@@ -191,6 +197,7 @@ class HealthTracker:
             recovered_ago_s=now - self._recovered[1],
             restored_ago_s=now - self._restored[1],
             restore_notice=self._restored[0],
+            crowded_zone=crowded_zone_finding(membership, settings.voters_max) if was_crowded else "",
             unlisted=unlisted_members(runtime),
             backup_failures=backup_failures(runtime),
             role=str(raft.role),

@@ -95,6 +95,8 @@ class Observations:
     """The voters of the old configuration during joint consensus."""
     membership_change_s: float = 0.0
     """How long the current membership change has been in progress, including joint consensus, or 0 if there is none."""
+    crowded_zone: str = ""
+    """The finding about a zone that has held half of the votes for a while, or an empty string."""
     recovers_after_s: float = math.inf
     """The time without a leader after which quorum recovery starts, or infinity if it never does."""
     recovery_obstacle: str = ""

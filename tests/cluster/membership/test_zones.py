@@ -96,3 +96,20 @@ async def test_an_operator_can_move_a_vote_but_not_crowd_a_zone(autojump_clock):
         await peers["a"].change_members(promote=["d"], remove=["c"])
         await trio.sleep(3)
         assert {*"abd"} == membership_of(peers["a"]).voters
+
+
+async def test_doctor_reports_a_crowded_zone(autojump_clock, tmp_path):
+    """Only once that has lasted for a minute, and only while a third zone could help."""
+    async with running("ab", disks=tmp_path, zone="x") as peers:
+        for node_id, zone in zip("cd", "yz", strict=True):
+            await peers.join(node_id, settings=Settings(zone=zone))
+        await trio.sleep(70)
+        assert [] == peers["a"].doctor()
+        await peers.shutdown("d")
+        await trio.sleep(50)
+        assert not any("zone 'x'" in f for f in peers["a"].doctor())
+        await trio.sleep(50)
+        assert all(any("zone 'x' holds 2 of 3" in f for f in c.doctor()) for c in peers.all)
+        await peers.restart("d", settings=Settings(zone="z"))
+        await trio.sleep(5)
+        assert [[]] * 4 == [c.doctor() for c in peers.all]
