@@ -230,6 +230,9 @@ class Recoveries(Disasters):
                     stop_writing = self._spawn(site.enabled_hosts(), self._keep_writing)
                     world.advance(3.5)
             stop_writing()
+            # The bandwidth limit can delay even the first backup, without which revisions are expected to start over.
+            if not world.advance_until(lambda: any(path.suffix == ".backup" for path in site.backups.disk.files()), 60):
+                violated("liveness", "the first backup was never written")
             gracefully = options.fast and not stepping_in and random.random() < 0.5
             kept |= set(self._acknowledged) if gracefully else self._backed_up(world.now)
             self._replace_all(gracefully=gracefully)
