@@ -12,7 +12,7 @@ macOS and Windows are supported for development only, and are tested only on Lin
 - Windows cannot delete an old snapshot while it is being read, so a later snapshot deletes it.
 - Neither has ``TCP_USER_TIMEOUT``, so only keep-alive closes a connection to a host that has vanished.
 
-See ``docs/backup.md`` for what replikv requires of a disk.
+See ``docs/disks.md`` for what replikv requires of a disk.
 """
 
 from __future__ import annotations

@@ -127,6 +127,7 @@ EVENTS = [
     "relative data_dir is ambiguous",
     "removing silent members",
     "replicas differ",
+    "restored backup may be out of date",
     "restoring backup",
     "restoring state",
     "running without the GIL",

@@ -361,14 +361,15 @@ def test_the_stateful_set_starts_its_pods_together() -> None:
 
 
 def test_the_manual_shows_the_same_manifests() -> None:
-    """It shows the whole of deployment.yaml, and the one object in which statefulset.yaml differs."""
+    """It shows the whole of statefulset.yaml, and the variables in which deployment.yaml differs."""
     page = (EXAMPLES.parent / "docs" / "kubernetes.md").read_text("utf-8")
-    shown, [stateful_set] = (
-        list(yaml.safe_load_all(text)) for text in re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
-    )
+    [shown] = (list(yaml.safe_load_all(text)) for text in re.findall(r"```yaml\n(.*?)```", page, re.DOTALL))
     files = {file: list(yaml.safe_load_all((DEPLOY / file).read_text("utf-8"))) for file in MANIFESTS}
-    assert shown == files["deployment.yaml"]
-    assert [stateful_set if part["kind"] == "Deployment" else part for part in shown] == files["statefulset.yaml"]
+    assert shown == files["statefulset.yaml"]
+    assert ["Deployment"] == [part["kind"] for part in files["deployment.yaml"] if part not in shown]
+    variables = re.findall(r"^\| `(REPLIKV_\w+)` \| `(.+)` \|$", page, re.MULTILINE)
+    assert variables
+    assert variables == [(name, variables_of("deployment.yaml")[name]) for name, _ in variables]
 
 
 @pytest.mark.parametrize("file", MANIFESTS)

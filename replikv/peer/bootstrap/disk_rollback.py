@@ -20,7 +20,7 @@ the other voter was part of every majority, so it has all committed entries, and
 one term. The other voter confirms in its hello that there are exactly two voters (``PARTNER``), because the membership
 on the rolled-back disk cannot be trusted.
 
-``docs/backup.md`` describes the rollbacks that cannot be detected.
+``docs/disks.md`` describes the rollbacks that cannot be detected.
 """
 
 from __future__ import annotations

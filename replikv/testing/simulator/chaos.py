@@ -473,7 +473,7 @@ class Chaos:
     def _revert(self, host: Host, node: ObservedNode, copy: Volume, index: int) -> None:
         """Roll a disk back to ``copy``, but only if the other voters also have every log entry that is on it.
 
-        This is the kind of rollback that docs/backup.md covers.
+        This is the kind of rollback that docs/disks.md covers.
         """
         oracle, leader, own = self.site.oracle, self.site.leader(), host.volume.durable
         if self.world.faults_ended or max(oracle.memberships) != index or host.volume.incarnation != node.incarnation:
