@@ -294,19 +294,20 @@ SILENCES = st.sampled_from([0.0, 0.5, 1.0, 5.0, 30.0, 31.0, 600.0, math.inf])
 
 
 @st.composite
-def clusters(draw: st.DrawFn) -> list[MemberState]:
+def clusters(draw: st.DrawFn, zones: Sequence[str] = ("", "1", "2", "3")) -> list[MemberState]:
     """Up to 12 members in any state, the leader among them."""
     members = st.builds(
         MemberState,
         node_id=st.just(""),
         voter=st.booleans(),
-        zone=st.sampled_from(["", "1", "2", "3"]),
+        zone=st.sampled_from(zones),
         promotable=st.booleans(),
         silent_s=SILENCES,
         caught_up=st.booleans(),
     )
     others = draw(st.lists(members, max_size=11))
-    return [voter("a"), *(dataclasses.replace(other, node_id=f"n{n:02}") for n, other in enumerate(others))]
+    leader = dataclasses.replace(voter("a", zone=draw(st.sampled_from(zones))), leader=True)
+    return [leader, *(dataclasses.replace(other, node_id=f"n{n:02}") for n, other in enumerate(others))]
 
 
 def changes_of(states: Sequence[MemberState], voters_max: int) -> tuple[MemberChange, ...]:
@@ -331,8 +332,11 @@ def changed(states: Sequence[MemberState], changes: Sequence[MemberChange]) -> l
 
 VOTERS_MAX = st.integers(1, 7)
 
+WITHOUT_THREE_ZONES = clusters([""]) | clusters(["1", "2"])
+"""Clusters in which no vote is moved or withheld for the sake of zones. ``test_zones.py`` covers the others."""
 
-@given(clusters(), VOTERS_MAX)
+
+@given(WITHOUT_THREE_ZONES, VOTERS_MAX)
 def test_the_number_of_voters_stays_within_bounds(states: list[MemberState], voters_max: int) -> None:
     """Voters never become fewer, but for one of an even number, nor more than the maximum, unless there were more."""
     before = voters_of(states)
@@ -359,7 +363,7 @@ def test_role_changes_keep_a_live_majority(states: list[MemberState], voters_max
         assert quorum_risk(keeping_up, after, alive_within_s=ALIVE_WITHIN_S) is None
 
 
-@given(clusters(), VOTERS_MAX)
+@given(WITHOUT_THREE_ZONES, VOTERS_MAX)
 def test_only_eligible_learners_are_promoted_and_only_gone_voters_demoted(
     states: list[MemberState], voters_max: int
 ) -> None:
@@ -391,7 +395,7 @@ def test_the_order_of_the_members_makes_no_difference(
     assert changes_of(states, voters_max) == changes_of(shuffled, voters_max)
 
 
-@given(clusters(), VOTERS_MAX)
+@given(WITHOUT_THREE_ZONES, VOTERS_MAX)
 def test_eligible_learners_fill_every_vacancy(states: list[MemberState], voters_max: int) -> None:
     """While a quorum lives, a candidate is left over only if no voter is gone and there is no room."""
     if quorum_risk(states, voters_of(states), alive_within_s=ALIVE_WITHIN_S) is not None:
