@@ -23,7 +23,7 @@ def list_backups(location: str | os.PathLike[str], *, cluster_name: str | None =
 
     See :func:`restore_to_location` for the arguments.
     """
-    return [each.name for each in _list(BackupLocation(location), cluster_name, "").own if each.position]
+    return _backup_names(BackupLocation(location), cluster_name)
 
 
 def restore_to_location(
@@ -49,7 +49,7 @@ def restore_to_location(
         StorageError: the backup or the location cannot be accessed.
     """
     target, origin = BackupLocation(location), uuid.uuid4().hex
-    if (name := os.fspath(backup)) in list_backups(location, cluster_name=cluster_name):
+    if (name := os.fspath(backup)) in _backup_names(target, cluster_name):
         with target.read(name) as reader:
             metadata, state = reader.backup, read_state(reader)
     else:
@@ -68,6 +68,10 @@ def restore_to_location(
     finally:
         writer.abort()
     return metadata
+
+
+def _backup_names(location: BackupLocation, cluster_name: str | None) -> list[str]:
+    return [each.name for each in _list(location, cluster_name, "").own if each.position]
 
 
 def _list(location: BackupLocation, cluster_name: str | None, origin: str) -> Listing:

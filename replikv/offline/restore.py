@@ -133,10 +133,7 @@ def read_backup(path: str | os.PathLike[str]) -> tuple[Backup, Replica]:
 def read_state(reader: BackupReader) -> Replica:
     """Return the replica in an open backup. See :func:`read_backup`."""
     replica = Replica(OpaqueMachine())
-    restorer = replica.restorer()
-    for chunk in reader.chunks():
-        restorer.feed(chunk)
-    restorer.finish()
+    replica.restore(reader.chunks())
     return replica
 
 

@@ -131,7 +131,8 @@ class Supervisor:
         """In a worker process, the loader for snapshots in the data directory of the host's peer."""
         self._enrollment = Enrollment(config, transport, self._attributes, self._random, self.loader)
         self.health: HealthTracker | None = None
-        self._listening = self._is_seeding = False
+        self._listening = False
+        self._is_seeding = False
         self.caught_up = False
         """Whether this peer has a leader, and has applied every entry committed before it discovered a leader."""
         # The nursery for the store's tasks.

@@ -61,7 +61,7 @@ def _crc32(data: bytes, checksum: int) -> int:
 
 
 class ChunkFileWriter:
-    """Writes a chunk file under a temporary name. The caller renames the file after :meth:`finish`."""
+    """Writes a chunk file. If its name is temporary, the caller renames the file after :meth:`finish`."""
 
     def __init__(self, filesystem: FileSystem, path: Path, file_format: ChunkFormat, body: bytes) -> None:
         self.path = path

@@ -121,12 +121,11 @@ class Listing:
         self._origin = origin
         self.name_hash = name_hash
         self._generations, self._labels = generations_in(names), labels_in(names)
-        namesakes = {origin, *(each.origin for each in self._labels if each.name_hash == name_hash)}
-        others = {each.origin for each in self._labels} - namesakes
+        labels = [each for each in self._labels if each.name_hash == name_hash]
+        others = {each.origin for each in self._labels} - {origin, *(each.origin for each in labels)}
         self.own = [each for each in self._generations if each.origin not in others]
         """The backups and claims of the clusters with this name, oldest first."""
         self._foreign = [each for each in self._generations if each.origin in others]
-        labels = [each for each in self._labels if each.name_hash == name_hash]
         self.has_label = any(each.origin == origin and each.kind == "label" for each in labels)
         """Whether this cluster has recorded its name."""
         self.stopped = [each.name for each in labels if each.kind == "stopped"]

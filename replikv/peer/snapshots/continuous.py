@@ -134,10 +134,9 @@ class ContinuousBackup:
 
     def _interval_s(self) -> float:
         runtime = self._runtime()
-        # Only the last snapshot tells how large a StateMachine's state is.
-        size = max(
-            runtime.replica.keyspace.state_bytes, runtime.replica.has_custom_state * runtime.storage.snapshot_bytes
-        )
+        size = runtime.replica.keyspace.state_bytes
+        if runtime.replica.has_custom_state:  # only the last snapshot tells how large a StateMachine's state is
+            size = max(size, runtime.storage.snapshot_bytes)
         return max(self._settings.backup_interval_s, size / self._settings.backup_bytes_per_s)
 
     async def _wait_due(self) -> int:
