@@ -287,8 +287,10 @@ class Proposals:
 
     @property
     def idle(self) -> bool:
-        """Whether no callers are waiting."""
-        return not (self._queue or self._in_flight or self._seals.pending)
+        """Whether :meth:`expire` has no deadline to enforce, either for a caller or for a cancelled command."""
+        if self._queue or self._in_flight or self._seals.pending:
+            return False
+        return min(self._unsettled.values(), default=math.inf) == math.inf
 
     @property
     def in_flight(self) -> int:
