@@ -15,6 +15,7 @@ import uuid
 from collections.abc import Iterator
 from typing import Final
 
+from replikv.cluster import background
 from replikv.control import job_state
 from replikv.machine.record import lease_of
 from replikv.machine.values import decode_value
@@ -175,6 +176,8 @@ class Simulation(World):
             # These diagnostics read real clocks, which must not influence a run.
             patch.set(stalls.StallDetector, "watched", lambda *_: contextlib.nullcontext())
             patch.set(health, "wall_offset_s", lambda: 0.0)
+            # Neither must the kind of process that runs the simulation, such as a sweep's worker.
+            patch.set(background, "is_multiprocessing_child", lambda: False)
             self._replace_wall_clock(patch)
             check_rules(self, patch)
             try:
