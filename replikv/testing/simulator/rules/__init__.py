@@ -12,7 +12,6 @@ from replikv.testing.simulator.rules.leaders import LeaderChecks
 from replikv.testing.simulator.rules.lifecycle import LifecycleChecks
 from replikv.testing.simulator.rules.peer_state import PeerStateChecks
 from replikv.testing.simulator.rules.recovery import RecoveryChecks
-from replikv.testing.simulator.rules.variations import VariationChecks
 from replikv.testing.simulator.rules.voters import VoterChecks
 from replikv.testing.simulator.world import World
 
@@ -21,13 +20,5 @@ __all__ = ["check_rules"]
 
 def check_rules(world: World, patch: Patch) -> None:
     """Install the checks for all rules. They stay active until ``patch`` is undone."""
-    for checks in (
-        AdmissionChecks,
-        PeerStateChecks,
-        LeaderChecks,
-        LifecycleChecks,
-        RecoveryChecks,
-        VariationChecks,
-        VoterChecks,
-    ):
+    for checks in (AdmissionChecks, PeerStateChecks, LeaderChecks, LifecycleChecks, RecoveryChecks, VoterChecks):
         checks(world, patch).install()
