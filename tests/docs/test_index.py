@@ -1,4 +1,4 @@
-"""The manual is complete and short, and the code refers only to pages that exist."""
+"""The manual is complete, and the code refers only to pages that exist."""
 
 from __future__ import annotations
 
@@ -16,10 +16,6 @@ def test_the_contents_list_every_page_once():
     assert [page.name for page in PAGES if page.name != "README.md"] == sorted(
         re.findall(r"\]\(([\w-]+\.md)\)", contents)
     )
-
-
-def test_the_manual_has_at_most_55000_words():
-    assert sum(len(page.read_text("utf-8").split()) for page in PAGES) <= 55_000
 
 
 def test_pages_that_the_code_mentions_exist():

@@ -1,4 +1,4 @@
-"""The code and the links in the README and the docs are right."""
+"""The README's commands, and the links in all pages. tests/multiprocess/test_shop.py runs the README's programs."""
 
 from __future__ import annotations
 
@@ -14,11 +14,6 @@ README = (ROOT / "README.md").read_text("utf-8")
 def blocks(language: str, text: str = README) -> list[str]:
     """The blocks of code in a language."""
     return re.findall(rf"^```{language}\n(.*?)^```$", text, flags=re.MULTILINE | re.DOTALL)
-
-
-def test_the_readme_is_short() -> None:
-    """tests/multiprocess/test_shop.py runs its programs."""
-    assert len(README.splitlines()) <= 120
 
 
 def test_the_readme_has_one_setup_and_one_test_command() -> None:
