@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import json
-import os
 import re
 import urllib.parse
 from collections.abc import Callable, Iterable, Iterator
@@ -111,8 +110,11 @@ def _beginnings(text: str, secret: str) -> Iterator[tuple[int, int]]:
             alike = "[0-9]" if secret.isdigit() else "[A-Za-z]"
             pattern = f"(?<!{alike}){pattern}(?!{alike})"
         for match in re.finditer(pattern, text):
-            start = match.start()
-            yield start, start + len(os.path.commonprefix([text[start : start + len(secret)], secret]))  # noqa: RUF071
+            start, end = match.span()
+            limit = min(len(text), start + len(secret))
+            while end < limit and text[end] == secret[end - start]:
+                end += 1
+            yield start, end
 
 
 def _parts(value: Any) -> Iterator[object]:
