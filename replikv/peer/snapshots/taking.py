@@ -12,7 +12,7 @@ from replikv.errors import ClusterClosedError, StorageError
 from replikv.peer.snapshots.slices import chunks_in_slices
 from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
-from replikv.raft.entries import SnapshotMetadata
+from replikv.raft.entries import SnapshotMetadata, total_size
 from replikv.raft.stable import MemoryStorage
 from replikv.settings import Settings
 from replikv.storage.base import SnapshotWriter, Storage, StorageFullError
@@ -29,6 +29,9 @@ __all__ = [
 
 FULL_RETRY_S = 10.0
 """The delay before retrying a snapshot that failed because the disk was full."""
+
+ENTRY_MEMORY_BYTES = 512
+"""A generous estimate of the memory that a small entry takes, which is several times its ``size``."""
 
 
 class SnapshotTaker:
@@ -148,15 +151,18 @@ def compactable_index(image: MemoryStorage, settings: Settings) -> int:
 def keepable_index(image: MemoryStorage, needed: int, index: int, settings: Settings) -> int:
     """Return the index up to which to compact the log, given that a follower still needs the entries after ``needed``.
 
-    The result never exceeds ``index``. At most ``settings.catch_up_log_bytes`` bytes and
-    ``settings.snapshot_log_entries`` entries are kept for the follower.
+    The result never exceeds ``index``. At most ``settings.catch_up_log_bytes`` bytes are kept for the follower. That
+    setting also limits the number of entries, so that frequent snapshots cannot keep a follower from catching up.
     """
-    low = max(image.first_index() - 1, needed, index - settings.snapshot_log_entries)
+    count_max = max(settings.snapshot_log_entries, settings.catch_up_log_bytes // ENTRY_MEMORY_BYTES)
+    first = image.first_index()
+    low = max(first - 1, needed, index - count_max)
     if low >= index:
         return index
-    kept_bytes = 0
-    for entry in reversed(image.entries(low + 1, index + 1)):
-        kept_bytes += entry.size
-        if kept_bytes > settings.catch_up_log_bytes:
-            return entry.index
+    # Measure the entries on either side, because those in between may be kept through many snapshots.
+    others = image.entries(first, low + 1) + image.entries(index + 1, image.last_index() + 1)
+    kept_bytes = image.log_bytes - total_size(others)
+    while kept_bytes > settings.catch_up_log_bytes:
+        low += 1
+        kept_bytes -= image.entries(low, low + 1)[0].size
     return low

@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 from replikv.peer.snapshots.slices import WRITE_BYTES, chunks_in_slices
-from replikv.peer.snapshots.taking import FULL_RETRY_S, SnapshotTaker, compactable_index
+from replikv.peer.snapshots.taking import FULL_RETRY_S, SnapshotTaker, compactable_index, keepable_index
 from replikv.raft.entries import ENTRY_OVERHEAD_BYTES, Entry, SnapshotMetadata
 from replikv.raft.membership import Membership
 from replikv.raft.stable import MemoryStorage
@@ -57,6 +57,23 @@ def test_a_snapshot_keeps_a_bounded_tail_of_the_log(
     settings = Settings(trailing_entries=entries, trailing_bytes=size)
     assert ENTRY_OVERHEAD_BYTES == 24
     assert expected == compactable_index(image, settings)
+
+
+@pytest.mark.parametrize(
+    ("image", "needed", "size", "expected"),
+    [
+        pytest.param(log(50, snapshot=45), 45, 10**6, 40, id="no follower lags"),
+        pytest.param(log(50, snapshot=45), 35, 10**6, 35, id="a follower lags"),
+        pytest.param(log(50, snapshot=45), 3, 10**6, 3, id="it lags by several snapshots"),
+        pytest.param(log(50, snapshot=45, compacted=20), 3, 10**6, 20, id="its entries are gone"),
+        pytest.param(log(50, snapshot=45, data=976), 3, 5000, 35, id="five entries fit"),
+        pytest.param(log(50, snapshot=45, data=976), 3, 4999, 36, id="four entries fit"),
+        pytest.param(log(50, snapshot=45, data=976), 3, 999, 40, id="no entry fits"),
+        pytest.param(log(50, snapshot=45, data=0), 3, 10240, 20, id="small entries take more memory than their size"),
+    ],
+)
+def test_entries_are_kept_for_a_lagging_follower_up_to_catch_up_log_bytes(image, needed, size, expected):
+    assert expected == keepable_index(image, needed, 40, Settings(catch_up_log_bytes=size, snapshot_log_entries=8))
 
 
 @pytest.mark.parametrize(
