@@ -16,6 +16,7 @@ from replikv.control import job_state
 from replikv.control.inspection import holders
 from replikv.control.jobs import describe_job
 from replikv.recipes import Schedule
+from replikv.recipes.jobs import job
 
 
 def declare(cluster, count, owners, **options):
@@ -108,6 +109,24 @@ async def test_an_interval_job_keeps_its_pace_when_the_clock_is_set_back(missed,
         await trio.sleep(100)
         assert expected == [round(each - times[0]) for each in times]
         assert (missed == "all") == any("check the hosts' clocks" in finding for finding in cluster.doctor())
+
+
+async def test_a_long_backoff_ends_on_time_when_the_clock_is_set_back(set_clock, autojump_clock, monkeypatch):
+    """Skipping an overdue run rewrites the job's state, which must not restart the backoff."""
+    monkeypatch.setattr(job, "LATE_S", 1.0)
+    async with Cluster("a") as cluster:
+        times = []
+
+        @Schedule(cluster).every(seconds=0.5, missed="skip", retries=1)
+        async def work():
+            times.append(trio.current_time())
+            raise OSError
+
+        await trio.sleep(0.75)
+        set_clock(-3600)
+        before = len(times)
+        await trio.sleep(5)
+        assert len(times) > before > 0
 
 
 @pytest.mark.sampled(every=2)

@@ -105,6 +105,8 @@ class Job:
             # only once a whole interval has passed. Otherwise, moving the job back and forth would cause extra runs.
             due = now + left_s
         retry_at = state.retry_at if self.owes_run(state, now) else 0.0  # a deploy may have changed ``cut_off``
+        if retry_at > now + self._backoff_s(state) + CLOCK_SLACK_S:  # planned by a clock that was ahead of this one
+            retry_at = now + max(0.0, self._backoff_s(state) - waited_s)
         return dataclasses.replace(state, when=self.trigger.description, next=due, resumed=False, retry_at=retry_at)
 
     @property
@@ -126,7 +128,7 @@ class Job:
         if state.paused:
             return float("inf")
         if self.owes_run(state, now):  # scheduled runs wait for the retries, and count as missed in the meantime
-            return max(0.0, min(state.retry_at - now, self._backoff_s(state) - waited_s))
+            return max(0.0, state.retry_at - now)
         if state.next - now > CLOCK_SLACK_S and waited_s < self._wait_max_s:
             return min(state.next - now, self._wait_max_s - waited_s)
         return max(0.0, state.next - now)
