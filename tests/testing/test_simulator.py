@@ -8,6 +8,7 @@ from __future__ import annotations
 import collections
 import concurrent.futures
 import json
+import multiprocessing
 import os
 import re
 import signal
@@ -29,6 +30,7 @@ from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.planted import planted
 from replikv.testing.simulator.shrinking import shrink
 from replikv.testing.simulator.simulation import EVERYTHING
+from replikv.testing.simulator.workers import init_worker, run_seed
 from replikv.testing.simulator.world import InvariantViolationError, World
 from replikv.testing.watch_validation import read_streams
 from replikv.testing.watch_validation.__main__ import main as validate_files
@@ -119,6 +121,18 @@ def test_the_same_seed_gives_the_same_run() -> None:
 
     assert one.transcript == again.transcript
     assert one.transcript != other.transcript
+
+
+@pytest.mark.slow
+def test_a_sweeps_worker_gets_the_same_run_as_a_replay():
+    """Jobs behave differently in a child of ``multiprocessing``. A replay also writes a transcript."""
+    values = {"focus": "jobs", "chaos_s": "3"}
+    with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), init_worker) as pool:
+        swept = pool.submit(run_seed, 3, values, None).result()
+    replayed = run(Options.draw(3).with_values(values), transcript=True)
+
+    assert swept.counts["job runs"]
+    assert (swept.simulated_s, swept.counts) == (replayed.simulated_s, replayed.counts)
 
 
 RECORD = f"""

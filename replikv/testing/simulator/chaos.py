@@ -438,7 +438,7 @@ class Chaos:
 
         The host runs with an empty data directory for a while, and then with its real disk.
         """
-        real, oracle = host.volume, self.site.oracle
+        real, oracle, was_calm = host.volume, self.site.oracle, self.world.faults_ended
         away = real.incarnations - oracle.lost
         host.lose_disk()
         empty = host.volume
@@ -449,7 +449,8 @@ class Chaos:
             return not (host.node and oracle.is_member(host.node)) or oracle.can_spare(host.node)
 
         yield from self.world.until(unneeded, 1.0)
-        if host.volume is empty and unneeded() and not (host.deleted or oracle.closed):
+        is_too_late = host.deleted or oracle.closed or self.world.faults_ended != was_calm
+        if host.volume is empty and unneeded() and not is_too_late:
             self.world.log(f"{host.name} gets its real disk back")
             self.world.counts["disks restored after an empty start"] += 1
             host.kill()

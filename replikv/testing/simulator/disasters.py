@@ -157,6 +157,8 @@ class Disasters:
         """
         if self._options.start == "members" or len(self._hosts) < 2:
             return False  # with members= alone, a majority of wiped hosts is supposed to bootstrap a new cluster
+        if not all(host.node and host.node.driver.admission.origin == self._origin != "" for host in self._hosts):
+            return False  # an earlier disaster has left a host without the data
         survivor = self._random.choice(self._hosts)
         if (
             survivor in self._site.initial_hosts or self._options.start == "expect"

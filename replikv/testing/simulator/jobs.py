@@ -137,7 +137,7 @@ class Jobs:
         world, process = self._world, call.process
         world.log(f"{process.name} runs {job.name} with token {token}")
         world.counts["job runs"] += 1
-        if not call.is_manual and world.now > max(process.stopped_at, process.stalled_until) + _SLACK_S:
+        if not call.is_manual and world.now > max(process.left_at, process.stalled_until) + _SLACK_S:
             violated("graceful shutdown", f"{process.name} started {job.name} while it was shutting down")
         self.on_run(process.host)
         job.clock = partial(self.time_of_day, process.host)

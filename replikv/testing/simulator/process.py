@@ -55,6 +55,8 @@ class Process(BaseProcess):
         self.busy = host.random.random() < self.world.options.busy
         """Whether the application is CPU-bound."""
         self.stopped_at = math.inf
+        self.left_at = math.inf
+        """When the application's tasks had all exited. Only then does the cluster begin to shut down."""
         self._used = self.current_time(), 0.0
         self._core = core
         self._stopping = trio.CancelScope()
@@ -104,19 +106,23 @@ class Process(BaseProcess):
         SIMULATED_WAIT.set(self.mount.wait)
         SYSTEM.set(self._system())
         with self._stopping:
-            async with self.cluster, trio.open_nursery() as nursery:
-                if self.world.options.backup and not self.node.raft.log.last_index():
-                    violated(
-                        "recovery keeps the newest data",
-                        f"{self.name} opened its cluster before the backup was restored",
-                    )
-                self._application = nursery
-                if self.world.options.drills or self.world.options.focus == "deploy":
-                    self.spawn(Process._await_ready)
+            async with self.cluster:
                 try:
-                    await trio.sleep_forever()
+                    await self._run_application()
                 finally:
-                    self._application = None
+                    self.left_at = self.world.now
+
+    async def _run_application(self) -> None:
+        if self.world.options.backup and not self.node.raft.log.last_index():
+            violated("recovery keeps the newest data", f"{self.name} opened its cluster before the backup was restored")
+        async with trio.open_nursery() as nursery:
+            self._application = nursery
+            if self.world.options.drills or self.world.options.focus == "deploy":
+                self.spawn(Process._await_ready)
+            try:
+                await trio.sleep_forever()
+            finally:
+                self._application = None
 
     async def _await_ready(self) -> None:
         committed = self.oracle.committed_index
