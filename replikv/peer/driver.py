@@ -466,12 +466,13 @@ class Driver:
             if not self.accepts(message):
                 return
             self.bootstrapping = isinstance(message, RequestVote) and message.pre_vote
-        if self.quiescence.sleep_scope is not None and message.sender == self.node.raft.leader:
-            self.quiescence.on_leader_message()
+        leader = self.node.raft.leader
         if (evidence := self._rollback_check.inspect(message)) is None:
             self.node.step(message)
         else:
             self._hooks.on_disk_rollback(message, evidence)
+        if self.quiescence.sleep_scope is not None and message.sender in (leader, self.node.raft.leader):
+            self.quiescence.on_leader_message()
 
     def successor(self, among: Collection[str] | None = None) -> str:
         """Return the connected voter that is best suited to take over as the leader.

@@ -288,7 +288,8 @@ class Runtime:
     def record_hello(self, hello: Hello) -> None:
         """Handle the hello from a member's handshake."""
         if self.bootstrap is not None:
-            self.bootstrap.record_hello(hello)
+            if self.bootstrap.record_hello(hello) and self.driver.bootstrapping:
+                self.address_book.redial(hello.node_id)
             self.try_bootstrap()
         commit = re.fullmatch(r"([0-9]{1,19}) ([0-9]{1,19})", hello.attributes.get(REJOINS, ""))
         if commit and self.running and not self.driver.outdated and self.admission.recognizes(hello):
@@ -381,9 +382,7 @@ class Runtime:
             await trio.sleep(2 * self.settings.heartbeat_interval_s)
             if self.identity.node_id in self.admission.membership.ids:
                 self.removed = trio.Event()  # this peer was removed and re-added before it learned of either change
-        if self.decisions.stops_if_removed:  # a peer that rejoins keeps its leases
-            await self._release_leases()
-        self.decisions.removed()
+        await self.decisions.removed(self._release_leases)
 
     def _on_disk_rollback(self, message: Message, evidence: str) -> None:
         self.decisions.on_disk_rollback(message, evidence)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import random
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -73,11 +74,16 @@ class Decisions:
         assert self.decision is not None
         raise self.decision
 
-    def _decide(self, decision: Decision) -> None:
+    def _record(self, decision: Rejoin | ReplikvError) -> None:
         """Record the decision, unless one has already been made."""
-        if decision is not None and self.decision is None:
+        if self.decision is None:
             self.decision = decision
             self._runtime.driver.outdated = isinstance(decision, Rejoin) and decision.outdated
+
+    def _decide(self, decision: Decision) -> None:
+        """Stop the runtime if there is a decision. The first one counts."""
+        if decision is not None:
+            self._record(decision)
             self._decided.set()
 
     # -- observed state ------------------------------------------------------------------------------------------------
@@ -87,9 +93,8 @@ class Decisions:
 
         Called once per heartbeat interval.
         """
-        raft, settings, now = self._runtime.driver.node.raft, self._runtime.settings, trio.current_time()
-        follows = raft.leader != NO_NODE and raft.leader_contact_elapsed < settings.election_ticks
-        if follows or raft.role is Role.LEADER or self._led_at is None:
+        settings, now = self._runtime.settings, trio.current_time()
+        if self.has_leader or self._led_at is None:
             if self._led_at is not None and now > self._led_at + settings.election_timeout_s:
                 self._gap = self._led_at, now
             self._led_at = now
@@ -100,6 +105,13 @@ class Decisions:
         record = None if self._bound_at is not None else runtime.admission.membership.members.get(self._node_id)
         if record is not None and record.incarnation == runtime.identity.incarnation:
             self._bound_at = trio.current_time() if runtime.bootstrap else -math.inf
+
+    @property
+    def has_leader(self) -> bool:
+        """Whether this peer leads, or has heard from its leader recently. Unlike a timer, this ignores any pause."""
+        runtime, raft = self._runtime, self._runtime.driver.node.raft
+        follows = raft.leader != NO_NODE and raft.leader_contact_elapsed < runtime.settings.election_ticks
+        return runtime.running and (follows or raft.role is Role.LEADER)
 
     @property
     def leaderless_s(self) -> float:
@@ -137,6 +149,7 @@ class Decisions:
             expires=settings.member_remove_after_s is not None,
             removed_before=self._removed_before,
             unused=runtime.unused,
+            empty_log=not runtime.driver.node.raft.log.last_index(),
             has_origin=bool(runtime.admission.origin),
             alone=runtime.admission.membership.ids == {self._node_id},
             bootstrapping=runtime.driver.bootstrapping,
@@ -186,15 +199,14 @@ class Decisions:
         ):
             runtime.address_book.dial_discovered(hello)
 
-    @property
-    def stops_if_removed(self) -> bool:
-        """Whether this peer would stop, rather than rejoin, if it were removed now."""
-        return isinstance(rejoining.decide_on_removal(self._situation(), ""), ReplikvError)
-
-    def removed(self) -> None:
-        """Decide what to do after this peer has applied its own removal."""
+    async def removed(self, release_leases: Callable[[], Awaitable[None]]) -> None:
+        """Decide what to do after this peer has applied its own removal. A peer that rejoins keeps its leases."""
         message = f"{self._node_id} was removed from the cluster: to add it again, start it with join= or members="
-        self._decide(rejoining.decide_on_removal(self._situation(), message))
+        # Record the decision first, because a peer cannot rejoin once it has begun to release its leases.
+        self._record(rejoining.decide_on_removal(self._situation(), message))
+        if isinstance(self.decision, ReplikvError):
+            await release_leases()
+        self._decided.set()
 
     def on_disk_rollback(self, message: Message, evidence: str) -> None:
         """Handle a message proving that this peer has lost entries. Called during a driver iteration."""

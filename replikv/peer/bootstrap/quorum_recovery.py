@@ -119,7 +119,7 @@ class QuorumRecovery:
 
         The result is empty until this peer has been without a leader for long enough to take part in recovery.
         """
-        if self._leaderless_s() < dns_staleness_max_s(self._settings):
+        if self._runtime().decisions.has_leader or self._leaderless_s() < dns_staleness_max_s(self._settings):
             return ""
         raft = self._runtime().driver.node.raft
         last_index, last_term = raft.log.last_entry_id()

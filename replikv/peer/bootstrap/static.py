@@ -72,8 +72,12 @@ class StaticBootstrap:
         self._since = trio.current_time()
         self._check_complete()
 
-    def record_hello(self, hello: Hello) -> None:
-        """Record whether the peer that sent this hello has data."""
+    def record_hello(self, hello: Hello) -> bool:
+        """Record whether the peer that sent this hello has data. Return whether that peer has to admit us again.
+
+        It has to once it has applied the members' incarnations, because an earlier admission confirms nothing.
+        """
+        knew_members = self._with_data.get(hello.node_id, False)
         if EMPTY not in hello.attributes:
             self._with_data[hello.node_id] = hello.bound_index > 0
         elif hello.node_id in self._voters:
@@ -83,6 +87,7 @@ class StaticBootstrap:
             if BACKUP not in hello.attributes:
                 self.without_backup.add(hello.node_id)
             self._check_complete()
+        return self.waits_for_all and self._with_data.get(hello.node_id, False) and not knew_members
 
     def accepts(self, message: Message, admitted_by: Callable[[str], bool]) -> bool:
         """Return whether this peer, which has no data yet, may handle the message."""

@@ -140,6 +140,12 @@ class AddressBook:
         if hello.address:
             self.moved(Moved(hello.node_id, hello.incarnation, hello.address))
 
+    def redial(self, node_id: str) -> None:
+        """Close the connections to and from a member, so that it has to admit this peer again."""
+        if address := self._addresses.get(node_id):
+            self._disconnect(node_id)
+            self._dial(node_id, address)
+
     def disconnect_all(self) -> None:
         """Close all connections before rejoining with a new incarnation, so that every peer is admitted afresh."""
         self._last_known.update(self._addresses)

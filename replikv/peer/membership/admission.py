@@ -211,6 +211,8 @@ class Admission:
         self._identity = identity
         self._attributes = dict(attributes or {})
         self._membership = membership
+        self.is_ephemeral = EPHEMERAL in self._attributes
+        """Whether this peer is ephemeral. The membership may not have recorded that yet."""
         self.origin = _origin_in(membership)
         """The cluster's origin, an id that is unique to this cluster. Empty until this peer learns it."""
         self.recovery = _recovery_in(membership)
@@ -524,8 +526,9 @@ class Admission:
         volatile = hello.attributes.get(STORAGE) == VOLATILE
         # If the reason for the removal is no longer known, a newly started in-memory peer is allowed to join, because
         # it cannot tell how long it was away. A member that was dropped by quorum recovery is allowed to join too.
-        left_out = hello.bound_index < self.recovery.log_index
-        silent = self._removed.get(hello.node_id, left_out or (volatile and not hello.bound_index))
+        # The index alone does not identify a new peer, because it is also 0 for the initial members of ``expect=``.
+        is_new = volatile and not hello.bound_index and not hello.attributes.get(ORIGIN)
+        silent = self._removed.get(hello.node_id, is_new or hello.bound_index < self.recovery.log_index)
         if silent and volatile and ORIGIN not in hello.attributes:
             # In earlier releases, this is the only refusal that makes an in-memory peer rejoin.
             refused = not_incarnation(hello.incarnation)

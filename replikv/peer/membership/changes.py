@@ -26,7 +26,6 @@ from replikv.errors import (
 )
 from replikv.peer.driver import Driver
 from replikv.peer.membership.admission import (
-    EPHEMERAL,
     LEARNER,
     NAME,
     ORIGIN,
@@ -436,7 +435,7 @@ class MembershipChanges:
 
     def _previous_address_owners(self, membership: Membership, request: JoinRequest) -> list[str]:
         """Return the pods and workers to remove because their address has been reassigned to the joining peer."""
-        among_pods = EPHEMERAL in self._driver.admission.attributes_of(self._identity.node_id)
+        among_pods = self._driver.admission.is_ephemeral
         return [
             node_id
             for node_id, record in membership.members.items()

@@ -370,7 +370,7 @@ class VoterManager:
         enough = stored or (self._last_indexes[0] if self._last_indexes else raft.log.last_index())
         # Two kinds of members do not report being ephemeral even if they are: pods on earlier releases, which keep
         # their data in memory, and initial members that were deleted before they first connected.
-        among_pods = EPHEMERAL in self._admission.attributes_of(raft.id)
+        among_pods = self._admission.is_ephemeral
         states = []
         for node_id, progress in raft.tracker.progress.items():
             record = membership.members[node_id]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import math
 import sys
 
@@ -13,7 +14,8 @@ from support.tiers import slow
 
 from replikv import UnavailableError
 from replikv.peer.membership.admission import STRANDED
-from replikv.testing.simulator.drills.cluster import DrillCluster
+from replikv.raft.messages import RequestVote
+from replikv.testing.simulator.drills.cluster import DrillCluster, runtime_of
 from replikv.testing.simulator.network import between
 
 
@@ -381,3 +383,150 @@ def test_a_paused_member_rejoins_when_the_cause_of_its_removal_is_forgotten(plac
 
         assert can_write(simulation, host)
         assert 1 == host.starts
+
+
+@pytest.mark.slow
+def test_a_follower_catches_up_although_the_leader_takes_snapshots_during_the_transfer():
+    async def write(process):
+        for number in itertools.count():
+            await process.cluster.store.put(f"key {number % 40}", bytes(100))
+            await trio.sleep(0.05)
+
+    with machines(snapshot_log_entries=8, trailing_entries=1, slow_transfers=True) as (simulation, hosts):
+        for host in hosts:
+            host.settings = dataclasses.replace(host.settings, snapshot_send_bytes_per_s=2000)
+        leader, _, behind = start(simulation, hosts)
+        reconnect = cut_off(simulation, behind)
+        leader.processes[0].spawn(write)
+        simulation.advance(4.0)
+        reconnect()
+
+        assert simulation.advance_until(lambda: behind.node.raft.log.committed == leader.node.raft.log.committed, 15.0)
+
+
+def test_an_admission_from_before_the_bootstrap_does_not_let_an_emptied_member_vote():
+    """The third member admits the emptied one while both are empty. Their connection is half-open from then on."""
+    with machines(in_memory=True) as (simulation, (first, second, third)):
+        third.enable()
+        second.enable()
+        simulation.advance(1.0)
+        first.enable()
+        assert simulation.advance_until(lambda: has_heard(first, third), 1.0, 0.0005)
+        reconnect_third = cut_off(simulation, third)
+        assert can_write(simulation, first)
+        simulation.advance(5.0)
+        reconnect_first = cut_off(simulation, first)
+        second.kill()
+        second.start()
+        reconnect_third()
+        assert simulation.advance_until(lambda: second.processes[0].is_open, 5.0)
+        emptied = runtime_of(second)
+        assert simulation.advance_until(lambda: emptied.address_book.connected("n3"), 10.0)
+        simulation.site.network.partition(between([second], simulation.site.hosts), math.inf, "test")
+        reconnect_first()
+        assert simulation.advance_until(lambda: third.node.driver.admission.hello().bound_index, 3.0)
+        assert emptied.address_book.connected("n3")
+
+        second.processes[0].do(emptied.record_hello, third.node.driver.admission.hello())  # the answer to a probe
+
+        request = RequestVote(to="n2", sender="n1", term=9, last_index=0, last_term=0)
+        assert not emptied.driver.accepts(request)
+
+
+@pytest.mark.slow
+def test_an_initial_pod_stays_out_when_the_cause_of_its_removal_is_forgotten():
+    """It is bound at index 0, like an in-memory peer that has only just started."""
+    with machines(start="expect", peers=4, in_memory=True, ephemeral=True) as (simulation, hosts):
+        leader, _, _, host = start(simulation, hosts)
+        cluster = DrillCluster(simulation.site)
+        errors = cluster.expect_exit(host)
+        cluster.isolate(host)
+        cluster.remove(host, host)
+        newcomer = cluster.grow()
+        simulation.site.network.heal()
+        simulation.site.network.partition(between([host], [*hosts[:4]]), math.inf, "test")
+
+        cluster.expect_removed(host, errors, 10.0)
+        assert f"{newcomer.node_id} refused" in str(errors[0])
+        assert host.node_id not in leader.node.raft.membership.ids
+
+
+def test_a_disk_with_an_empty_log_rejoins_after_it_was_replaced():
+    """Its peer was killed before the first snapshot arrived, so it knows a term, but none of the members."""
+    with machines(slow_transfers=True, delay_s=0.01) as (simulation, hosts):
+        *_, host = start(simulation, hosts)
+        old = host.node.incarnation
+        host.lose_disk()
+        host.start()
+        members = lambda: simulation.oracle.membership.members  # noqa: E731
+        assert simulation.advance_until(lambda: members()[host.node_id].incarnation != old, 5.0, 0.001)
+        simulation.advance(0.05)
+        host.kill()
+        host.start()
+        assert simulation.advance_until(lambda: host.volume.durable.hard_state.term, 5.0, 0.001)
+        assert not host.volume.durable.last_index()
+        empty = host.volume
+        host.lose_disk()
+        assert can_write(simulation, host)
+        host.kill()
+        simulation.oracle.lost.add(host.volume.incarnation)
+        host.insert(empty)
+        simulation.oracle.reverted(empty.incarnation, host.node_id, sys.maxsize)
+        host.start()
+
+        assert can_write(simulation, host)
+        assert not simulation.counts["peers ended by WrongClusterError"]
+
+
+@pytest.mark.slow
+def test_a_removed_member_does_not_change_its_mind_while_it_releases_its_leases():
+    """By the time that it has, it has been without a leader for as long as a member that is removed for silence."""
+
+    async def hold(process):
+        async with process.cluster.store.lease(60):
+            try:
+                await trio.sleep_forever()
+            finally:
+                with trio.CancelScope(shield=True):
+                    await trio.sleep(4.0)
+
+    with machines(peers=4, remove_after_s=1.0, election_heartbeats=5) as (simulation, hosts):
+        leader, *_, host = start(simulation, hosts)
+        cluster = DrillCluster(simulation.site)
+        errors = cluster.expect_exit(host)
+        host.processes[0].spawn(hold)
+        simulation.advance(0.5)
+        leader.processes[0].spawn(lambda process: process.cluster.remove_member(host.node_id))
+        assert simulation.advance_until(lambda: runtime_of(host).removed.is_set(), 2.0, 0.001)
+        reconnect = cut_off(simulation, host)
+        simulation.advance(3.0)
+        reconnect()
+
+        cluster.expect_removed(host, errors, 10.0)
+
+
+@pytest.mark.slow
+def test_an_idle_learner_counts_its_ticks_from_the_first_message_of_a_new_leader():
+    with machines(spares=1, voters_max=3, election_heartbeats=10) as (simulation, hosts):
+        leader, *_ = start(simulation, hosts[:3])
+        (learner,) = start(simulation, hosts[3:])
+        simulation.advance(5.0)
+        quiescence, clock = learner.node.driver.quiescence, learner.processes[0].current_time
+        assert simulation.advance_until(lambda: 0.3 < clock() - quiescence.last_heartbeat_at < 0.4, 5.0, 0.01)
+        assert quiescence.sleep_scope is not None
+        leader.stop(leader.processes[0])
+        assert simulation.advance_until(lambda: learner.node.raft.leader != leader.node_id, 1.0, 0.001)
+
+        assert not simulation.advance_until(lambda: learner.node.raft.leader_contact_elapsed > 1, 0.1, 0.001)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", [0, -1], ids=["leader", "follower"])
+def test_a_peer_is_not_stranded_when_it_resumes_from_a_pause(place):
+    with machines(start="expect", ephemeral=True, founding_timeout_s=0.5) as (simulation, hosts):
+        process, hellos = start(simulation, hosts)[place].processes[0], []
+        process.stalled_until = simulation.now + 4.0
+        process.do(lambda: hellos.append(process.cluster._peer.supervisor.connections.hello()))
+        assert simulation.advance_until(lambda: hellos, 5.0)
+
+        assert STRANDED not in hellos[0].attributes

@@ -5,6 +5,8 @@ from __future__ import annotations
 import dataclasses
 import itertools
 
+import pytest
+
 from replikv import RemovedError, UpgradeRequiredError, WrongClusterError
 from replikv.peer.bootstrap import rejoining
 from replikv.peer.bootstrap.rejoining import Decision, Rejoin, Situation
@@ -38,6 +40,7 @@ REFUSALS = [
     (Refused.INCARNATION, "unused replaces", "joins"),
     (Refused.INCARNATION, "unused removed_before", "joins"),
     (Refused.INCARNATION, "recognized -unused", "heals"),
+    (Refused.INCARNATION, "empty_log replaces", "joins"),
     (Refused.INCARNATION, "removed_before addressed -has_known_leader", "joins"),
     (Refused.INCARNATION, "", WrongClusterError),
     (None, "", "stays"),
@@ -109,3 +112,30 @@ def test_a_forgotten_cause_counts_as_silence_only_at_a_start_with_addresses() ->
         joins = each.expires and each.may_join and not each.has_known_leader
         expected = "joins" if joins else outcome(rejoining.decide_on_removal(each, ""))
         assert expected == outcome(rejoining.decide_on_removal(each, FORGOTTEN))
+
+
+@pytest.mark.parametrize(
+    ("facts", "recognized", "dials_back"),
+    [
+        pytest.param("has_origin", True, True, id="a member of this cluster"),
+        pytest.param("has_origin leaderless", False, False, id="a peer with another origin"),
+        pytest.param("leaderless", False, True, id="a stranger, if this cluster has no origin and no leader"),
+        pytest.param("", False, False, id="a stranger, while there is a leader"),
+        pytest.param("unused", True, False, id="an empty peer tries its own addresses first"),
+        pytest.param("unused leaderless", False, True, id="and then the caller"),
+        pytest.param("unused leaderless replaces", True, False, id="but not with join="),
+    ],
+)
+def test_whom_a_peer_dials_back_after_a_refusal(facts, recognized, dials_back):
+    situation = Situation(**dict.fromkeys(facts.split(), True))
+
+    assert dials_back == rejoining.should_dial_back(situation, recognized=recognized)
+
+
+@pytest.mark.parametrize(
+    ("facts", "expected"), [("", "stays"), ("alone", WrongClusterError), ("leaderless", WrongClusterError)]
+)
+def test_a_peer_whose_join_addresses_lead_elsewhere_stays_only_in_a_working_cluster(facts, expected):
+    situation = Situation(**dict.fromkeys(facts.split(), True))
+
+    assert expected == outcome(rejoining.decide_on_other_cluster(situation, "x"))

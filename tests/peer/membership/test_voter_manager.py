@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from replikv.peer.membership.admission import LEARNER, ZONE, Admission
+from replikv.peer.membership.admission import EPHEMERAL, LEARNER, ZONE, Admission
 from replikv.peer.membership.voters import VoterManager
 from replikv.raft.core import Config
 from replikv.raft.entries import EntryKind
@@ -252,3 +252,12 @@ def test_a_change_that_would_cost_the_quorum_is_refused() -> None:
     leader.tick(3 * ELECTION, hear="b")
     assert leader.voter_manager.quorum_risk("ab") is None
     assert "c cannot be reached" in str(leader.voter_manager.quorum_risk("ac"))
+
+
+def test_a_pod_takes_an_unheard_member_for_a_pod_before_its_own_attributes_are_recorded():
+    leader = Leader("b")
+    admission = Admission(Identity("cluster", "a", "a1", "m-a", "m-a"), leader.membership, 0, {EPHEMERAL: "yes"})
+
+    states = VoterManager(leader.node, admission, SETTINGS).member_states()
+
+    assert {"a": True, "b": True} == {state.node_id: state.ephemeral for state in states}

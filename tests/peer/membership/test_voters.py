@@ -11,12 +11,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replikv.peer.membership.voters import SILENT_TIMEOUTS, MemberState, plan_role_changes, quorum_risk
+from replikv.peer.membership.voters import SILENT_TIMEOUTS, MemberState, plan_removals, plan_role_changes, quorum_risk
 from replikv.raft.changer import apply_change
 from replikv.raft.membership import ChangeKind, MemberChange, Membership, MembershipChange
 
 REPLACE_AFTER_S = 30.0
 ALIVE_WITHIN_S = 1.0
+EPHEMERAL_AFTER_S = 3.0
 
 
 def voter(node_id: str, silent_s: float = 0.0, zone: str = "") -> MemberState:
@@ -39,6 +40,7 @@ def proposed(states: Sequence[MemberState], *, voters_max: int = 5) -> str:
         voters_max=voters_max,
         replace_after_s=REPLACE_AFTER_S,
         alive_within_s=ALIVE_WITHIN_S,
+        ephemeral_after_s=EPHEMERAL_AFTER_S,
     )
     return " ".join(signs[change.kind] + change.node_id for change in changes)
 
@@ -115,6 +117,53 @@ def test_voters_grow_up_to_the_maximum(states: Sequence[MemberState], changes: s
 def test_voters_that_are_gone_are_replaced(states: Sequence[MemberState], changes: str) -> None:
     """One for one, by who could vote, with never fewer voters than before."""
     assert changes == proposed(states, voters_max=3)
+
+
+def pod(node_id, silent_s=0.0):
+    return dataclasses.replace(voter(node_id, silent_s), ephemeral=True)
+
+
+PODS = (pod("a"), pod("b"))
+
+
+@pytest.mark.parametrize(
+    ("states", "voters_max", "changes"),
+    [
+        pytest.param((*PODS, pod("c", 2.9), learner("d")), 3, "", id="a pod may only be busy"),
+        pytest.param((*PODS, pod("c", 3.0), learner("d")), 3, "+d -c", id="a pod is replaced within seconds"),
+        pytest.param((*PODS, voter("c", 3.0), learner("d")), 3, "", id="a durable voter is not"),
+        pytest.param((*PODS, pod("c", 60.0)), 3, "", id="three votes remain without a successor"),
+        pytest.param((*PODS, pod("c"), pod("d", 3.0), pod("e", 3.0)), 5, "-d -e", id="five shrink to three"),
+        pytest.param((*PODS, pod("c"), pod("d"), pod("e", 3.0)), 5, "-e", id="five shrink to four"),
+        pytest.param((*THREE, voter("d"), voter("e", 60.0)), 5, "", id="five durable voters never shrink"),
+        pytest.param(
+            (*PODS, pod("c"), pod("d", 3.0), pod("e", 9.0), learner("f")), 5, "+f -e -d", id="one successor for two"
+        ),
+        pytest.param((pod("a"), pod("b", 3.0), pod("c", 3.0), learner("d")), 3, "", id="there is no quorum"),
+    ],
+)
+def test_ephemeral_voters_lose_their_votes_sooner(states, voters_max, changes):
+    assert changes == proposed(states, voters_max=voters_max)
+
+
+def gone(state, *, volatile=False):
+    return dataclasses.replace(state, silent_s=100.0, gone=True, volatile=volatile)
+
+
+@pytest.mark.parametrize(
+    ("states", "removed"),
+    [
+        pytest.param((*THREE, learner("d", 50.0)), "", id="a silent learner whose time is not up"),
+        pytest.param((*THREE, gone(learner("d")), gone(learner("e"))), "d e", id="all learners at once"),
+        pytest.param((*THREE[:2], gone(voter("c"))), "", id="a durable voter of three may come back"),
+        pytest.param((*THREE[:2], gone(voter("c"), volatile=True)), "c", id="an in-memory voter cannot"),
+        pytest.param((*THREE, gone(voter("d"))), "d", id="a durable voter of four"),
+        pytest.param((*THREE, gone(voter("d")), gone(voter("e")), gone(learner("f"))), "d f", id="one voter at a time"),
+        pytest.param((voter("a"), voter("b", 5.0), voter("c", 5.0), gone(learner("d"))), "", id="there is no quorum"),
+    ],
+)
+def test_members_that_are_gone_are_removed(states, removed):
+    assert removed == " ".join(change.node_id for change in plan_removals(states, alive_within_s=ALIVE_WITHIN_S))
 
 
 def test_replacing_and_growing_are_one_change() -> None:

@@ -44,7 +44,7 @@ class LifecycleChecks(Checks):
         if self._options.lease_reads:
             self._after(Driver, "_step", lambda process, *step, **_: process.oracle.read_leases.stepped(process, *step))
             self._after(Raft, "send", lambda process, _, message, **__: process.oracle.read_leases.sending(message))
-        self._before(Decisions, "_decide", self._check_decision)
+        self._before(Decisions, "_record", self._check_decision)
         self._after(RollbackCheck, "inspect", self._check_heartbeat_commit)
         self._after(Decisions, "on_disk_rollback", self._check_rollback)
         self._before(Supervisor, "_rejoin", self._check_rejoin)
@@ -74,7 +74,7 @@ class LifecycleChecks(Checks):
         process.oracle.lease_invariants.record_holder(ManagedLease(process, lease))
 
     def _check_decision(self, process: Process, decisions: Decisions, decision: Decision) -> None:
-        if decision is None or decisions.decision is not None:
+        if decisions.decision is not None:
             return
         node, oracle = node_of(decisions._runtime.driver), process.oracle
         record = node.driver.admission.membership.members.get(node.node_id)
