@@ -1,4 +1,4 @@
-"""Divides the cases of a test between the two tiers of the suite."""
+"""Divides the cases of a test between the tiers of the suite."""
 
 from __future__ import annotations
 
@@ -9,6 +9,11 @@ from hypothesis import settings
 def slow(*values: object) -> object:
     """A case of ``parametrize`` that runs in the second tier."""
     return pytest.param(*values, marks=pytest.mark.slow)
+
+
+def long(*values: object) -> object:
+    """A case of ``parametrize`` that runs in the long tier."""
+    return pytest.param(*values, marks=pytest.mark.long)
 
 
 def examples(count: int) -> int:
