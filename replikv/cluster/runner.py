@@ -379,7 +379,8 @@ class Runner(ProcessLocal):
                 self._store = Store(peer, self._hub, propose=self._bindings.attach(peer))
                 if peer.orphaned_leases:
                     revoke = partial(revoke_orphaned_leases, self._store, peer, peer.confirm_orphaned_leases)
-                    peer.start_soon(revoke, "former leases")
+                    with contextlib.suppress(ClusterClosedError):  # the peer failed, and its task raises the cause
+                        peer.start_soon(revoke, "former leases")
                 if self._socket is not None:
                     await nursery.start(self._serve_control, peer.node_id, self._socket)
                 nursery.start_soon(self._background_tasks.run)

@@ -8,12 +8,14 @@ import subprocess
 import sys
 import textwrap
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
 
-from replikv import Cluster
+from replikv import Cluster, RemovedError
 from replikv.recipes import Lock
+from replikv.transport.memory import MemoryTransport
 
 TTL_S = 60.0
 
@@ -57,6 +59,31 @@ async def test_a_restart_revokes_the_leases_of_a_killed_process(tmp_path: Path) 
             async with Lock(cluster.store, "job"), cluster.leading("job"):
                 pass
             assert 1 == cluster.store["kept"]
+
+
+class FailingTransport(MemoryTransport):
+    """Fails the peer a given number of event loop passes after it starts listening."""
+
+    def __init__(self, passes: int) -> None:
+        super().__init__()
+        self._passes = passes
+
+    async def run(
+        self, *args: Any, task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED, **kwargs: Any
+    ) -> None:
+        task_status.started(kwargs["listen"])
+        for _ in range(self._passes):
+            await trio.lowlevel.checkpoint()
+        raise RemovedError("removed during startup")
+
+
+@pytest.mark.slow
+async def test_a_peer_that_fails_while_starting_with_orphaned_leases_raises_only_the_cause(tmp_path: Path) -> None:
+    """The task that revokes the leases cannot be started on a failed peer, which is not a second failure."""
+    end(hold(tmp_path))
+    for passes in range(20):
+        with pytest.raises(RemovedError):
+            await Cluster(data_dir=tmp_path, transport=FailingTransport(passes)).run()
 
 
 @pytest.mark.slow
