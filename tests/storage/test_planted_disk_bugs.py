@@ -119,10 +119,10 @@ def rename_a_snapshot_before_it_is_synced(patch: pytest.MonkeyPatch) -> None:
 def remove_the_old_snapshot_before_the_new_one_is_durable(patch: pytest.MonkeyPatch) -> None:
     publish = Snapshotter._publish
 
-    def too_early(self: Snapshotter, temporary: Path, metadata: Any) -> None:
+    def too_early(self: Snapshotter, temporary: Path, metadata: Any, size: int) -> None:
         for path in self._paths():
             self._filesystem.unlink(path)
-        publish(self, temporary, metadata)
+        publish(self, temporary, metadata, size)
 
     patch.setattr(Snapshotter, "_publish", too_early)
 
@@ -137,10 +137,10 @@ def release_segments_before_the_snapshot_is_durable(patch: pytest.MonkeyPatch) -
         logs[:] = [self]
         write(self, writes)
 
-    def too_early(self: Snapshotter, temporary: Path, metadata: Any) -> None:
+    def too_early(self: Snapshotter, temporary: Path, metadata: Any, size: int) -> None:
         if logs:
             logs[0].release(metadata.index)
-        publish(self, temporary, metadata)
+        publish(self, temporary, metadata, size)
 
     patch.setattr(Wal, "write", remember)
     patch.setattr(Snapshotter, "_publish", too_early)
@@ -292,7 +292,7 @@ def test_the_real_code_passes() -> None:
         attempt()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BUGS)
 def test_a_planted_bug_is_noticed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each planted bug makes a test fail, within the calls of the script and three seeds."""
