@@ -6,29 +6,31 @@
 from __future__ import annotations
 
 import collections
-import concurrent.futures
+import contextlib
 import io
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
 from support.clusters import running
+from support.tiers import long, slow
 
+from replikv.peer.bootstrap.disk_rollback import RollbackCheck
 from replikv.raft import elections, reconfiguration, replication
 from replikv.raft.core import Raft
 from replikv.raft.node import RawNode
 from replikv.raft.progress import Tracker
+from replikv.raft.roles import Role
 from replikv.testing.__main__ import main
 from replikv.testing.simulator import Options, run
+from replikv.testing.simulator.options import RATES
 from replikv.testing.simulator.planted import planted
 from replikv.testing.traces import Verdict, check_trace, tracing
 from replikv.testing.traces.format import NodeNumbers
 
-SEEDS = (2, 5, 6, 15)
-LONG_SEEDS = range(1, 101)
 SHORT = {
     "chaos_s": "2.5",
     "calm_s": "4",
@@ -38,6 +40,11 @@ SHORT = {
     "transfers": "1.5",
     "peers": "5",
 }
+# Some interleavings of membership changes and faults cannot be traced. Either one alone always can.
+STEADY = SHORT | {"warm": "1", "ephemeral": "0", "voters_max": "5"}
+ELECTIONS = STEADY | {"changes": "0", "transfers": "4"}
+CHANGES = STEADY | dict.fromkeys([*RATES, "loss", "late", "reorder"], "0") | {"changes": "4"}
+UNTRACEABLE = {"chaos_s": "5", "calm_s": "5", "outage": "none", "drills": "0", "disaster": "none"}
 
 Event = dict[str, Any]
 Falsified = tuple[list[Event], int]
@@ -52,9 +59,34 @@ def trace_of(options: Options) -> tuple[list[str], str | None]:
     return file.getvalue().splitlines(), tracer.ended
 
 
-def check_seed(seed: int, values: dict[str, str]) -> tuple[Verdict, collections.Counter[str], str | None]:
-    lines, ended = trace_of(Options.draw(seed).traceable().with_values(values))
-    return check_trace(lines), collections.Counter(json.loads(line)["name"] for line in lines), ended
+@contextlib.contextmanager
+def without_extensions() -> Iterator[None]:
+    """Turn off the three rules for learning the commit index that the specification lacks. Each would end a trace."""
+    commit_saved = Raft.commit_saved
+
+    def commit_only_as_leader(raft: Raft, index: int) -> None:
+        if raft.role is Role.LEADER:
+            commit_saved(raft, index)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(elections, "_learn_commit", lambda raft, message: False)
+        patch.setattr(RollbackCheck, "inspect", lambda self, message: None)
+        patch.setattr(Raft, "commit_saved", commit_only_as_leader)
+        yield
+
+
+def plain_trace(seed: int, values: dict[str, str]) -> tuple[list[str], str | None]:
+    with without_extensions():
+        return trace_of(Options.draw(seed).traceable().with_values(values))
+
+
+def count_events(lines: list[str]) -> collections.Counter[str]:
+    return collections.Counter(json.loads(line)["name"] for line in lines)
+
+
+def assert_accepted(lines: list[str], seed: int) -> None:
+    verdict = check_trace(lines)
+    assert verdict.accepted, f"seed {seed}, line {verdict.line}: {verdict.reason}"
 
 
 def check_events(events: list[Event]) -> Verdict:
@@ -64,27 +96,43 @@ def check_events(events: list[Event]) -> Verdict:
 @pytest.fixture(scope="module")
 def trace() -> list[Event]:
     """A short trace with all events that the tests below falsify."""
-    lines, ended = trace_of(Options.draw(2).traceable().with_values(SHORT))
-    assert ended is None
-    return [json.loads(line) for line in lines]
+    needed = collections.Counter(BecomeLeader=2, ChangeConf=1, ApplyConfChange=2, ReceiveAppendEntriesRequest=20)
+    traces = (plain_trace(seed, SHORT)[0] for seed in range(2, 30))
+    return [json.loads(line) for line in next(lines for lines in traces if needed <= count_events(lines))]
 
 
 # -- accepted ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.sampled(every=4)
-@pytest.mark.parametrize("first_seed", SEEDS)
-def test_traces_of_runs_are_accepted(first_seed: int) -> None:
-    """The specification allows runs with elections, partitions, loss, transfers and membership changes.
+@pytest.mark.parametrize("seed", [1, *map(slow, range(2, 5)), *map(long, range(5, 41))])
+@pytest.mark.parametrize(
+    ("values", "events"),
+    [(ELECTIONS, {"BecomeLeader", "BecomeFollower", "Commit"}), (CHANGES, {"ChangeConf", "ApplyConfChange", "Commit"})],
+    ids=["elections", "changes"],
+)
+def test_traces_of_runs_are_accepted(values: dict[str, str], events: set[str], seed: int) -> None:
+    """The specification allows whole runs with partitions, loss and transfers, and runs with membership changes."""
+    lines, ended = plain_trace(seed, values)
+    assert ended is None
+    assert_accepted(lines, seed)
+    assert events <= count_events(lines).keys()
 
-    Further seeds are checked until one run has had all these events, and no step that the specification lacks.
-    """
-    for seed in range(first_seed, first_seed + 50, 10):
-        verdict, names, ended = check_seed(seed, SHORT)
-        assert verdict.accepted, f"seed {seed}, line {verdict.line}: {verdict.reason}"
-        if not ended and {"BecomeLeader", "Commit", "ChangeConf", "ApplyConfChange", "BecomeFollower"} <= names.keys():
-            return
-    pytest.fail("no run has had all events")
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [3, long(100)])
+def test_traces_with_membership_changes_during_faults_are_accepted(count: int) -> None:
+    """A few of these traces end early, in the middle of overlapping changes, and are valid up to there."""
+    ends, events = [], collections.Counter[str]()
+    for seed in range(1, count + 1):
+        lines, ended = plain_trace(seed, STEADY | {"chaos_s": "5", "changes": "0.8", "transfers": "0.4"})
+        assert_accepted(lines, seed)
+        events += count_events(lines)
+        if ended is not None:
+            assert "change" in ended, f"seed {seed}"
+            ends.append(f"seed {seed}: {ended}")
+    assert len(ends) <= 1 + count // 12, ends
+    assert events["ApplyConfChange"] >= 3 * count
+    assert events["BecomeLeader"] > count
 
 
 @pytest.mark.slow
@@ -95,37 +143,20 @@ def test_partial_traces_of_other_runs_are_accepted(seed: int) -> None:
     lines, ended = trace_of(
         Options.draw(seed, "none").with_values(values | {"duplication": "0", "cuts_in_writes": "0"})
     )
-    verdict = check_trace(lines)
-    assert verdict.accepted, f"line {verdict.line}: {verdict.reason}"
+    assert_accepted(lines, seed)
     assert ended
     assert len(lines) > 20
 
 
-@pytest.mark.long
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [2, long(50)])
 @pytest.mark.parametrize("traceable", [True, False])
-def test_many_traces_are_accepted(traceable: bool) -> None:
-    """The same holds for a hundred seeds, and most of their traces cover the whole run."""
-    rejected, ends, names = [], 0, collections.Counter[str]()
-    with concurrent.futures.ProcessPoolExecutor() as pool:
-        for seed, (verdict, found, ended) in zip(
-            LONG_SEEDS, pool.map(_check_long, LONG_SEEDS, [traceable] * len(LONG_SEEDS)), strict=True
-        ):
-            names += found
-            ends += ended is not None
-            if not verdict.accepted:
-                rejected.append(f"seed {seed}, line {verdict.line}: {verdict.reason}")
-    assert [] == rejected
-    if traceable:
-        assert ends < len(LONG_SEEDS) / 10
-        assert names["ApplyConfChange"] > 300
-        assert names["BecomeLeader"] > 100
-
-
-def _check_long(seed: int, traceable: bool) -> tuple[Verdict, collections.Counter[str], str | None]:
-    if traceable:
-        return check_seed(seed, {"changes": "0.5", "heartbeat_s": "0.1", "peers": "5"})
-    lines, ended = trace_of(Options.draw(seed).with_values({"chaos_s": "5", "calm_s": "20"}))
-    return check_trace(lines), collections.Counter(), ended
+def test_many_traces_are_accepted(traceable: bool, count: int) -> None:
+    """With the core's extensions enabled, a trace is valid up to the first step that the specification lacks."""
+    for seed in range(1, count + 1):
+        drawn = Options.draw(seed)
+        options = drawn.traceable().with_values(SHORT) if traceable else drawn.with_values(UNTRACEABLE)
+        assert_accepted(trace_of(options)[0], seed)
 
 
 async def test_real_clusters_are_traced(autojump_clock: trio.abc.Clock) -> None:

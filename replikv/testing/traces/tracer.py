@@ -25,7 +25,7 @@ If an event cannot be translated, the trace stops before it and :attr:`Tracer.en
 up to that point are valid. The following events cannot be translated:
 
 - a core learns a newer term or commit index from vote messages
-- a message is received twice
+- a message is received twice, or the disk rollback check discards a heartbeat's commit index
 - a snapshot is received
 - a node restarts, or starts with an existing log or a different initial membership
 - a member is added before it has started (as in every join via snapshot), or rejoins after being removed
@@ -237,7 +237,7 @@ class Tracer:
             return
         waiting = self._sent.get(identity(message))
         if not waiting:
-            self.end(f"{raft.id} receives a message from {message.sender} that is a duplicate or predates the trace")
+            self.end(f"{raft.id} receives a message from {message.sender} that is a duplicate, altered or untraced")
             return
         described = next((one for one in waiting if one is not None), None)
         waiting.remove(described)
