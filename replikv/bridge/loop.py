@@ -27,6 +27,7 @@ import trio
 
 from replikv.bridge.puts import begin_put
 from replikv.bridge.switching import LATE_S, SwitchIntervalTuner
+from replikv.cluster.background import BackgroundTasks
 from replikv.errors import ClusterClosedError, ConfigurationError, OutcomeUnknownError, ReplikvError, UnavailableError
 from replikv.peer.snapshots.continuous import ContinuousBackup
 from replikv.process import uwsgi
@@ -147,8 +148,8 @@ class PeerLoop:
         self._unregister_at_exit: Callable[[], object] = lambda: None
         self.exiting = False
         """Whether the process is exiting, in which case context managers exit without waiting for their bodies."""
-        self.before_exit: dict[object, Callable[[], Awaitable[None]]] = {}
-        """The functions to await when the process exits, while the loop still serves calls. Each must be bounded."""
+        self.before_exit: dict[object, BackgroundTasks] = {}
+        """Each running cluster's tasks, whose jobs finish at process exit while the loop still serves calls."""
         self._is_prepared_for_exit = False
         self.awaited_bodies: set[trio.Event] = set()
         """An event for each ``with`` body that is still running after its context manager was cancelled.
@@ -185,7 +186,7 @@ class PeerLoop:
             if loop is None:
                 loop = cls._shared = cls()
                 loop._unregister_at_exit = call_at_exit(loop._exit)
-                call_before_thread_pools_close(_prepare_shared_loop_for_exit)
+                call_before_thread_pools_close(_prepare_shared_loop_for_exit, _longest_grace_s)
             loop._users.add(user)
             return loop
 
@@ -221,12 +222,12 @@ class PeerLoop:
             self._thread.join(POLL_INTERVAL_S)
 
     def _prepare_exit(self) -> None:
-        """Run the functions in ``before_exit``, and wait for them unless the loop is stalled."""
+        """Finish the jobs in ``before_exit``, and wait for them unless the loop is stalled."""
 
         async def run_all() -> None:
             async with trio.open_nursery() as nursery:
-                for function in self.before_exit.values():
-                    nursery.start_soon(function)
+                for tasks in self.before_exit.values():
+                    nursery.start_soon(tasks.finish_jobs)
 
         if self.before_exit and not self._ended and not self._is_prepared_for_exit:
             self._is_prepared_for_exit = True
@@ -502,6 +503,11 @@ def _check_select() -> None:
 def _prepare_shared_loop_for_exit() -> None:
     if (loop := PeerLoop._shared) is not None:
         loop._prepare_exit()
+
+
+def _longest_grace_s() -> float:
+    loop = PeerLoop._shared
+    return max((tasks.grace_s for tasks in loop.before_exit.copy().values()), default=0.0) if loop else 0.0
 
 
 def _forget_shared_loop() -> None:

@@ -153,7 +153,7 @@ class SharedRun:
         run.peer_loop.retain(run)  # callers may stop waiting before the peer has shut down
         _runs.set((*_runs.get(), run))
         cluster, supervising = self._cluster, trio.CancelScope()
-        run.peer_loop.before_exit[run] = cluster._background_tasks.finish_jobs
+        run.peer_loop.before_exit[run] = cluster._background_tasks
         try:
             supervision = Supervision(cluster, is_inherited=self.is_inherited)
             run.peer_loop.nursery.start_soon(self._supervise, run, supervision, supervising)

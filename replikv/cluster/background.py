@@ -35,8 +35,8 @@ class BackgroundTasks:
         # Jobs run only while there is no reason to hold them back.
         self._holds: set[str] = set()
         self._jobs = Switch(on=True)
-        # An event for each run of a job that is in progress, which is set when the run has finished or been aborted.
-        self._runs: dict[trio.Event, None] = {}
+        # For each run in progress, an event that is set when it has finished or been aborted, and its grace period.
+        self._runs: dict[trio.Event, float] = {}
         self.is_forked = False
         """Whether this process inherited the cluster from its parent."""
         self.is_server_worker = False
@@ -62,10 +62,10 @@ class BackgroundTasks:
         self.hold_jobs("stopping", hold=False)
 
     @contextlib.contextmanager
-    def delaying_shutdown(self) -> Iterator[None]:
+    def delaying_shutdown(self, grace_s: float) -> Iterator[None]:
         """Keep the peer running during a job's run. Once it is cancelled, the block must exit within a bounded time."""
         runs, finished = self._runs, trio.Event()
-        runs[finished] = None
+        runs[finished] = grace_s
         try:
             yield
         finally:
@@ -95,6 +95,11 @@ class BackgroundTasks:
     def is_standby(self) -> bool:
         """Whether to run jobs only if no other process can. A child in a process pool may be killed at any time."""
         return (self.is_forked or is_multiprocessing_child()) and not self.is_server_worker
+
+    @property
+    def grace_s(self) -> float:
+        """The longest grace period of the runs in progress, or 0 if there are none. Thread-safe."""
+        return max(self._runs.copy().values(), default=0.0)
 
     async def finish_jobs(self) -> None:
         """Start no more runs, and wait for those in progress. This is the first step of a graceful shutdown."""

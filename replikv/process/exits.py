@@ -10,11 +10,13 @@ import os
 import signal
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Callable
 from typing import Any, Final
 
 from replikv.process import uwsgi
+from replikv.process.roles import Role, current_frames, current_role
 
 __all__ = [
     "call_at_exit",
@@ -64,17 +66,23 @@ def call_at_exit(function: Callable[[], object]) -> Callable[[], object]:
 
 
 @functools.cache
-def call_before_thread_pools_close(function: Callable[[], object]) -> None:
+def call_before_thread_pools_close(function: Callable[[], object], grace_s: Callable[[], float]) -> None:
     """Register a function to run when the program has finished, while ``concurrent.futures`` still accepts work.
 
-    Python closes the thread pools before it runs ``atexit`` functions, as soon as the main thread has finished. If the
-    program goes on in other threads or child processes, the function is not called.
+    Python closes the thread pools before it runs ``atexit`` functions, as soon as the main thread has finished. Any
+    threads or child processes that remain may be about to exit too, so the pools are kept open for up to ``grace_s()``
+    seconds, which is 0 once nothing needs them. If the program outlasts that, the function is not called.
     """
     import concurrent.futures.thread  # noqa: F401, PLC0415  # must register first, because the order is reversed
 
     def run() -> None:
-        with contextlib.suppress(AttributeError, KeyboardInterrupt):  # an exception would skip Python's other hooks
-            if _has_finished():
+        began = time.monotonic()
+        with contextlib.suppress(AttributeError):  # an exception would skip Python's other hooks
+            while not _has_finished():
+                if time.monotonic() - began >= grace_s():
+                    return
+                time.sleep(0.05)  # Ctrl-C interrupts this like Python's own wait for the threads
+            with contextlib.suppress(KeyboardInterrupt):
                 function()
 
     with contextlib.suppress(AttributeError, RuntimeError):  # this hook is private, and fails once shutdown has begun
@@ -83,10 +91,10 @@ def call_before_thread_pools_close(function: Callable[[], object]) -> None:
 
 def _has_finished() -> bool:
     """Return whether the program has nothing left to do once its main thread has finished."""
-    if server_is_stopping() or uwsgi.is_loaded():
+    if current_role() is Role.WORKER or server_is_stopping() or uwsgi.is_loaded():
         return True
     pool_worker = sys.modules["concurrent.futures.thread"]._worker.__code__
-    idle = {ident for ident, frame in sys._current_frames().items() if frame.f_code is pool_worker}
+    idle = {ident for ident, frame in current_frames().items() if frame.f_code is pool_worker}
     threads = [thread for thread in threading.enumerate() if thread.ident not in {*idle, threading.get_ident()}]
     processes = sys.modules.get(_PROCESSES)
     return all(each.daemon for each in [*threads, *(processes.active_children() if processes else ())])

@@ -19,7 +19,15 @@ from typing import Any, Final
 
 from replikv.process import uwsgi
 
-__all__ = ["Role", "current_role", "is_command", "is_importing", "may_become_supervisor", "worker_owner"]
+__all__ = [
+    "Role",
+    "current_frames",
+    "current_role",
+    "is_command",
+    "is_importing",
+    "may_become_supervisor",
+    "worker_owner",
+]
 
 
 class Role(enum.Enum):
@@ -123,15 +131,20 @@ def _module(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__"))
 
 
-def _main_stack() -> Iterator[FrameType]:
-    """Yield the frames of the main thread, innermost first."""
+def current_frames() -> dict[int, FrameType]:
+    """Return the innermost frame of each thread, keyed by the thread's identifier."""
     # Before Python 3.11.9, a garbage collection inside sys._current_frames can deadlock (CPython issue 106883).
-    calls: list[Callable[[], Any]] = [sys._current_frames]
+    calls: list[Callable[[], dict[int, FrameType] | None]] = [sys._current_frames]
     if sys.version_info < (3, 11, 9) and gc.isenabled():
         calls = [gc.disable, *calls, gc.enable]
     # The loop and every call run in C, so no other thread can fork while the collector is disabled.
     (frames,) = filter(None, list(map(operator.call, calls)))
-    frame = frames.get(threading.main_thread().ident)
+    return frames
+
+
+def _main_stack() -> Iterator[FrameType]:
+    """Yield the frames of the main thread, innermost first."""
+    frame = current_frames().get(threading.main_thread().ident or 0)
     while frame is not None:
         yield frame
         frame = frame.f_back

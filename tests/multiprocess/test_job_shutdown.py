@@ -75,6 +75,9 @@ SCRIPT = """
         time.sleep(0.05)
 """
 
+# Like the worker threads of AnyIO, this thread is still alive when the main thread finishes, and exits soon afterwards.
+DEPARTING_THREAD = "threading.Thread(target=lambda: (threading.main_thread().join(), time.sleep(0.5))).start()"
+
 
 @pytest.fixture
 def project(tmp_path):
@@ -114,7 +117,7 @@ def test_sigterm_lets_an_async_run_finish_within_the_shutdown_timeout(project, c
         slow(WSGI, "", id="sync worker"),
         long(WSGI, "--threads 2", id="threads"),
         long(WSGI, "--preload", id="preload"),
-        long(ASGI, UVICORN_WORKER, id="uvicorn worker"),
+        slow(ASGI, UVICORN_WORKER, id="uvicorn worker"),
     ],
 )
 def test_a_gunicorn_worker_that_reaches_max_requests_waits_for_the_grace_period(project, app, options):
@@ -128,15 +131,14 @@ def test_a_gunicorn_worker_that_reaches_max_requests_waits_for_the_grace_period(
     assert_completed_once(project, cluster)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("parts", "command"),
     [
-        pytest.param((SEND_IN_THREAD_POOL, PLAIN_JOB, START, WSGI), GUNICORN, id="gunicorn"),
-        pytest.param((SEND_IN_THREAD_POOL, PLAIN_JOB, START, ASGI), UVICORN, id="uvicorn"),
-        pytest.param((SEND_IN_THREAD_POOL, PLAIN_JOB, START, ASGI), f"{UVICORN} --workers 2", id="uvicorn workers"),
-        pytest.param((SEND_IN_THREAD_POOL, PLAIN_JOB, START, WSGI), f"{UWSGI} --master", id="uwsgi"),
-        pytest.param((SEND_IN_THREAD_POOL, CELERY, PLAIN_JOB, START), f"{CELERY_WORKER} --concurrency 1", id="celery"),
+        slow((SEND_IN_THREAD_POOL, PLAIN_JOB, START, WSGI), GUNICORN, id="gunicorn"),
+        slow((SEND_IN_THREAD_POOL, PLAIN_JOB, START, ASGI), UVICORN, id="uvicorn"),
+        long((SEND_IN_THREAD_POOL, PLAIN_JOB, START, ASGI), f"{UVICORN} --workers 2", id="uvicorn workers"),
+        slow((SEND_IN_THREAD_POOL, PLAIN_JOB, START, WSGI), f"{UWSGI} --master", id="uwsgi"),
+        slow((SEND_IN_THREAD_POOL, CELERY, PLAIN_JOB, START), f"{CELERY_WORKER} --concurrency 1", id="celery"),
     ],
 )
 def test_sigterm_waits_for_the_grace_period_of_a_plain_run(project, parts, command):
@@ -154,15 +156,48 @@ def test_sigterm_waits_for_the_grace_period_of_a_plain_run(project, parts, comma
     assert_completed_once(project, cluster)
 
 
-@pytest.mark.slow
-def test_a_script_that_reaches_its_end_waits_for_the_grace_period(project):
+@pytest.mark.parametrize("threads", [slow("", id="no threads"), slow(DEPARTING_THREAD, id="departing thread")])
+def test_a_script_that_reaches_its_end_waits_for_the_grace_period(project, threads):
     cluster = project.join()
-    project.write(CLUSTER, SEND_IN_THREAD_POOL, PLAIN_JOB, START, SCRIPT)
+    project.write(CLUSTER, SEND_IN_THREAD_POOL, PLAIN_JOB, START, threads, SCRIPT)
     script = project.start("python shop.py")
     project.wait_for_notes("run")
     (project.directory / "stopping").touch()
     assert 0 == script.wait(DEADLINE_S)
     assert_completed_once(project, cluster)
+
+
+@pytest.mark.slow
+def test_an_endless_run_does_not_block_a_thread_that_joins_the_main_thread(project):
+    job = """
+        from replikv.blocking.recipes import Schedule
+
+        @Schedule(cluster).every(days=1, grace_s=0.5)
+        def work(run):
+            open("stopping", "w").close()
+            run.lost.wait(600)
+    """
+    project.write(CLUSTER, job, START, DEPARTING_THREAD, SCRIPT)
+    assert 0 == project.start("python shop.py").wait(DEADLINE_S)
+
+
+@pytest.mark.slow
+def test_an_exiting_gunicorn_worker_starts_no_run_while_its_other_threads_exit(project):
+    job = """
+        from concurrent.futures import ThreadPoolExecutor
+        from replikv.blocking.recipes import Schedule
+
+        @Schedule(cluster).every(seconds=0.05, grace_s=600)
+        def work():
+            note("run")
+            send()
+    """
+    project.write(CLUSTER, SEND_IN_THREAD_POOL, job, START, DEPARTING_THREAD, ASGI)
+    project.start(f"{GUNICORN} --max-requests 1 {UVICORN_WORKER}")
+    project.wait_for_notes("run")
+    worker = project.get()["pid"]
+    wait_for(lambda: project.pids("run")[-1] != worker)
+    assert "Traceback" not in project.log
 
 
 @pytest.mark.slow

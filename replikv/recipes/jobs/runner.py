@@ -159,7 +159,7 @@ class JobRunner:
         log = self.log.bind(attempt=run.attempt)
         on_error = lambda error: log.exception("a job has failed", exc_info=error)  # noqa: E731
         attempt.start(self._process.nursery, run, self._process.awaiter(), on_error)
-        with self._process.cluster._background_tasks.delaying_shutdown():
+        with self._process.cluster._background_tasks.delaying_shutdown(self.job.grace_s):
             try:
                 await attempt.wait_until_timeout()
                 if attempt.timed_out or (attempt.is_active and attempt.outcome == "cut off"):
