@@ -62,9 +62,14 @@ async def pause(group: Group, chance: random.Random) -> None:
     process.signal(signal.SIGCONT)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("seed", range(4))
-async def test_churn_loses_nothing(tmp_path: Path, seed: int) -> None:
+ACTIONS = (join, join, remove, restart, move, pause)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("seed", "random_actions"), [(0, 0), *(pytest.param(seed, 24, marks=pytest.mark.long) for seed in range(4))]
+)
+async def test_churn_loses_nothing(tmp_path: Path, seed: int, random_actions: int) -> None:
     """Each change begins when there is a leader and, in small clusters, when all members are voters. No operation of a
     running process fails, and the history is linearizable. Logs are short, so that returning members need a snapshot,
     and reads use leases."""
@@ -72,8 +77,7 @@ async def test_churn_loses_nothing(tmp_path: Path, seed: int) -> None:
     settings = {"lease_reads": True, "snapshot_log_entries": 50, "trailing_entries": 10, "voter_replace_after_s": 1.0}
     async with running_processes(tmp_path, settings=settings) as group:
         group.work("abc", keys=KEYS)
-        for _ in range(30):
-            action = chance.choice([join, join, remove, restart, move, pause])
+        for action in (*ACTIONS, *chance.choices(ACTIONS, k=random_actions)):
             await action(group, chance)
             await group.leader()
             if len(group.running) <= VOTERS_MAX:

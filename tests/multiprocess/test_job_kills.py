@@ -28,11 +28,10 @@ with cluster:
     sys.stdin.read()
 """
 
-KILLS = 100
 
-
-@pytest.mark.long
-def test_no_due_run_begins_twice_in_a_hundred_kills(tmp_path):
+@pytest.mark.slow
+@pytest.mark.parametrize("kills", [3, pytest.param(100, marks=pytest.mark.long)])
+def test_no_due_run_begins_twice_while_processes_are_killed(tmp_path, kills):
     """Runs begin in the order of their times and tokens. A kill costs at most the run that it cuts off."""
     members = {name: f"{HOST}:{port}" for name, port in zip("abc", free_ports(3), strict=True)}
     (tmp_path / "runs").touch()
@@ -59,7 +58,7 @@ def test_no_due_run_begins_twice_in_a_hundred_kills(tmp_path):
     processes = {name: start(name) for name in members}
     try:
         wait_run()
-        for number in range(KILLS):
+        for number in range(kills):
             time.sleep(chance.random())
             kill(processes[victim := runs()[-1][0]])
             if number % 4 == 0:  # its lease runs out; else its next start revokes it
@@ -75,4 +74,4 @@ def test_no_due_run_begins_twice_in_a_hundred_kills(tmp_path):
     sys.stdout.write(f"{len(dues)} runs, {lacking} cut off before their first line\n")
     sys.stdout.write(f"takeovers in seconds: {sorted(round(each, 1) for each in waits_s)}\n")
     assert (sorted(set(dues)), sorted(set(tokens))) == (dues, tokens)
-    assert lacking <= KILLS
+    assert lacking <= kills

@@ -45,7 +45,7 @@ def project(tmp_path):
         yield project
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_run_that_kills_its_process_is_repeated_a_few_times_and_then_reported(project):
     cluster, attempts = project.join(), 1 + CRASH_REPEATS
     project.write(CLUSTER, SCHEDULE, CRASHING_JOB, START, WSGI)
@@ -64,8 +64,8 @@ def test_a_run_that_kills_its_process_is_repeated_a_few_times_and_then_reported(
     assert 1 == len({run["due"] for run in runs})
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("stall_s", [6, 10])
+@pytest.mark.slow
+@pytest.mark.parametrize("stall_s", [6, pytest.param(10, marks=pytest.mark.long)])
 def test_a_run_that_holds_the_gil_past_its_lease_and_then_returns_is_repeated_at_most_once(project, stall_s):
     project.write(CLUSTER, SCHEDULE, STALLING_JOB, SERVICE)
     for variables in separate_hosts("abc").values():

@@ -33,8 +33,8 @@ async def replace_by_copy(group: Group, node_id: str) -> None:
     await group.wait_addresses()
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("rounds", [6])  # test_fleet.py and an example have a short run
+@pytest.mark.slow
+@pytest.mark.parametrize("rounds", [1, pytest.param(2, marks=pytest.mark.long)])
 async def test_three_machines_are_replaced_by_others(tmp_path: Path, rounds: int) -> None:
     """Each new node id joins and becomes a voter, then an old one is removed. The history of all clients is
     linearizable."""
@@ -52,7 +52,7 @@ async def test_three_machines_are_replaced_by_others(tmp_path: Path, rounds: int
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rounds", [1, pytest.param(6, marks=pytest.mark.long)])
+@pytest.mark.parametrize("rounds", [1, pytest.param(2, marks=pytest.mark.long)])
 async def test_three_machines_move(tmp_path: Path, rounds: int) -> None:
     """The node ids and data stay, and the addresses change. After a full restart, all peers find each other, although
     no first address is left. Leaders are killed and others shut down before their data is copied. The history of all

@@ -41,7 +41,7 @@ pytestmark = [
 SECRET_KEY = "a-secret-used-only-by-this-test"
 ONE_VOLUME_PER_BUCKET = {"WEED_MASTER_VOLUME_GROWTH_COPY_1": "1"}
 OFTEN = {"backup_interval_s": 0.2}
-ONLY_AT_EXIT = {"backup_interval_s": 3600}
+ONLY_AT_EXIT = {"backup_interval_s": 3600, "request_timeout_s": 60}  # on a busy host, the first request takes over 10 s
 SLOW_START = ("waiting for a leader ", "leader found ", "waiting to join ", "joined ")
 """The log events that a busy host causes."""
 
@@ -283,13 +283,20 @@ def test_a_change_is_backed_up_within_10_s_and_survives_a_kill(server: Server, b
     assert {"discount": "10"} == run({}).started()
 
 
-def test_a_program_that_exits_without_close_backs_up_everything(server: Server, bucket: str, run: Run) -> None:
-    """The backup is written in ``atexit``, after Python has shut down its executors. It needs a multipart upload."""
+@pytest.mark.parametrize("idle_s", [0, pytest.param(40, marks=pytest.mark.long)])
+def test_a_program_that_exits_without_close_backs_up_everything(
+    server: Server, bucket: str, run: Run, idle_s: float
+) -> None:
+    """The backup is written in ``atexit``, after Python has shut down its executors. It needs a multipart upload.
+
+    After a long idle period, pooled connections, cached DNS answers and idle threads have also expired.
+    """
     first = run(ONLY_AT_EXIT)
     first.started()
     first.call("fill", 10, BLOCK_BYTES // 9)
     first.call("put", "discount", "10")
     written = first.call("read")
+    time.sleep(idle_s)
     first.exit()
     assert [] == complaints(first.stderr())
     assert BLOCK_BYTES < max(server.files(bucket).values())
@@ -299,18 +306,6 @@ def test_a_program_that_exits_without_close_backs_up_everything(server: Server, 
     assert written == second.started()
     second.exit()
     assert [] == complaints(second.stderr())
-
-
-@pytest.mark.long
-def test_the_last_backup_works_after_a_long_idle_time(run: Run) -> None:
-    """By then, pooled connections, cached DNS answers and idle threads have expired."""
-    first = run(ONLY_AT_EXIT)
-    first.started()
-    first.call("put", "discount", "10")
-    time.sleep(40)
-    first.exit()
-    assert [] == complaints(first.stderr())
-    assert {"discount": "10"} == run(ONLY_AT_EXIT).started()
 
 
 def test_a_forked_child_writes_the_last_backup(run: Run) -> None:

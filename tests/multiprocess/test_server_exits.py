@@ -134,7 +134,7 @@ def test_celery_pool_children_release_their_locks_after_the_applications_shutdow
     assert "Traceback" not in project.log
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_parents_peer_does_not_hold_a_celery_lock_while_the_pool_forks(project):
     """A child that inherited the lock would deadlock when it starts its own peer."""
     project.write(CELERY, SLOW_SIGNAL_LOCK, *SHOP, CELERY_HOOKS)
@@ -142,7 +142,7 @@ def test_the_parents_peer_does_not_hold_a_celery_lock_while_the_pool_forks(proje
     project.wait_for_notes("locked", 2)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_killed_server_keeps_its_lock(project):
     """Shows that the tests above would notice a process that exits without shutting down its peer."""
     cluster = project.join()

@@ -170,8 +170,11 @@ async def test_resource_use_does_not_grow_in_a_soak(tmp_path: Path) -> None:
     assert min(len(samples) for samples in soaked.samples.values()) == rounds
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("leak", ["objects", "blocks", "rss_bytes", "descriptors", "tasks", "threads", "watches"])
+OTHER_LEAKS = ("blocks", "rss_bytes", "descriptors", "tasks", "threads", "watches")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("leak", ["objects", *(pytest.param(leak, marks=pytest.mark.long) for leak in OTHER_LEAKS)])
 async def test_a_leak_is_noticed(tmp_path: Path, leak: str) -> None:
     """If a process keeps objects, the check finds the process and the resource."""
     soaked = await soak(tmp_path, 9, 0.3, warm_up=3, leak=leak)

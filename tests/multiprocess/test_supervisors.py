@@ -157,7 +157,7 @@ def test_gunicorn_runs_jobs_in_a_worker_and_never_in_the_master(project, parts, 
     assert {worker} == project.wait_for_notes("run", 3)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_script_that_becomes_a_gunicorn_master_later_passes_its_jobs_on(project):
     project.write(*SHOP, WSGI, "while not os.path.getsize('notes'): time.sleep(0.05)", GUNICORN_SCRIPT)
     master = project.start("python shop.py")
@@ -233,7 +233,7 @@ def test_celery_runs_jobs_in_a_pool_child_and_never_in_the_parent(project, parts
     assert parent.pid not in project.wait_for_notes("run", 3)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_celery_runs_jobs_in_the_replacement_of_a_pool_child(project):
     project.write(CLUSTER, JOB, START, CELERY)
     parent = project.start(f"{CELERY_WORKER} --concurrency 1")

@@ -9,9 +9,9 @@ import trio
 from processes import Process, free_addresses, running_processes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("voters", "crowds", "each", "kills"),
-    [pytest.param(*size, marks=pytest.mark.long) for size in (("abc", 2, 3, 1), ("abcde", 5, 6, 5))],
+    ("voters", "crowds", "each", "kills"), [("abc", 2, 3, 1), pytest.param("abcde", 5, 6, 5, marks=pytest.mark.long)]
 )
 async def test_memory_peers_replace_lost_voters(
     tmp_path: Path, voters: str, crowds: int, each: int, kills: int
