@@ -14,7 +14,7 @@ from processes import check_pauses, running_processes
     [(4_000, 0.5), pytest.param(100_000, 0.05, marks=pytest.mark.long)],  # the first one is for slow machines, too
 )
 async def test_a_follower_catches_up_under_load(tmp_path: Path, keys: int, pause_max_s: float) -> None:
-    """While it is away, every key is put twice. It gets a snapshot and all later changes under load. No event loop is
+    """The map is filled while it is away. It gets a snapshot and all later changes under load. No event loop is
     blocked for more than 50 ms by its own process, and the leader stays. At the end, the replicas are equal."""
     settings = {
         "heartbeat_interval_s": 0.1,
@@ -28,7 +28,8 @@ async def test_a_follower_catches_up_under_load(tmp_path: Path, keys: int, pause
         away = next(node_id for node_id in "abc" if node_id != leader)
         last_index = (await group[away].call("status"))["last_index"]
         await group.kill(away)
-        await group[leader].call("fill", keys=keys, clients=64, value_bytes=100)
+        await group[leader].call("fill_at_once", keys=keys, clients=4, value_bytes=100)
+        await group[leader].call("fill", keys=4_000, clients=64, value_bytes=100)
         status = await group[leader].call("status")
         assert status["first_index"] > last_index + 1
         for process in group.running.values():

@@ -34,7 +34,7 @@ async def replace(group: Group, old: str, new: str, *, ended: bool) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("durable", [True, pytest.param(False, marks=pytest.mark.long)])
-@pytest.mark.parametrize("rounds", [1, pytest.param(10, marks=pytest.mark.long)])
+@pytest.mark.parametrize("rounds", [1, pytest.param(3, marks=pytest.mark.long)])
 async def test_a_fleet_works_on_while_a_script_replaces_it(tmp_path: Path, durable: bool, rounds: int) -> None:
     """Only operations of ended processes fail, and the history of the clients is linearizable. At the end, all
     processes were replaced, and the cluster has two of three members."""

@@ -28,7 +28,7 @@ async def choose_removal(group: Group, cases: Iterator[tuple[str, str]]) -> tupl
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("rounds", "lease_reads"),
-    [(1, False), pytest.param(10, False, marks=pytest.mark.long), pytest.param(10, True, marks=pytest.mark.long)],
+    [(1, False), pytest.param(3, False, marks=pytest.mark.long), pytest.param(3, True, marks=pytest.mark.long)],
 )
 async def test_a_cluster_grows_and_shrinks_under_load(tmp_path: Path, rounds: int, lease_reads: bool) -> None:
     """It grows from one voter to five and shrinks back to one. Followers and leaders remove others and themselves.

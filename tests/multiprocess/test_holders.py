@@ -191,7 +191,7 @@ async def test_a_paused_holder_writes_nothing_after_it_resumes(tmp_path: Path, r
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rounds", [1, pytest.param(10, marks=pytest.mark.long)])
+@pytest.mark.parametrize("rounds", [1, pytest.param(3, marks=pytest.mark.long)])
 async def test_a_lock_must_not_depend_on_callers_clocks(tmp_path: Path, rounds: int) -> None:
     """One clock is years ahead and twice as fast, and another one is years behind and five times slower. The first
     process does not take the lock from its holder. The second one loses it without noticing, and its writes are

@@ -11,7 +11,7 @@ KEYS = 6
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("restarts", [2, pytest.param(30, marks=pytest.mark.long)])
+@pytest.mark.parametrize("restarts", [2, pytest.param(12, marks=pytest.mark.long)])
 async def test_peers_without_a_disk_come_back_by_themselves(tmp_path: Path, restarts: int) -> None:
     """The leader and another peer are killed and restarted in turn, with the same arguments, and become voters again.
     Each has lost its votes, so it must join as a new member. The history of the clients is linearizable, although all

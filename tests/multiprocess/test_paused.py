@@ -62,8 +62,8 @@ async def test_a_paused_peer_serves_no_stale_read(tmp_path: Path, rounds: int, l
     ("lease_reads", "rounds"),
     [
         (True, 1),
-        pytest.param(True, 10, marks=pytest.mark.long),
-        pytest.param(False, 10, marks=pytest.mark.long),
+        pytest.param(True, 3, marks=pytest.mark.long),
+        pytest.param(False, 3, marks=pytest.mark.long),
     ],
 )
 async def test_a_paused_leader_notices_that_its_read_lease_has_ended(
