@@ -13,6 +13,7 @@ from support.awaited_calls import OTHERWHERE, public_names
 from support.cancelling import SETTLED_S, Case, Scene, cancel_cut_off, cancel_everywhere, scene, steps_of
 from support.clusters import Peers, peer_of, running
 from support.steps import CancelAtStep
+from support.tiers import long, slow
 
 from replikv import Cluster, Lease, OutcomeUnknownError, ReplikvError, Store, Watch
 from replikv.peer.requests.proposals import Proposal, Proposals
@@ -21,6 +22,12 @@ from replikv.recipes.acquiring import Holders
 from replikv.storage.backups import BackupWriter
 
 CASES = [*cancelled_calls.CASES, *cancelled_recipes.CASES]
+
+
+def long_except(*names: str) -> list[object]:
+    """Return all cases, with the named ones in the slow tier and the rest in the long tier."""
+    assert set(names) <= {case.name for case in CASES}
+    return [slow(case) if case.name in names else long(case) for case in CASES]
 
 
 def test_the_cases_cover_every_public_call() -> None:
@@ -42,10 +49,9 @@ async def test_a_call_can_be_cancelled_at_any_checkpoint(
         await cancel_everywhere(made, case, own=False, stride=32)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize("delay_s", [0.0, 0.01])
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
+@pytest.mark.parametrize("case", long_except("increment"), ids=lambda case: case.name)
 async def test_cancelled_at_any_step_of_the_cluster(
     autojump_clock: trio.abc.Clock, tmp_path: Path, case: Case, role: str, delay_s: float
 ) -> None:
@@ -55,9 +61,8 @@ async def test_cancelled_at_any_step_of_the_cluster(
         assert await cancel_everywhere(made, case, own=False, stride=1) > 1
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("role", ["leader", "follower"])
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
+@pytest.mark.parametrize("case", long_except("put", "lock", "queue_take"), ids=lambda case: case.name)
 async def test_a_call_can_be_cancelled_while_disconnected(
     autojump_clock: trio.abc.Clock, tmp_path: Path, case: Case, role: str
 ) -> None:

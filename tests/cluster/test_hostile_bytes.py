@@ -19,7 +19,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.mutants import BOMBS, attack, mutants
-from support.tiers import examples
+from support.tiers import examples, long
 
 from replikv.errors import EncodingError, UpgradeRequiredError
 from replikv.machine.commands import (
@@ -83,7 +83,6 @@ from replikv.transport.base import Hello
 from replikv.transport.handshake import CALL, CHANNEL, HANDSHAKE_BYTES_MAX, MAGIC, Initiator, Responder
 from replikv.transport.wire import FrameDecoder, ProtocolError, encode_frames
 
-SHORT, LONG = 150, 200_000
 A = Hello(cluster_id="c", node_id="a", incarnation="i-a", bound_index=3, address="10.0.0.1:7001", attributes={"x": "y"})
 B = dataclasses.replace(A, node_id="b", incarnation="i-b", address="[::1]:7001")
 SECRET = SharedSecret(b"a secret of 16 bytes, and more")
@@ -380,10 +379,11 @@ def test_decoders_survive_the_corpus(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_decoders_survive_mutated_input(name: str) -> None:
-    """A few hundred changes of the corpus, the same in every run."""
+@pytest.mark.parametrize("count", [150, long(200_000)])
+def test_decoders_survive_mutated_input(name: str, count: int) -> None:
+    """The mutations of the corpus are the same in every run."""
     make, corpus = TARGETS[name]
-    attack(make(), mutants(1, corpus), SHORT)
+    attack(make(), mutants(1, corpus), count)
 
 
 @settings(max_examples=examples(40))  # attack() has bounds that a busy machine does not reach
@@ -393,14 +393,6 @@ def test_decoders_survive_mutations_of_any_seed(name: str, seed: int) -> None:
     """The seed differs between runs. A failure is reduced to a small seed, and shows its input."""
     make, corpus = TARGETS[name]
     attack(make(), mutants(seed, corpus), 3)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("name", TARGETS)
-def test_decoders_survive_many_mutations(name: str) -> None:
-    """200,000 changes for each decoder."""
-    make, corpus = TARGETS[name]
-    attack(make(), mutants(0, corpus), LONG)
 
 
 @pytest.mark.parametrize("name", TARGETS)

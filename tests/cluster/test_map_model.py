@@ -15,10 +15,10 @@ import trio
 import trio.testing
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 from support.clusters import Peers, id_of, running
 from support.plain_map import KEYS, Call, PlainMap, calls, keys, prefixes, txns, values
-from support.tiers import examples
+from support.tiers import examples, long
 
 from replikv import ABSENT, EncodingError, Entry, Settings, Store, Transaction, UnavailableError
 from replikv.machine.cluster_settings import KNOWN_VERSION, Versions, encode_upgrade
@@ -227,14 +227,14 @@ def test_transactions_match_the_dict_model(contents: dict[str, Any], batch: list
     assert same(model.sorted_entries, entries_of(store))
 
 
-class LongMapComparison(MapComparison):
-    """The same, many times."""
-
-
 TestMapComparison = MapComparison.TestCase
 TestMapComparison.settings = settings(max_examples=examples(40), stateful_step_count=12)
-TestLongMapComparison = pytest.mark.long(LongMapComparison.TestCase)
-TestLongMapComparison.settings = settings(max_examples=1500, stateful_step_count=40)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [10, long(1500)])
+def test_long_sequences_of_calls_match_the_dict_model(count: int) -> None:
+    run_state_machine_as_test(MapComparison, settings=settings(max_examples=count, stateful_step_count=40))
 
 
 # -- a cluster ---------------------------------------------------------------------------------------------------------
@@ -344,16 +344,13 @@ def compare_cluster(plan: list[Step], seed: int) -> None:
 
 
 @pytest.mark.slow
-@settings(max_examples=examples(25), suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large])
-@given(plan=steps, seed=st.integers(0, 1000))
-def test_a_cluster_matches_the_dict_model_under_faults(plan: list[Step], seed: int) -> None:
+@pytest.mark.parametrize("count", [25, long(600)])
+def test_a_cluster_matches_the_dict_model_under_faults(count: int) -> None:
     """Leaders change, peers restart, and snapshots are taken and installed. Results and maps are equal."""
-    compare_cluster(plan, seed)
 
+    @settings(max_examples=count, suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large])
+    @given(plan=steps, seed=st.integers(0, 1000))
+    def compare_plans(plan: list[Step], seed: int) -> None:
+        compare_cluster(plan, seed)
 
-@pytest.mark.long
-@settings(max_examples=600, suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large])
-@given(plan=steps, seed=st.integers(0, 1000))
-def test_a_cluster_matches_the_dict_model_in_a_long_run(plan: list[Step], seed: int) -> None:
-    """The same, many times."""
-    compare_cluster(plan, seed)
+    compare_plans()

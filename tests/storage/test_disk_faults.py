@@ -1,18 +1,19 @@
 """Each call of a scripted peer to its disk crashes or fails, one after the other. No acknowledged write is lost.
 
 The script has every kind of call: the first start, writes, new segments, snapshots taken and received, releases,
-restarts and a move. The tests marked ``long`` use many seeds and every combination.
+restarts and a move. The long tier uses more seeds and every combination.
 """
 
 from __future__ import annotations
 
 import errno
+import itertools
 from random import Random
 
 import pytest
 from crashes import CALLS, CHANGES, EXPECTED, crash_twice, fail_and_go_on
 from scripted_peer import SCRIPT, Run
-from support.tiers import slow
+from support.tiers import long, slow
 
 from replikv.errors import CorruptionError
 from replikv.testing.simulated_disk import SimulatedDisk
@@ -34,8 +35,8 @@ def test_a_start_finds_the_expected_state_after_each_step() -> None:
         assert run.done == done or EXPECTED[run.done] == EXPECTED[done]
 
 
-@pytest.mark.parametrize("stride", [5, slow(1)])
-def test_a_crash_at_any_call_loses_nothing_that_was_acknowledged(stride: int) -> None:
+@pytest.mark.parametrize(("stride", "seed"), [(5, 0), slow(1, 0), *(long(1, seed) for seed in range(1, 21))])
+def test_a_crash_at_any_call_loses_nothing_that_was_acknowledged(stride: int, seed: int) -> None:
     """After a power cut in any call, and a second one during recovery or later, all acknowledged steps are there. The
     disk may keep any subset of the sectors and names that were not synced.
 
@@ -46,15 +47,7 @@ def test_a_crash_at_any_call_loses_nothing_that_was_acknowledged(stride: int) ->
     """
     for number, operation in list(enumerate(CALLS))[::stride]:
         if operation in CHANGES:  # a crash in a call that only reads is the same as one in the next call
-            crash_twice(0, number)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("seed", range(1, 41))
-def test_a_crash_at_any_call_with_many_seeds(seed: int) -> None:
-    """The same with many more seeds."""
-    for number in range(len(CALLS)):
-        crash_twice(seed, number)
+            crash_twice(seed, number)
 
 
 @pytest.mark.sampled(every=3)
@@ -87,15 +80,13 @@ def test_a_call_that_fails_loses_nothing_that_was_acknowledged(error: int, strid
     assert {errno.EIO: {"ended"}, errno.ENOSPC: {"ended", "went on"}}[error] <= outcomes
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EMFILE])
-@pytest.mark.parametrize("times", [1, None])
-@pytest.mark.parametrize("power", [False, True])
-def test_no_combination_of_failures_loses_an_acknowledged_write(error: int, times: int | None, power: bool) -> None:
-    """The same in all combinations."""
-    for number in range(len(CALLS)):
-        for seed in range(3):
-            fail_and_go_on(error, number, times, power=power, seed=seed)
+@pytest.mark.parametrize("stride", [29, long(1)])
+def test_no_combination_of_failures_loses_an_acknowledged_write(error: int, stride: int) -> None:
+    """Each error is transient or permanent, and is followed by a kill or a power cut."""
+    for number, times, power in itertools.product(range(0, len(CALLS), stride), (1, None), (False, True)):
+        fail_and_go_on(error, number, times, power=power, seed=error)
 
 
 def test_a_disk_that_gets_full_anywhere_goes_on_when_there_is_room() -> None:

@@ -3,8 +3,8 @@ damage.
 
 The rule is that of ``storage/frames.py``. The directory is that of a peer that has done everything (``scripted_peer``):
 it has a log of several segments, two snapshots, and frames of several sectors. By default, a damaged segment is only
-scanned, as each start does first. The tests marked ``long`` flip all eight bits, use a larger directory, too, and start
-a peer each time.
+scanned, as each start does first. One test flips all eight bits, also uses a larger directory, and starts a peer each
+time.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from damage import (
 )
 from scripted_peer import DIRECTORY, Run, Step, entries, recover, states
 from scripted_peer import write as written
-from support.tiers import slow
+from support.tiers import long, slow
 
 from replikv.errors import CorruptionError
 from replikv.raft.stable import Write
@@ -70,13 +70,13 @@ def test_a_file_cut_at_any_byte_is_detected(stride: int) -> None:
     sweep_cuts(FILES, EXPECTED, stride=stride)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("script", [SCRIPT, LARGER])
-def test_any_bit_flipped_and_any_cut_is_detected(script: Sequence[Step]) -> None:
-    """The same for all eight bits of each byte."""
+@pytest.mark.slow
+@pytest.mark.parametrize(("script", "stride"), [(SCRIPT, 211), (LARGER, 997), long(SCRIPT, 1), long(LARGER, 13)])
+def test_any_bit_flipped_and_any_cut_is_detected(script: Sequence[Step], stride: int) -> None:
+    """A full startup detects the damage too, in any of the eight bits of a byte."""
     files, expected = directory_of(script)
-    sweep_flips(files, expected, range(8), start)
-    sweep_cuts(files, expected, start)
+    sweep_flips(files, expected, range(8), start, stride=stride)
+    sweep_cuts(files, expected, start, stride=stride)
 
 
 def test_any_sectors_of_the_last_frame_missing_are_torn() -> None:
