@@ -82,7 +82,9 @@ def assigned_by(kind: type) -> set[str]:
     ]
     found = set()
     for code in (each.__code__ for each in methods if isinstance(each, types.FunctionType)):
-        if code.co_filename != "<string>" and not code.co_filename.startswith("<attrs"):  # generated methods
+        # Since Python 3.14, a class also has an ``__annotate__`` function, whose constants name all of its fields.
+        is_generated = code.co_filename.startswith(("<string>", "<attrs")) or code.co_name == "__annotate__"
+        if not is_generated:
             found |= {name for name, is_stored in _attributes_of_self(code) if is_stored}
             found |= {each for each in code.co_consts if isinstance(each, str)}  # for ``object.__setattr__``
     return found
