@@ -94,11 +94,12 @@ class TransportSuite(ChannelSuite):
         async with self.running("a", "b") as (a, b):
             await a.connect(b)
             frame = bytes(100_000)
-            taken = sum(a.transport.send("b", frame) for _ in range(50))
+            burst = 500  # far more than the outbox and the kernel's socket buffers hold together
+            taken = sum(a.transport.send("b", frame) for _ in range(burst))
             statistics = a.transport.statistics()["b"]
-            assert 0 < taken < 50
+            assert 0 < taken < burst
             assert statistics["queued_bytes"] <= self.settings.outbox_bytes_max
-            assert 50 - taken == statistics["dropped_frames"]
+            assert burst - taken == statistics["dropped_frames"]
             await b.receiver.wait_frames(taken)
             while a.transport.statistics()["b"]["queued_bytes"]:
                 await trio.lowlevel.checkpoint()
