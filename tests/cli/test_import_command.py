@@ -147,7 +147,7 @@ BOMB = "a0: &a0 {a: 1, b: 1}\n" + "".join(f"a{n}: &a{n} {{a: *a{n - 1}, b: *a{n 
         (
             "a.yaml",
             "a: 1\nb: 2024-13-01\n",
-            "line 2: invalid YAML: month must be in 1..12: put quotes around the value",
+            "line 2: invalid YAML: month must be in 1..12(, not 13)?: put quotes around the value",
         ),
         ("a.yaml", "a: 1\nb: \x01\n", r"line 2: invalid YAML: the character '\\x01' is not allowed"),
         ("a.yaml", "- a\n", "line 1: expected a mapping"),

@@ -259,6 +259,7 @@ async def test_calls_above_the_limit_of_a_client_wait(tmp_path):
         assert {answer["id"] for answer in (await in_thread(use))[1:]} == set(range(count))
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")  # the fork is deliberate
 async def test_a_forked_child_closes_its_copies(tmp_path):
     """A client sees the end of the connection when the peer ends, and not when its last child ends."""
     read, write = os.pipe()
