@@ -55,18 +55,18 @@ def assert_released(cluster, holders):
     ("parts", "command", "status"),
     [
         slow((ASGI,), UVICORN, -signal.SIGTERM, id="uvicorn"),
-        long((ASGI,), f"{UVICORN} --workers 2", 0, id="uvicorn workers"),
+        slow((ASGI,), f"{UVICORN} --workers 2", 0, id="uvicorn workers"),
         slow((ASGI, UVICORN_SCRIPT), "python shop.py", -signal.SIGTERM, id="uvicorn.run"),
         long((ASGI, "time.sleep(20)", UVICORN_SCRIPT), "python shop.py", -signal.SIGTERM, id="late uvicorn.run"),
-        long((ASGI,), f"{UVICORN} --reload", 0, id="uvicorn reload"),
-        long((ASGI,), f"{GUNICORN} {UVICORN_WORKER}", 0, id="uvicorn worker in gunicorn"),
+        slow((ASGI,), f"{UVICORN} --reload", 0, id="uvicorn reload"),
+        slow((ASGI,), f"{GUNICORN} {UVICORN_WORKER}", 0, id="uvicorn worker in gunicorn"),
         slow((ASGI,), f"{GUNICORN} {UVICORN_WORKER} --preload", 0, id="uvicorn worker in preloaded gunicorn"),
-        long((WSGI,), f"{GUNICORN} --preload", 0, id="gunicorn"),
+        slow((WSGI,), f"{GUNICORN} --preload", 0, id="gunicorn"),
         slow((WSGI,), f"{UWSGI} --master --processes 2", 0, id="uwsgi"),
         long((WSGI,), f"{UWSGI} --master --processes 2 --threads 2", 0, id="uwsgi threads"),
         long((WSGI,), f"{UWSGI} --master --lazy-apps", 0, id="uwsgi lazy-apps"),
         long((WSGI,), f"{UWSGI} --master --py-call-uwsgi-fork-hooks", 0, id="uwsgi fork hooks"),
-        long((WSGI,), UWSGI, 30, id="uwsgi single process"),
+        slow((WSGI,), UWSGI, 30, id="uwsgi single process"),
     ],
 )
 def test_sigterm_releases_locks_and_the_server_exits_as_usual(project, parts, command, status):
@@ -188,7 +188,12 @@ WAITING_SERVERS = {
 IN_CI = {
     ("uvicorn, aio lifespan", signal.SIGTERM),
     ("uvicorn, blocking lifespan", signal.SIGINT),
+    ("uvicorn", signal.SIGTERM),
+    ("uvicorn workers", signal.SIGINT),
     ("gunicorn", signal.SIGTERM),
+    ("gunicorn preload", signal.SIGINT),
+    ("gunicorn, uvicorn worker", signal.SIGTERM),
+    ("gunicorn, aio lifespan", signal.SIGINT),
     ("uwsgi", signal.SIGTERM),
 }
 

@@ -145,9 +145,9 @@ def add_django_files(project, *settings):
         slow((*SHOP, WSGI), f"{GUNICORN} --preload", id="preload"),
         slow((CLUSTER, JOB, START, WSGI), f"{GUNICORN} --preload", id="no settings"),
         slow((GUNICORN_IMPORT, *SHOP, WSGI, GUNICORN_SCRIPT), "python shop.py", id="custom application"),
-        long((*SHOP, "time.sleep(2)", WSGI), f"{GUNICORN} --preload", id="slow import"),
-        long((GUNICORN_IMPORT, CLUSTER, JOB, START, WSGI, GUNICORN_SCRIPT), "python shop.py", id="custom, no settings"),
-        long((CLUSTER, JOB, START, ASGI), f"{GUNICORN} --preload {UVICORN_WORKER}", id="uvicorn worker"),
+        slow((*SHOP, "time.sleep(2)", WSGI), f"{GUNICORN} --preload", id="slow import"),
+        slow((GUNICORN_IMPORT, CLUSTER, JOB, START, WSGI, GUNICORN_SCRIPT), "python shop.py", id="custom, no settings"),
+        slow((CLUSTER, JOB, START, ASGI), f"{GUNICORN} --preload {UVICORN_WORKER}", id="uvicorn worker"),
     ],
 )
 def test_gunicorn_runs_jobs_in_a_worker_and_never_in_the_master(project, parts, command):
@@ -212,7 +212,7 @@ def test_a_reload_picks_up_new_job_code_and_new_settings(project, package, comma
     ("parts", "command"),
     [
         slow((*SHOP, FLASK), FLASK_RUN, id="flask run"),
-        long((CLUSTER, SETTINGS, JOB, VIEW), f"{RUNSERVER} --noreload", id="runserver"),
+        slow((CLUSTER, SETTINGS, JOB, VIEW), f"{RUNSERVER} --noreload", id="runserver"),
     ],
 )
 def test_a_development_server_without_a_reloader_runs_jobs(project, parts, command):
@@ -225,7 +225,7 @@ def test_a_development_server_without_a_reloader_runs_jobs(project, parts, comma
 # -- Celery ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("parts", [slow(SHOP, id="settings"), long((CLUSTER, JOB, START), id="no settings")])
+@pytest.mark.parametrize("parts", [slow(SHOP, id="settings"), slow((CLUSTER, JOB, START), id="no settings")])
 def test_celery_runs_jobs_in_a_pool_child_and_never_in_the_parent(project, parts):
     project.write(*parts, CELERY)
     parent = project.start(f"{CELERY_WORKER} --concurrency 1")
@@ -244,7 +244,7 @@ def test_celery_runs_jobs_in_the_replacement_of_a_pool_child(project):
     assert parent.pid not in project.pids("run")
 
 
-@pytest.mark.parametrize("pool", [slow("solo", id="solo"), long("threads", id="threads")])
+@pytest.mark.parametrize("pool", [slow("solo", id="solo"), slow("threads", id="threads")])
 def test_celery_runs_jobs_in_the_main_process_if_the_pool_does_not_fork(project, pool):
     project.write(*SHOP, CELERY)
     worker = project.start(f"{CELERY_WORKER} --pool {pool}")
@@ -297,15 +297,15 @@ def test_a_supervisor_does_not_warn_if_its_children_start_the_cluster(project, p
     ("options", "workers"),
     [
         slow("--master --processes 2", 2, id="master"),
-        long("--processes 2", 2, id="no master"),
-        long("", 1, id="single process"),
-        long("--master", 1, id="master with one worker"),
-        long("--master --processes 2 --threads 2", 2, id="threads"),
-        long("--master --processes 2 --lazy-apps", 2, id="lazy-apps"),
+        slow("--processes 2", 2, id="no master"),
+        slow("", 1, id="single process"),
+        slow("--master", 1, id="master with one worker"),
+        slow("--master --processes 2 --threads 2", 2, id="threads"),
+        slow("--master --processes 2 --lazy-apps", 2, id="lazy-apps"),
         slow("--master --processes 2 --py-call-uwsgi-fork-hooks", 2, id="fork hooks"),
         slow("--master --set py-call-uwsgi-fork-hooks=false", 1, id="fork hooks turned off"),
-        long("--master --set py-call-fork-hooks=true", 1, id="option that uWSGI 2.0 ignores"),
-        long("--processes 2 --py-call-uwsgi-fork-hooks", 2, id="fork hooks, no master"),
+        slow("--master --set py-call-fork-hooks=true", 1, id="option that uWSGI 2.0 ignores"),
+        slow("--processes 2 --py-call-uwsgi-fork-hooks", 2, id="fork hooks, no master"),
     ],
 )
 def test_uwsgi_workers_see_changes_and_run_jobs(project, options, workers):
@@ -338,11 +338,11 @@ CHAINED_HOOK = """
 @pytest.mark.parametrize(
     "parts",
     [
-        long((OWN_HOOK, *SHOP), id="assigned before"),
-        long((*SHOP, OWN_HOOK), id="assigned after"),
-        long((DECORATED_HOOK, *SHOP), id="decorator before"),
+        slow((OWN_HOOK, *SHOP), id="assigned before"),
+        slow((*SHOP, OWN_HOOK), id="assigned after"),
+        slow((DECORATED_HOOK, *SHOP), id="decorator before"),
         slow((*SHOP, DECORATED_HOOK), id="decorator after"),
-        long((*SHOP, CHAINED_HOOK), id="chained"),
+        slow((*SHOP, CHAINED_HOOK), id="chained"),
     ],
 )
 def test_uwsgi_still_calls_the_applications_own_post_fork_hook(project, parts):
@@ -379,7 +379,7 @@ def take_worker_port(project, slot, retry_delays_s):
 
 
 # The gunicorn master takes the first slot. The uWSGI master does not start a peer.
-FORKING_SERVERS = [slow(f"{GUNICORN} --preload", 2, id="gunicorn"), long(f"{UWSGI} --master", 1, id="uwsgi")]
+FORKING_SERVERS = [slow(f"{GUNICORN} --preload", 2, id="gunicorn"), slow(f"{UWSGI} --master", 1, id="uwsgi")]
 
 
 @pytest.mark.parametrize(("command", "slot"), FORKING_SERVERS)

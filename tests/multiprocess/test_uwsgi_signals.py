@@ -7,7 +7,7 @@ import os
 import signal
 
 import pytest
-from serving import CLUSTER, SETTINGS, START, UWSGI, WSGI, long, open_project, slow, wait_for
+from serving import CLUSTER, SETTINGS, START, UWSGI, WSGI, open_project, slow, wait_for
 
 WORKER_DIED = "Respawned uWSGI worker"
 
@@ -49,9 +49,9 @@ def wait_until_idle(project):
     ("options", "number"),
     [
         slow("", signal.SIGINT, id="SIGINT"),
-        long("", signal.SIGTERM, id="SIGTERM"),
-        long("--lazy-apps", signal.SIGINT, id="lazy-apps"),
-        long("--py-call-uwsgi-fork-hooks", signal.SIGINT, id="fork hooks"),
+        slow("", signal.SIGTERM, id="SIGTERM"),
+        slow("--lazy-apps", signal.SIGINT, id="lazy-apps"),
+        slow("--py-call-uwsgi-fork-hooks", signal.SIGINT, id="fork hooks"),
     ],
 )
 def test_replikvs_threads_leave_stop_signals_to_the_main_thread(project, options, number):
@@ -114,10 +114,10 @@ SIGNAL_IN_OWN_HOOK = "uwsgi.post_fork_hook = lambda: (os.kill(os.getpid(), signa
     ("part", "number"),
     [
         slow(SIGNAL_WHILE_STARTING, signal.SIGINT, id="starting, SIGINT"),
-        long(SIGNAL_WHILE_STARTING, signal.SIGTERM, id="starting, SIGTERM"),
-        long(SIGNAL_WHILE_STARTING, signal.SIGHUP, id="starting, SIGHUP"),
+        slow(SIGNAL_WHILE_STARTING, signal.SIGTERM, id="starting, SIGTERM"),
+        slow(SIGNAL_WHILE_STARTING, signal.SIGHUP, id="starting, SIGHUP"),
         slow(SIGNAL_IN_OWN_HOOK, signal.SIGHUP, id="the application's hook, SIGHUP"),
-        long(SIGNAL_IN_OWN_HOOK, signal.SIGINT, id="the application's hook, SIGINT"),
+        slow(SIGNAL_IN_OWN_HOOK, signal.SIGINT, id="the application's hook, SIGINT"),
     ],
 )
 def test_a_worker_that_is_signalled_during_its_post_fork_hook_shuts_down(project, part, number):
