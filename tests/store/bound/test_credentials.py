@@ -80,7 +80,7 @@ async def test_a_text_field_is_masked_if_its_name_suggests_a_credential(cluster,
     assert [(name, annotation) in MASKED] == [row["secret"] for row in await peer.settings()]
 
 
-async def test_credentials_are_masked_in_everything_that_is_displayed(cluster, peer):
+async def test_credentials_are_masked_in_everything_that_is_displayed(cluster, peer, autojump_clock):
     """Only the calls behind ``replikv get`` return them."""
     await cluster.store.update({"s/OLD_TOKEN": "hunter1", "s/credentials/stripe": ["hunter1-rejected"]})
     cluster.bind("s/", Shop())
@@ -126,7 +126,7 @@ async def test_a_credential_can_be_changed_and_undone(cluster, peer):
         {"s/mail": {"password": "hunter1", "prot": 25}},
     ],
 )
-async def test_errors_and_logs_do_not_quote_credentials(cluster, caplog, changes):
+async def test_errors_and_logs_do_not_quote_credentials(cluster, caplog, changes, autojump_clock):
     await cluster.store.update(changes)
     cluster.bind("s/", Shop())
     with pytest.raises(SchemaError) as caught:

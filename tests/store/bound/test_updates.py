@@ -228,7 +228,7 @@ CLASSES += [Validated, ByRootValidator, ByInputDefault, Conditional, WithSetter,
 
 @pytest.mark.parametrize("kind", CLASSES)
 @pytest.mark.parametrize("given", [{}, {"host": "given", "debug": True}], ids=["defaults", "arguments"])
-async def test_a_bound_object_equals_one_built_from_the_same_values(cluster, kind, given):
+async def test_a_bound_object_equals_one_built_from_the_same_values(cluster, kind, given, autojump_clock):
     """It does so after any sequence of writes and deletions, and in a process that binds later."""
     settings, stored, draw = cluster.bind("s/", kind(**given)), {}, random.Random(1)
     choices = {"host": ["a", "b", "c"], "port": [1, 2, 3], "debug": [True, False]}
@@ -255,7 +255,7 @@ async def test_a_given_value_is_not_replaced_by_a_derived_one(cluster):
     assert ("given", "b:2") == (given.url, derived.url)
 
 
-async def test_a_stored_value_that_the_class_overwrites_is_reported(cluster):
+async def test_a_stored_value_that_the_class_overwrites_is_reported(cluster, autojump_clock):
     """It takes effect once the class leaves it alone."""
     settings = cluster.bind("s/", Frozen(debug=True))
     await cluster.store.put("s/level", "error")
@@ -505,7 +505,9 @@ class Unresolved:
         (Relative, "unit", 5, "size"),
     ],
 )
-async def test_a_value_that_cannot_be_recomputed_is_kept_and_reported(cluster, caplog, make, name, value, kept):
+async def test_a_value_that_cannot_be_recomputed_is_kept_and_reported(
+    cluster, caplog, make, name, value, kept, autojump_clock
+):
     """The other fields are live, and there is only one warning."""
     settings = cluster.bind("s/", make())
     before = {each: getattr(settings, each) for each in (name, kept)}
@@ -519,7 +521,7 @@ async def test_a_value_that_cannot_be_recomputed_is_kept_and_reported(cluster, c
     assert 1 == caplog.text.count("only partly live") == caplog.text.count(finding)
 
 
-async def test_a_class_with_a_kept_value_still_checks_and_derives_the_rest(cluster):
+async def test_a_class_with_a_kept_value_still_checks_and_derives_the_rest(cluster, autojump_clock):
     salted = cluster.bind("a/", Salted())
     cluster.bind("b/", pydantic.create_model("Outer", inner=(Pooled, Pooled(stage="prod")))())
     await cluster.store.put("a/password", "four")
@@ -529,7 +531,7 @@ async def test_a_class_with_a_kept_value_still_checks_and_derives_the_rest(clust
     assert "does not recompute pool" in cluster.doctor()[1]
 
 
-async def test_a_conversion_in_place_is_repeated_only_for_a_stored_value(cluster):
+async def test_a_conversion_in_place_is_repeated_only_for_a_stored_value(cluster, autojump_clock):
     settings = cluster.bind("s/", Scaled(timeout=2))
     await cluster.store.put("s/timeout", 5)
     assert (5000, 10000) == (settings.timeout, settings.double)
@@ -538,7 +540,7 @@ async def test_a_conversion_in_place_is_repeated_only_for_a_stored_value(cluster
     assert "does not recompute double" in cluster.doctor()[0]
 
 
-async def test_a_class_that_loses_nothing_is_bound_silently(cluster):
+async def test_a_class_that_loses_nothing_is_bound_silently(cluster, autojump_clock):
     """An InitVar that only affects checks derives nothing, and an unresolved annotation only affects its own field."""
 
     @dataclasses.dataclass
@@ -641,7 +643,7 @@ class ByAttrsValidator:
 
 @pytest.mark.parametrize("kind", [ByType, ByContextualValidator, ByModelValidator, ByAttrsValidator])
 @pytest.mark.parametrize("is_stored", [False, True], ids=["initial", "stored"])
-async def test_a_value_that_has_become_invalid_holds_up_no_other(cluster, tmp_path, kind, is_stored):
+async def test_a_value_that_has_become_invalid_holds_up_no_other(cluster, tmp_path, kind, is_stored, autojump_clock):
     """It stays in effect, and the other fields are still validated."""
     paths = [tmp_path / "initial", tmp_path / "stored"]
     for path in paths:
@@ -732,7 +734,7 @@ class Limits(TypedDict):
 
 
 @pytest.mark.parametrize("define", [dataclasses.dataclass(frozen=True), pydantic.dataclasses.dataclass(frozen=True)])
-async def test_a_dropped_field_leaves_the_rest_of_a_dict_in_effect(cluster, define):
+async def test_a_dropped_field_leaves_the_rest_of_a_dict_in_effect(cluster, define, autojump_clock):
     """It is reported. A new write with an unknown field is refused, because that is usually a typo."""
 
     @define
@@ -797,7 +799,7 @@ class Site(BaseModel):
     relay: Mail = Mail()
 
 
-async def test_only_the_named_fields_are_live(cluster):
+async def test_only_the_named_fields_are_live(cluster, autojump_clock):
     """A write to another field is refused, and a value that is stored already is ignored and reported."""
     await cluster.store.put("s/database_url", "postgres://stored")
     settings = cluster.bind("s/", Site(), fields=["discount", "mail.port", "relay"])
