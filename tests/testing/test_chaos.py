@@ -8,72 +8,131 @@ from __future__ import annotations
 
 import glob
 import os
+import random
+import re
 import signal
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 import trio
+from support.tiers import long
 
 from replikv.testing.__main__ import main
 from replikv.testing.chaos import Options, run
 from replikv.testing.chaos.command import describe
-from replikv.testing.chaos.nemesis import FAULTS
-from replikv.testing.chaos.nodes import Nodes
+from replikv.testing.chaos.nemesis import FAULTS, Nemesis
+from replikv.testing.chaos.nodes import Node, Nodes
 from replikv.testing.linearizability.__main__ import main as check_file
+from replikv.testing.proxy import Faults
 from replikv.testing.simulator.planted import CATALOGUE
 
 SEED = int(os.environ.get("REPLIKV_CHAOS_SEED", "1"))
 SHORT_S = 6.0
 LONG_S = float(os.environ.get("REPLIKV_CHAOS_SECONDS", "120"))
+SCRIPT_TIMEOUT_S = 600.0
 
 ENOUGH = {"operations ok": 1000, "locks held": 20, "leases held": 30, "stream events": 5000}
 """The least numbers for two minutes on a busy machine. A run with less would prove little."""
 
 
 @pytest.mark.slow
-async def test_a_short_run_has_no_violation(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """A short run of three peers has no violation, and other tools can check its history."""
-    report = await run(Options(directory=tmp_path / "run", peers=3, seconds=SHORT_S, seed=SEED, rest=0.5))
+@pytest.mark.parametrize(
+    ("peers", "seconds", "seed", "rest"),
+    [(3, SHORT_S, SEED, 0.5), long(3, LONG_S, SEED + 3, None), long(5, LONG_S, SEED + 5, None)],
+)
+async def test_a_run_has_no_violation(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], peers: int, seconds: float, seed: int, rest: float | None
+) -> None:
+    """A run with random faults has no violation, and other tools can check its history."""
+    report = await run(Options(directory=tmp_path / "run", peers=peers, seconds=seconds, seed=seed, rest=rest))
     assert [] == report.failures, describe(report)
-    # How many there are depends on the speed of the machine. The long runs ask for more.
     assert sum(report.faults.values()) > 0
     assert report.counts["operations ok"] > 0
+    if seconds >= 120:
+        assert len(report.faults) >= sum(map(len, FAULTS.values())) * 2 // 3
+        assert {} == {name: report.counts[name] for name, least in ENOUGH.items() if report.counts[name] < least}
     assert 0 == check_file([str(tmp_path / "run" / "history.jsonl"), "--revisions"])
     assert 0 == main(["chaos", "--judge", str(tmp_path / "run")]), capsys.readouterr()
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("peers", [3, 5])
-async def test_a_long_run_has_no_violation(tmp_path: Path, peers: int) -> None:
-    """A long run with repeated faults of all kinds has no violation."""
-    report = await run(Options(directory=tmp_path / "run", peers=peers, seconds=LONG_S, seed=SEED + peers))
-    assert [] == report.failures, describe(report)
-    if LONG_S >= 120:
-        assert len(report.faults) >= sum(map(len, FAULTS.values())) * 2 // 3
-        assert {} == {name: report.counts[name] for name, least in ENOUGH.items() if report.counts[name] < least}
+# -- scripted faults, which do not rely on chance ----------------------------------------------------------------------
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("bug", ["apply-a-retry-twice", "vote-for-any-log"])
-async def test_bugs_are_noticed(tmp_path: Path, bug: str) -> None:
-    """The judges find bugs among real processes, so a run without a violation means something."""
-    assert bug in CATALOGUE
-    for seed in range(1, 6):
-        report = await run(Options(directory=tmp_path / f"run{seed}", seconds=30.0, seed=seed, planted=bug))
-        if report.failures:
+async def wait_for_operations(node: Node, count: int) -> None:
+    goal = (await node.call("status"))["succeeded"] + count
+    while (await node.call("status"))["succeeded"] < goal:  # noqa: ASYNC110  # polls another process
+        await trio.sleep(0.05)
+
+
+async def leader_and_followers(nemesis: Nemesis) -> list[Node]:
+    while (leader := await nemesis._leader()) is None:  # noqa: ASYNC110  # polls other processes
+        await trio.sleep(0.05)
+    return [leader, *(node for node in nemesis._nodes.of("running") if node is not leader)]
+
+
+async def lose_responses(nemesis: Nemesis) -> None:
+    """Make a follower resend commands that the leader has already applied, twenty times over."""
+    network = nemesis._nodes.network
+    for _ in range(20):
+        leader, follower, _other = await leader_and_followers(nemesis)
+        await wait_for_operations(follower, 5)
+        network.inject([(leader.node_id, follower.node_id)], Faults(stall=True))
+        await wait_for_operations(leader, 10)
+        network.reset([(leader.node_id, follower.node_id), (follower.node_id, leader.node_id)])
+        network.heal()
+
+
+async def elect_a_stale_follower(nemesis: Nemesis) -> None:
+    """Hold elections between an up-to-date follower and one that lacks acknowledged writes, until the latter wins."""
+    nodes, winner = nemesis._nodes, None
+    while not nodes.failures:
+        leader, stale, current = await leader_and_followers(nemesis)
+        nodes.network.partition([stale.node_id], [leader.node_id, current.node_id])
+        await wait_for_operations(current, 30)
+        nodes.network.heal()
+        nodes.network.partition([leader.node_id], [stale.node_id, current.node_id])
+        while not nodes.failures:
+            if (winner := (await stale.call("status"))["leader"]) in (stale.node_id, current.node_id):
+                break
+            await trio.sleep(0.05)
+        nodes.network.heal()
+        if winner == stale.node_id:
             return
-    raise AssertionError(f"{bug} is in the code, but five runs found no violation")
 
 
-@pytest.mark.long
-async def test_a_run_without_mounted_disks_has_no_violation(tmp_path: Path) -> None:
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("bug", "faults", "finding"),
+    [
+        ("apply-a-retry-twice", lose_responses, "^(effects|counters): "),
+        long("vote-for-any-log", elect_a_stale_follower, "^linearizability|InternalError"),
+    ],
+    ids=["apply-a-retry-twice", "vote-for-any-log"],
+)
+async def test_bugs_are_noticed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bug: str, faults: Callable[[Nemesis], object], finding: str
+) -> None:
+    """The checks detect bugs in real processes, so a run without a violation means something."""
+    assert bug in CATALOGUE
+    monkeypatch.setattr(Nemesis, "run", faults)
+    report = await run(Options(directory=tmp_path / "run", seconds=SCRIPT_TIMEOUT_S, planted=bug))
+    assert any(re.search(finding, failure) for failure in report.failures), describe(report)
+
+
+@pytest.mark.slow
+async def test_a_run_without_mounted_disks_has_no_violation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without mounting, the processes themselves reject writes to a full disk."""
-    report = await run(Options(directory=tmp_path / "run", seconds=20.0, seed=SEED, mount=False))
+    monkeypatch.setattr(Nemesis, "run", lambda nemesis: nemesis._disk("full disk", random.Random(SEED)))
+    report = await run(Options(directory=tmp_path / "run", seconds=SCRIPT_TIMEOUT_S, seed=SEED, mount=False))
     assert [] == report.failures, describe(report)
-    assert report.faults["full disk"] >= 1
+    assert 1 == report.faults["full disk"]
+
+
+# -- the command -------------------------------------------------------------------------------------------------------
 
 
 async def test_a_directory_of_another_run_is_refused(tmp_path: Path) -> None:
@@ -115,7 +174,7 @@ def test_a_run_that_has_no_end_is_not_judged(tmp_path: Path, capsys: pytest.Capt
     assert "no final.json: the run did not finish" in capsys.readouterr().err
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_run_can_be_interrupted(tmp_path: Path) -> None:
     """Ctrl-C ends a run at any time, and leaves no process and no file system behind."""
     command = [sys.executable, "-m", "replikv.testing", "chaos", "--dir", str(tmp_path / "run")]

@@ -20,7 +20,7 @@ from replikv.testing.chaos.records import JsonLinesFile
 
 __all__ = ["Report", "run"]
 
-STARTUP_TIMEOUT_S: Final = 30.0
+STARTUP_TIMEOUT_S: Final = 120.0
 """The timeout for starting the initial peers, with headroom for a busy host."""
 RESPONSE_TIMEOUT_S: Final = 10.0
 """The timeout for a response from a healthy process. The cluster itself waits up to ``request_timeout_s``."""
