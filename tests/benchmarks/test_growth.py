@@ -59,7 +59,7 @@ def test_failover_has_a_row_for_kills_and_one_for_stops(tmp_path: Path) -> None:
     assert all(row[3] > 0 for row in rows)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_figures_inside_an_application_are_measured(tmp_path: Path) -> None:
     """A callback, two quiet clusters, and two busy leaders."""
     rows = measure_embedded(tmp_path, seconds=0.2, learners=1).rows

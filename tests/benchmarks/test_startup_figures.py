@@ -8,7 +8,7 @@ from benchmarks.children import ChildFailedError
 from benchmarks.startup import measure_startup
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_every_figure_is_measured_for_every_size(tmp_path):
     section = measure_startup(tmp_path, keys=(10, 2000))
     *by_size, imports = section.rows
@@ -17,7 +17,7 @@ def test_every_figure_is_measured_for_every_size(tmp_path):
     assert imports[-1] > 0.5
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_failing_process_is_reported_with_its_error(tmp_path):
     (tmp_path / "broken").mkdir()
     (tmp_path / "broken" / "replikv.py").write_text("raise RuntimeError('not a release')")

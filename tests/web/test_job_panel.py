@@ -164,7 +164,7 @@ def test_run_now_explains_why_the_run_has_to_wait(browser, cluster, address):
     browser.until("document.querySelector('#jobs [role=status]').innerText === ''")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_jobs_with_problems_can_be_found_among_a_thousand(browser, cluster, address):
     healthy = (undeclared_job(f"job {number:03}") for number in range(1000))
     cluster.store.update({key: value for job in healthy for key, value in job.items()})
@@ -230,7 +230,7 @@ def test_the_cli_shows_the_last_run_on_a_peer_of_an_earlier_release(cluster, ear
         assert "still running on a" in jobs("run", "busy").err
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_dashboard_shows_the_last_run_on_a_peer_of_an_earlier_release(browser, cluster, earlier_peer):
     declare_failing_job(cluster, "broken")
     with busy_job(cluster, "busy"), served(earlier_peer, "--write") as address:
