@@ -8,8 +8,8 @@ from __future__ import annotations
 import dis
 import inspect
 import itertools
-import sys
 import types
+import weakref
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -65,13 +65,14 @@ def trace(hooks: Callable[[Any], object], settings: object) -> Trace:
     methods = {"__getattribute__": read, "__setattr__": write, "__repr__": lambda self: read(self, "__repr__")()}
     stand_in = type("StandIn", (), methods)()
     object.__setattr__(stand_in, "__dict__", assigned)
-    references = sys.getrefcount(stand_in)
     try:
         hooks(stand_in)
     except (Exception, SystemExit):
         return Trace(everything, dict.fromkeys(everything, everything))
     note_writes()
-    is_retained = sys.getrefcount(stand_in) > references  # as in ``Client(self)``, which may read anything later
+    reference = weakref.ref(stand_in)
+    del stand_in
+    is_retained = reference() is not None  # as in ``Client(self)``, which may read anything later
     return Trace(everything if is_retained else frozenset(reads), writes)
 
 
