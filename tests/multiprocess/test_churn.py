@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import trio
-from processes import CommandError, Group, running_processes
+from processes import SETTLED_S, CommandError, Group, running_processes
 
 KEYS = 6
 NODE_IDS = "abcdefg"
@@ -75,6 +75,7 @@ async def test_churn_loses_nothing(tmp_path: Path, seed: int, random_actions: in
     and reads use leases."""
     chance = random.Random(seed)
     settings = {"lease_reads": True, "snapshot_log_entries": 50, "trailing_entries": 10, "voter_replace_after_s": 1.0}
+    settings["request_timeout_s"] = SETTLED_S  # the first operations of a returning member wait for its snapshot
     async with running_processes(tmp_path, settings=settings) as group:
         group.work("abc", keys=KEYS)
         for action in (*ACTIONS, *chance.choices(ACTIONS, k=random_actions)):
