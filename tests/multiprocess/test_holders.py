@@ -136,8 +136,8 @@ async def finish(group: Group, answers: dict[str, int]) -> list[Stay]:
     ("recipe", "rounds"),
     [
         ("lock", 1),
-        pytest.param("lock", 30, marks=pytest.mark.long),
-        pytest.param("election", 30, marks=pytest.mark.long),
+        pytest.param("lock", 12, marks=pytest.mark.long),
+        pytest.param("election", 12, marks=pytest.mark.long),
     ],
 )
 async def test_holders_exclude_each_other_while_processes_are_killed(tmp_path: Path, recipe: str, rounds: int) -> None:

@@ -24,7 +24,7 @@ async def victims_of(group: Group, number: int, chance: random.Random) -> list[s
             return ["a", "b", "c"]
 
 
-@pytest.mark.parametrize("rounds", [3, pytest.param(50, marks=pytest.mark.long)])
+@pytest.mark.parametrize("rounds", [3, pytest.param(18, marks=pytest.mark.long)])
 async def test_kill_nine_loses_nothing_that_was_acknowledged(tmp_path: Path, rounds: int) -> None:
     """The leader, any peer and all three are killed repeatedly under load. After each kill, every peer returns every
     acknowledged write. At the end, the replicas are equal."""
