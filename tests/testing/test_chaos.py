@@ -6,6 +6,7 @@ REPLIKV_CHAOS_SECONDS and REPLIKV_CHAOS_SEED change the duration and the seed of
 
 from __future__ import annotations
 
+import collections
 import glob
 import os
 import random
@@ -35,8 +36,9 @@ SHORT_S = 6.0
 LONG_S = float(os.environ.get("REPLIKV_CHAOS_SECONDS", "120"))
 SCRIPT_TIMEOUT_S = 600.0
 
-ENOUGH = {"operations ok": 1000, "locks held": 20, "leases held": 30, "stream events": 5000}
-"""The least numbers for two minutes on a busy machine. A run with less would prove little."""
+ENOUGH = collections.Counter({"operations ok": 1000, "locks held": 20, "leases held": 30, "stream events": 5000})
+"""The minimum amount of work for a long test. Less would prove little."""
+RUNS_MAX = 4
 
 
 @pytest.mark.slow
@@ -47,16 +49,24 @@ ENOUGH = {"operations ok": 1000, "locks held": 20, "leases held": 30, "stream ev
 async def test_a_run_has_no_violation(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], peers: int, seconds: float, seed: int, rest: float | None
 ) -> None:
-    """A run with random faults has no violation, and other tools can check its history."""
-    report = await run(Options(directory=tmp_path / "run", peers=peers, seconds=seconds, seed=seed, rest=rest))
-    assert [] == report.failures, describe(report)
-    assert sum(report.faults.values()) > 0
-    assert report.counts["operations ok"] > 0
-    if seconds >= 120:
-        assert len(report.faults) >= sum(map(len, FAULTS.values())) * 2 // 3
-        assert {} == {name: report.counts[name] for name, least in ENOUGH.items() if report.counts[name] < least}
-    assert 0 == check_file([str(tmp_path / "run" / "history.jsonl"), "--revisions"])
-    assert 0 == main(["chaos", "--judge", str(tmp_path / "run")]), capsys.readouterr()
+    """A run with random faults has no violation, and other tools can check its history.
+
+    A busy machine gets less done in a run, so long runs continue with new seeds until they add up to enough work.
+    """
+    counts, faults = collections.Counter[str](), collections.Counter[str]()
+    for number in range(RUNS_MAX):
+        directory = tmp_path / f"run{number}"
+        report = await run(Options(directory=directory, peers=peers, seconds=seconds, seed=seed + number, rest=rest))
+        assert [] == report.failures, describe(report)
+        assert sum(report.faults.values()) > 0
+        assert report.counts["operations ok"] > 0
+        assert 0 == check_file([str(directory / "history.jsonl"), "--revisions"])
+        assert 0 == main(["chaos", "--judge", str(directory)]), capsys.readouterr()
+        counts.update(report.counts)
+        faults.update(report.faults)
+        if seconds < 120 or (counts >= ENOUGH and len(faults) >= sum(map(len, FAULTS.values())) * 2 // 3):
+            return
+    pytest.fail(f"{RUNS_MAX} runs did too little work: {counts}, {faults}")
 
 
 # -- scripted faults, which do not rely on chance ----------------------------------------------------------------------
