@@ -73,6 +73,8 @@ class SnapshotCoordinator:
         self._log_entries = 0
         # This event is set and replaced whenever a snapshot is taken, is installed or fails.
         self._finished = trio.Event()
+        # The followers that were receiving a snapshot, or catching up after one, when the log was last compacted.
+        self._catching_up: set[str] = set()
         self._closed = False
         self._log = get_logger("driver", node=node.raft.id)
 
@@ -162,18 +164,24 @@ class SnapshotCoordinator:
     def _spare_followers(self, index: int) -> int:
         """Lower the compaction index so that responsive followers can still catch up from the log.
 
-        A follower that is receiving a snapshot needs the entries after it. ``settings.catch_up_log_bytes`` limits how
-        much is kept.
+        A follower that is receiving a snapshot needs the entries after it until it has caught up, or it would need one
+        snapshot after another. ``settings.catch_up_log_bytes`` limits how much is kept. Any other follower may lag by
+        at most ``settings.snapshot_log_entries`` entries.
         """
-        raft = self._node.raft
+        raft, needed = self._node.raft, index
         if raft.role is not Role.LEADER:
             return index
-        needed = [
-            max(progress.match, progress.pending_snapshot)
-            for node_id, progress in raft.tracker.progress.items()
-            if node_id != raft.id and self._is_responsive(node_id)
-        ]
-        return keepable_index(self._storage.image, min(needed, default=index), index, self._settings)
+        catching_up, self._catching_up = self._catching_up, set()
+        for node_id, progress in raft.tracker.progress.items():
+            has = max(progress.match, progress.pending_snapshot)
+            if node_id == raft.id or not self._is_responsive(node_id):
+                continue
+            if progress.pending_snapshot or (node_id in catching_up and has < index):
+                self._catching_up.add(node_id)
+            else:
+                has = max(has, index - self._settings.snapshot_log_entries)
+            needed = min(needed, has)
+        return keepable_index(self._storage.image, needed, index, self._settings)
 
     # -- installing received snapshots ---------------------------------------------------------------------------------
 
