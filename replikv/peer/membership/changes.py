@@ -116,6 +116,9 @@ class MembershipChanges:
         if answer.denial is Denial.IDENTITY:
             raise WrongClusterError(answer.reason)
         if answer.denial is Denial.UNKNOWN:
+            applied = self._driver.admission.membership
+            if self._identity.node_id not in applied.ids and fulfilled(applied, changes):
+                return  # this peer applied its own removal, and stopped before the leader's response arrived
             error = OutcomeUnknownError(f"{answer.reason}: check status().members", (0, 0))
             raise with_cli_message(error, f"{answer.reason}: check 'replikv members'")
         raise with_cli_message(UnavailableError(answer.reason), answer.reason.replace(FORCE, "--force"))

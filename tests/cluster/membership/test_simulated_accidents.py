@@ -530,3 +530,24 @@ def test_a_peer_is_not_stranded_when_it_resumes_from_a_pause(place):
         assert simulation.advance_until(lambda: hellos, 5.0)
 
         assert STRANDED not in hellos[0].attributes
+
+
+@pytest.mark.slow
+def test_a_member_that_has_applied_its_own_removal_needs_no_response_from_the_leader():
+    outcomes = []
+
+    async def leave(process):
+        with trio.CancelScope(shield=True):
+            outcomes.append(await process.cluster.remove_member(host.node_id))
+
+    with machines(spares=1, voters_max=3, delay_s=0.01) as (simulation, hosts):
+        leader, *_ = start(simulation, hosts[:3])
+        (host,) = start(simulation, hosts[3:])
+        host.errors = []
+        host.processes[0].spawn(leave)
+        proposed = leader.node.raft.pending_membership_index
+        assert simulation.advance_until(lambda: leader.node.raft.pending_membership_index > proposed, 1.0, 0.0005)
+        list(simulation.site.network.endpoints)[-1].reset()  # the request's connection
+        assert simulation.advance_until(lambda: host.errors, 10.0)
+
+        assert [None] == outcomes
