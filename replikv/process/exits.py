@@ -91,7 +91,8 @@ def call_before_thread_pools_close(function: Callable[[], object], grace_s: Call
 
 def _has_finished() -> bool:
     """Return whether the program has nothing left to do once its main thread has finished."""
-    if current_role() is Role.WORKER or server_is_stopping() or uwsgi.is_loaded():
+    is_gunicorn_worker = "gunicorn.arbiter" in sys.modules and current_role() is Role.WORKER
+    if is_gunicorn_worker or server_is_stopping() or uwsgi.is_loaded():
         return True
     pool_worker = sys.modules["concurrent.futures.thread"]._worker.__code__
     idle = {ident for ident, frame in current_frames().items() if frame.f_code is pool_worker}
