@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 from pathlib import Path
 
 import pytest
+from support.tiers import long
 
 from replikv.testing.simulator.planted import CATALOGUE, find
 from replikv.testing.simulator.planted.catalogue import planted
@@ -23,35 +25,47 @@ QUICK = (
     "take-equal-arguments-for-one-cluster",
     "tell-no-previous-value",
 )
-"""Bugs that are detected fast enough for the short run."""
+"""Bugs that are detected fast enough for the fast and slow tiers."""
 
 
 @pytest.mark.sampled(every=3)
-@pytest.mark.parametrize("name", QUICK)
-def test_a_planted_bug_is_detected(name: str) -> None:
-    """A planted bug is detected, and removed afterwards."""
-    report = find(name, range(2, 5))
+@pytest.mark.parametrize("name", [name if name in QUICK else long(name) for name in sorted(CATALOGUE)])
+def test_a_planted_bug_is_detected(name):
+    report = find(name)
 
-    assert report is not None
-    assert find(name, []) is None
+    assert report is not None, f"none of {CATALOGUE[name].seeds} seeds detects: {CATALOGUE[name].description}"
+    assert report.kind not in ("AttributeError", "NameError", "TypeError"), f"the patch is broken: {report.failure}"
+    assert run(report.options).failure is None
 
 
 @pytest.mark.interpreted
-def test_every_bug_can_be_planted() -> None:
-    """Patches name their targets by string, so a rename would otherwise go unnoticed until the long run."""
+def test_every_bug_can_be_planted():
+    """Patches name their targets by string, so a rename would otherwise go unnoticed until a release."""
     for name in CATALOGUE:
         with planted(name):
             pass
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("name", sorted(CATALOGUE))
-def test_each_planted_bug_is_detected(name: str) -> None:
-    """Each bug is detected within its number of seeds, and the same run succeeds without it."""
-    report = find(name)
+@pytest.mark.interpreted
+def test_every_replacement_accepts_the_arguments_of_its_original():
+    checked, outdated = 0, []
+    for bug in CATALOGUE.values():
+        if (replacement := getattr(bug.plant, "__wrapped__", None)) is None:
+            continue
+        target = inspect.getclosurevars(bug.plant).nonlocals
+        if not inspect.isfunction(original := getattr(target["owner"], target["name"])):
+            continue
+        parameters = inspect.signature(original).parameters.values()
+        positional = [one for one in parameters if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD)]
+        named = {one.name: None for one in parameters if one.kind is one.KEYWORD_ONLY}
+        checked += 1
+        try:
+            inspect.signature(replacement).bind("original", *positional, **named)
+        except TypeError:
+            outdated.append(bug.name)
 
-    assert report is not None, f"none of {CATALOGUE[name].seeds} seeds detects: {CATALOGUE[name].description}"
-    assert run(report.options).failure is None
+    assert checked
+    assert [] == outdated
 
 
 def test_the_catalogue_describes_each_bug() -> None:

@@ -23,9 +23,9 @@ from replikv.testing.simulator.planted.catalogue import Original, bug, replaces
 
 @bug()
 @replaces(Sessions, "snapshot")
-def drop_the_session_table_from_snapshots(original: Original, self: Sessions) -> Iterator[bytes]:
+def drop_the_session_table_from_snapshots(original: Original, self: Sessions, **_: bool) -> Iterator[bytes]:
     """Bug: a replica loses its sessions when it is restored from a snapshot."""
-    return iter([next(iter(original(self)))])
+    return original(self, empty=True)
 
 
 @bug()

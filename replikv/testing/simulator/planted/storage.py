@@ -62,7 +62,7 @@ def retry_a_failed_sync(original: Original, self: Wal, writes: Any) -> None:
     original(self, writes)
 
 
-@bug()
+@bug(SMALL, cuts_in_writes=2, think_s=0.05, snapshot_log_entries=25, segment_bytes=2048, write_s=0.05, seeds=30)
 @replaces(SnapshotCoordinator, "start_if_due")
 def delete_segments_before_the_snapshot_is_durable(original: Original, self: SnapshotCoordinator) -> None:
     """Bug: the log is compacted when a snapshot starts, instead of once the snapshot is durable.
