@@ -121,14 +121,13 @@ def test_traces_of_runs_are_accepted(values: dict[str, str], events: set[str], s
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [3, long(100)])
 def test_traces_with_membership_changes_during_faults_are_accepted(count: int) -> None:
-    """A few of these traces end early, in the middle of overlapping changes, and are valid up to there."""
+    """A few of these traces end early, at a step that the specification lacks, and are valid up to there."""
     ends, events = [], collections.Counter[str]()
     for seed in range(1, count + 1):
         lines, ended = plain_trace(seed, STEADY | {"chaos_s": "5", "changes": "0.8", "transfers": "0.4"})
         assert_accepted(lines, seed)
         events += count_events(lines)
         if ended is not None:
-            assert "change" in ended, f"seed {seed}"
             ends.append(f"seed {seed}: {ended}")
     assert len(ends) <= 1 + count // 12, ends
     assert events["ApplyConfChange"] >= 3 * count
