@@ -279,14 +279,10 @@ class Supervisor:
             await nursery.start(self._run_components, components)
             try:
                 await nursery.start(self._run_tasks, tasks)
-                if self.backup is not None:
-                    if self.storage.image.last_index() == 0:
-                        await self._wait_bootstrap()
-                    self.start_soon(partial(self.backup.run, self.announcements, self.barrier), "continuous backup")
-                if self.config.ephemeral and self.config.host is None and len(self.config.addresses) == 1:
-                    name = self.config.addresses[0]
-                    check = ListingCheck(self._transport, name, lambda: self.runtime, self.connections.hello)
-                    self.start_soon(partial(check.run, self.announcements), "DNS listing check")
+                if self.backup is not None and self.storage.image.last_index() == 0:
+                    await self._wait_bootstrap()
+                with contextlib.suppress(ClusterClosedError):  # a component failed, and its task raises the cause
+                    self._start_background_tasks()
                 task_status.started()
                 await trio.sleep_forever()
             finally:
@@ -296,6 +292,14 @@ class Supervisor:
                 finally:
                     tasks.cancel()
                     components.cancel()
+
+    def _start_background_tasks(self) -> None:
+        if self.backup is not None:
+            self.start_soon(partial(self.backup.run, self.announcements, self.barrier), "continuous backup")
+        if self.config.ephemeral and self.config.host is None and len(self.config.addresses) == 1:
+            name = self.config.addresses[0]
+            check = ListingCheck(self._transport, name, lambda: self.runtime, self.connections.hello)
+            self.start_soon(partial(check.run, self.announcements), "DNS listing check")
 
     async def _wait_bootstrap(self) -> None:
         """Wait until any backup has been restored and the cluster has been assigned an origin.

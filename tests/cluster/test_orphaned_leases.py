@@ -87,6 +87,17 @@ async def test_a_peer_that_fails_while_starting_with_orphaned_leases_raises_only
 
 
 @pytest.mark.slow
+async def test_a_peer_that_fails_while_starting_its_backups_raises_only_the_cause(tmp_path: Path) -> None:
+    async with Cluster("a", data_dir=tmp_path / "data") as cluster:
+        await cluster.store.put("key", "value")
+    for passes in range(20):
+        with pytest.raises(RemovedError):
+            await Cluster(
+                data_dir=tmp_path / "data", backup=tmp_path / "backup", transport=FailingTransport(passes)
+            ).run()
+
+
+@pytest.mark.slow
 async def test_a_copied_directory_revokes_no_leases(tmp_path: Path) -> None:
     """The process whose directory was copied may still run."""
     holder = hold(tmp_path / "state")
