@@ -114,7 +114,8 @@ class Jobs:
             hangs = job.timeout_s is not None and not calm and chance > 0.85
             await trio.sleep(60 if hangs else self._random.random() * job.period_s * (0.2 if calm else 1.2))
             if not call.remaining_s:
-                await trio.sleep(_SLACK_S + (FENCE_S if call.validity.lease.remaining_s else 0.0))
+                await trio.sleep(FENCE_S if call.validity.lease.remaining_s else 0.0)
+                await trio.sleep(_SLACK_S)  # separately, because all timers fire together after a pause
                 reason = f"{job.name} kept running after its lease expired or it timed out"
                 self._world.fail(InvariantViolationError(f"holders stop in time: {reason}"))
             call.outcome = self._random.choice(("done", "done", "done", "failed"))
