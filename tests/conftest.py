@@ -20,14 +20,20 @@ from replikv.version import COMPILED
 
 LONG_TIMEOUT_S = 3600
 
+SOAK_AND_SCALE_TESTS = {
+    "test_all_invariants_hold_for_many_seeds",
+    "test_resource_use_does_not_grow_in_a_soak",
+}
+"""The only test functions that may run all of their cases in the long tier. Any other would rot between releases."""
+
 # The tests start hundreds of processes. Without bytecode files, each of them compiles the whole package again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
 # A busy machine takes longer than any deadline for one example, or for making some. The timeout of each test finds
 # endless loops.
-settings.register_profile("thorough", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.register_profile("quick", settings.get_profile("thorough"), max_examples=15, derandomize=True)
+settings.register_profile("thorough", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=True)
+settings.register_profile("quick", settings.get_profile("thorough"), max_examples=15)
 
 
 def is_first_tier(config: pytest.Config) -> bool:
@@ -62,15 +68,27 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.skip(reason="replaces parts of compiled modules"))
 
 
+def long_only(nodes: list[pytest.Item | pytest.Collector]) -> set[str]:
+    """Return the names of the test functions whose cases are all in the long tier."""
+    cases = [
+        (node.originalname, node.get_closest_marker("long")) for node in nodes if isinstance(node, pytest.Function)
+    ]
+    return {name for name, _ in cases} - {name for name, is_long in cases if not is_long}
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(
     collector: pytest.Collector,
 ) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
     """Each worker of xdist begins at another place in a folder, and then finds the bytecode that the others wrote.
 
-    In a new tree, all workers would otherwise rewrite the assertions of the same module at the same time.
+    In a new tree, all workers would otherwise rewrite the assertions of the same module at the same time. This hook
+    also sees every case of a test before any is deselected, so it rejects the tests that CI would never run.
     """
     report = yield
+    if rotting := long_only(report.result) - SOAK_AND_SCALE_TESTS:
+        report.outcome, report.result = "failed", []
+        report.longrepr = f"{', '.join(sorted(rotting))}: give every test a case in the fast or slow tier"
     worker = getattr(collector.config, "workerinput", None)
     if worker and isinstance(collector, pytest.Dir):
         first = len(report.result) * int(worker["workerid"].removeprefix("gw")) // worker["workercount"]

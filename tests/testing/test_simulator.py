@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import collections
 import concurrent.futures
+import functools
 import json
 import multiprocessing
 import os
@@ -37,7 +38,8 @@ from replikv.testing.watch_validation.__main__ import main as validate_files
 
 SEEDS = range(1, 3)
 """Few, since .ci/run simulates 128 larger clusters."""
-LONG_SEEDS = range(1, 1001)
+FIRST_LONG_SEED = int(os.environ.get("FIRST_SEED", "200001"))
+LONG_SEEDS = range(FIRST_LONG_SEED, FIRST_LONG_SEED + 2000)
 SHORT = {"chaos_s": "3", "clients": "3", "think_s": "0.2", "disaster": "none", "late_starts": "0"}
 
 ENOUGH = {
@@ -78,7 +80,7 @@ ENOUGH = {
     "clock_jumps": 60,
     "commands of evicted sessions": 2000,
 }
-"""The least counts for the long run, about half of the usual ones. With fewer events, it would prove little."""
+"""The least counts for the long run, about a quarter of the usual ones. With fewer events, it would prove little."""
 
 
 def described(report: Report) -> str:
@@ -100,15 +102,17 @@ def test_drills_pass_in_a_sweep_that_asks_for_workers() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.timeout(3 * 3600)
 def test_all_invariants_hold_for_many_seeds() -> None:
-    """The same holds for a thousand seeds, and together they reach enough events of each kind."""
+    """The same holds for two thousand seeds, and together they reach enough events of each kind."""
     counts: collections.Counter[str] = collections.Counter()
     broken = []
-    with concurrent.futures.ProcessPoolExecutor() as pool:
-        for report in pool.map(run, map(Options.draw, LONG_SEEDS)):
+    with concurrent.futures.ProcessPoolExecutor(None, multiprocessing.get_context("spawn"), init_worker) as pool:
+        for report in pool.map(functools.partial(run_seed, values={}, bug=None), LONG_SEEDS):
             counts += report.counts
             if report.failure is not None:
                 broken.append(described(report))
+                print(broken[-1], flush=True)  # noqa: T201  # the sweep takes half an hour
 
     assert [] == broken
     assert {} == {name: counts[name] for name, enough in ENOUGH.items() if counts[name] < enough}
