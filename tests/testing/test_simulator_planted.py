@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 import inspect
 import os
 from pathlib import Path
@@ -34,7 +35,7 @@ def test_a_planted_bug_is_detected(name):
     report = find(name)
 
     assert report is not None, f"none of {CATALOGUE[name].seeds} seeds detects: {CATALOGUE[name].description}"
-    assert report.kind not in ("AttributeError", "NameError", "TypeError"), f"the patch is broken: {report.failure}"
+    assert not hasattr(builtins, report.kind), f"the patch crashes, so it tests no invariant: {report.failure}"
     assert run(report.options).failure is None
 
 

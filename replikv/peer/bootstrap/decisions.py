@@ -206,7 +206,7 @@ class Decisions:
         self._record(rejoining.decide_on_removal(self._situation(), message))
         if isinstance(self.decision, ReplikvError):
             await release_leases()
-        self._decided.set()
+        self._decide(self.decision)
 
     def on_disk_rollback(self, message: Message, evidence: str) -> None:
         """Handle a message proving that this peer has lost entries. Called during a driver iteration."""
