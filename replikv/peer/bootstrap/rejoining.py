@@ -11,7 +11,7 @@ removed on request                          fails with RemovedError if it was ru
 removed for a reason no longer known        rejoins with ``expires`` and configured addresses; otherwise as on request
 its node id is bound to other data          rejoins if it is in-memory, has an empty log and ``replaces`` is set, has
                                             an older disk, or was interrupted while joining; otherwise fails with
-                                            WrongClusterError
+                                            WrongClusterError, once it is leaderless if the refusing peer is unbound
 it lacks entries that it acknowledged       rejoins; if it is one of two voters, stays and forces an election
 it lacks the StateMachine                   fails with UpgradeRequiredError
 it discovers a cluster before bootstrap     joins that cluster if the cluster name matches

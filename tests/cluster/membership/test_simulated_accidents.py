@@ -551,3 +551,32 @@ def test_a_member_that_has_applied_its_own_removal_needs_no_response_from_the_le
         assert simulation.advance_until(lambda: host.errors, 10.0)
 
         assert [None] == outcomes
+
+
+@pytest.mark.slow
+def test_a_member_that_missed_the_bootstrap_cannot_stop_one_that_the_cluster_has_accepted():
+    """It remembers the hello of a disk that was lost before the bootstrap. The leader never saw that disk."""
+    with machines(start="members", peers=5) as (simulation, (*others, lagging, emptied)):
+        lagging.enable()
+        emptied.enable()
+        assert simulation.advance_until(lambda: has_heard(lagging, emptied), 2.0)
+        cut_off(simulation, lagging)
+        emptied.lose_disk()
+        emptied.start()
+        for host in others:
+            host.enable()
+        assert simulation.advance_until(lambda: all(has_heard(host, emptied) for host in others), 2.0, 0.001)
+        emptied.down = True
+        emptied.kill()
+        assert can_write(simulation, others[0])
+        simulation.advance(1.0)
+        simulation.site.network.heal()
+        reconnect = simulation.site.network.partition(between([lagging, emptied], others), math.inf, "test")
+        emptied.down = False
+        emptied.start()
+        assert simulation.advance_until(lambda: emptied.processes[0].is_open, 3.0, 0.001)
+        assert simulation.advance_until(lambda: lagging.node_id in runtime_of(emptied).refusals, 1.0, 0.001)
+        reconnect()
+
+        assert can_write(simulation, emptied)
+        assert not simulation.counts["peers ended by WrongClusterError"]
