@@ -135,6 +135,7 @@ PODS = (pod("a"), pod("b"))
         pytest.param((*PODS, pod("c", 60.0)), 3, "", id="three votes remain without a successor"),
         pytest.param((*PODS, pod("c"), pod("d", 3.0), pod("e", 3.0)), 5, "-d -e", id="five shrink to three"),
         pytest.param((*PODS, pod("c"), pod("d"), pod("e", 3.0)), 5, "-e", id="five shrink to four"),
+        pytest.param((*THREE, voter("d", 3.0), pod("e", 3.0)), 5, "-e -d", id="and on to three if another is silent"),
         pytest.param((*THREE, voter("d"), voter("e", 60.0)), 5, "", id="five durable voters never shrink"),
         pytest.param(
             (*PODS, pod("c"), pod("d", 3.0), pod("e", 9.0), learner("f")), 5, "+f -e -d", id="one successor for two"

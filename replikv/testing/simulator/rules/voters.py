@@ -157,18 +157,17 @@ class VoterChecks(Checks):
         withheld = spread and any(crowded_zone(after, after.voters | {one}) for one in willing)
         if leader.node_id not in after.voters:
             violated("voter selection", f"the leader {leader.node_id} demoted itself: {describe(after)}")
+        lost_after_s = settings.ephemeral_voter_replace_after_s if self._options.pods else math.inf
+        lost_pods = {one for one in before.voters - after.voters if _silent_s(leader, one) + 1e-6 >= lost_after_s}
         for node_id in sorted(before.voters & after.ids - after.voters):
             self._world.counts["votes moved out of a zone" if node_id in alive else "unresponsive voters demoted"] += 1
             silent_s, odd = _silent_s(leader, node_id) + 1e-6, len(after.voters) % 2 == 1
             replaced = silent_s >= settings.voter_replace_after_s and (
                 len(after.voters) >= len(before.voters) or withheld
             )
-            evened = odd and silent_s >= 3 * settings.election_timeout_s and len(after.voters) >= len(before.voters) - 1
-            vanished = (
-                self._options.pods
-                and silent_s >= settings.ephemeral_voter_replace_after_s
-                and len(after.voters) >= min(len(before.voters), _VOTERS_MIN)
-            )
+            remaining = len(before.voters - (lost_pods - {node_id}))  # dropping these may leave an even number
+            evened = odd and silent_s >= 3 * settings.election_timeout_s and len(after.voters) >= remaining - 1
+            vanished = node_id in lost_pods and len(after.voters) >= min(len(before.voters), _VOTERS_MIN)
             if not (replaced or evened or vanished or (crowded and spread)):
                 violated(
                     "voter selection",
