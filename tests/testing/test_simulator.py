@@ -38,7 +38,7 @@ from replikv.testing.watch_validation.__main__ import main as validate_files
 
 SEEDS = range(1, 3)
 """Few, since .ci/run simulates 128 larger clusters."""
-FIRST_LONG_SEED = int(os.environ.get("FIRST_SEED", "200001"))
+FIRST_LONG_SEED = int(os.environ.get("FIRST_SEED", "300001"))
 LONG_SEEDS = range(FIRST_LONG_SEED, FIRST_LONG_SEED + 2000)
 SHORT = {"chaos_s": "3", "clients": "3", "think_s": "0.2", "disaster": "none", "late_starts": "0"}
 
