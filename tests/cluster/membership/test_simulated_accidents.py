@@ -68,17 +68,23 @@ def test_a_bootstrap_goes_on_after_all_members_restart_in_its_first_election(see
         assert simulation.recover()
 
 
+def bootstrap_without_third(simulation, first, second, third):
+    """Cut off the third member just after its hello, so that it stays empty. Return the function that reconnects it."""
+    third.enable()
+    second.enable()
+    simulation.advance(1.0)
+    first.enable()
+    assert simulation.advance_until(lambda: has_heard(first, third), 1.0, 0.0005)
+    reconnect_third = cut_off(simulation, third)
+    assert can_write(simulation, first)
+    simulation.advance(5.0)
+    return reconnect_third
+
+
 def test_an_empty_voter_keeps_its_vote_when_it_meets_an_emptied_member():
     """It was cut off just after the hellos, and the first member needs that vote."""
     with machines(in_memory=True) as (simulation, (first, second, third)):
-        third.enable()
-        second.enable()
-        simulation.advance(1.0)
-        first.enable()
-        assert simulation.advance_until(lambda: has_heard(first, third), 1.0, 0.0005)
-        reconnect_third = cut_off(simulation, third)
-        assert can_write(simulation, first)
-        simulation.advance(5.0)
+        reconnect_third = bootstrap_without_third(simulation, first, second, third)
         reconnect_first = cut_off(simulation, first)
         second.kill()
         reconnect_third()
@@ -407,14 +413,7 @@ def test_a_follower_catches_up_although_the_leader_takes_snapshots_during_the_tr
 def test_an_admission_from_before_the_bootstrap_does_not_let_an_emptied_member_vote():
     """The third member admits the emptied one while both are empty. Their connection is half-open from then on."""
     with machines(in_memory=True) as (simulation, (first, second, third)):
-        third.enable()
-        second.enable()
-        simulation.advance(1.0)
-        first.enable()
-        assert simulation.advance_until(lambda: has_heard(first, third), 1.0, 0.0005)
-        reconnect_third = cut_off(simulation, third)
-        assert can_write(simulation, first)
-        simulation.advance(5.0)
+        reconnect_third = bootstrap_without_third(simulation, first, second, third)
         reconnect_first = cut_off(simulation, first)
         second.kill()
         second.start()
@@ -422,7 +421,7 @@ def test_an_admission_from_before_the_bootstrap_does_not_let_an_emptied_member_v
         assert simulation.advance_until(lambda: second.processes[0].is_open, 5.0)
         emptied = runtime_of(second)
         assert simulation.advance_until(lambda: emptied.address_book.connected("n3"), 10.0)
-        simulation.site.network.partition(between([second], simulation.site.hosts), math.inf, "test")
+        cut_off(simulation, second)
         reconnect_first()
         assert simulation.advance_until(lambda: third.node.driver.admission.hello().bound_index, 3.0)
         assert emptied.address_book.connected("n3")
