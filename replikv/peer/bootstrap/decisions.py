@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from replikv.errors import ReplikvError, WrongClusterError
+from replikv.errors import ReplikvError
 from replikv.peer.bootstrap import rejoining
 from replikv.peer.bootstrap.cloned_directory import watch_for_original
 from replikv.peer.bootstrap.discovery import Discovery
@@ -186,12 +186,8 @@ class Decisions:
         recognized = hello is not None and runtime.admission.recognizes(hello)
         message = f"{node_id} refused {self._node_id}: {reason}"
         situation = self._situation(cause_forgotten=FORGOTTEN in reason)
-        decision = rejoining.decide_on_refusal(situation, reason, message, recognized=recognized)
-        # A member that has not applied the incarnations yet may be relying on a hello or an entry that the cluster has
-        # since overruled. Give a leader time to reach this peer.
-        is_provisional = hello is not None and not hello.bound_index and not situation.leaderless
-        if not (is_provisional and isinstance(decision, WrongClusterError)):
-            self._decide(decision)
+        bound = hello is None or bool(hello.bound_index)
+        self._decide(rejoining.decide_on_refusal(situation, reason, message, recognized=recognized, bound=bound))
 
     def turned_away(self, hello: Hello, reason: str) -> None:
         """Handle a refusal on an incoming connection."""

@@ -123,8 +123,12 @@ def decide_on_removal(situation: Situation, message: str) -> Rejoin | ReplikvErr
     return RemovedError(message)
 
 
-def decide_on_refusal(situation: Situation, reason: str, message: str, *, recognized: bool) -> Decision:
-    """Decide how to react to a refused dial. ``recognized`` means that the remote peer is definitely in our cluster."""
+def decide_on_refusal(situation: Situation, reason: str, message: str, *, recognized: bool, bound: bool) -> Decision:
+    """Decide how to react to a refused dial.
+
+    ``recognized`` means that the remote peer is definitely in our cluster, and ``bound`` that it has applied the entry
+    that records its own incarnation.
+    """
     if not (recognized or situation.unused) and (situation.has_origin or not situation.leaderless):
         return None
     if situation.unbound and reason.startswith((Refused.REMOVED, Refused.INCARNATION)):
@@ -150,7 +154,9 @@ def decide_on_refusal(situation: Situation, reason: str, message: str, *, recogn
     # was joining with.
     if situation.removed_before and situation.may_join and not situation.has_known_leader:
         return Rejoin("an earlier run stopped while this peer was rejoining")
-    return WrongClusterError(message)
+    # A member that has not applied the incarnations yet may be relying on a hello or an entry that the cluster has
+    # since overruled. Give a leader time to reach this peer.
+    return WrongClusterError(message) if bound or situation.leaderless else None
 
 
 def decide_on_rollback(evidence: str, *, one_of_two: bool) -> Rejoin | None:

@@ -42,6 +42,7 @@ REFUSALS = [
     (Refused.INCARNATION, "recognized -unused", "heals"),
     (Refused.INCARNATION, "empty_log replaces", "joins"),
     (Refused.INCARNATION, "removed_before addressed -has_known_leader", "joins"),
+    (Refused.INCARNATION, "-bound -leaderless", "stays"),
     (Refused.INCARNATION, "", WrongClusterError),
     (None, "", "stays"),
 ]
@@ -56,16 +57,15 @@ def outcome(decision: Decision) -> object:
 def test_each_refusal_has_the_outcome_in_the_table() -> None:
     """The outcome is that of the table, and each row of the table is needed."""
     used = set()
-    for situation, recognized in itertools.product(SITUATIONS, (False, True)):
+    for situation, recognized, bound in itertools.product(SITUATIONS, (False, True), (False, True)):
         facts = {fact if getattr(situation, fact) else f"-{fact}" for fact in FACTS}
-        facts.add("recognized" if recognized else "-recognized")
+        facts |= {"recognized" if recognized else "-recognized", "bound" if bound else "-bound"}
         rows = [row for row in REFUSALS if facts.issuperset(row[1].split())]
         for reason in REASONS:
             row = next(row for row in rows if row[0] in (None, reason))
             used.add(row)
-            assert row[2] == outcome(rejoining.decide_on_refusal(situation, reason, reason, recognized=recognized)), (
-                facts
-            )
+            decision = rejoining.decide_on_refusal(situation, reason, reason, recognized=recognized, bound=bound)
+            assert row[2] == outcome(decision), facts
     assert set(REFUSALS) == used
 
 
@@ -74,7 +74,8 @@ def test_no_stranger_moves_a_member_with_a_leader() -> None:
     for situation in SITUATIONS:
         if situation.unused or situation.bootstrapping or situation.leaderless or situation.alone:
             continue
-        assert not any(rejoining.decide_on_refusal(situation, reason, reason, recognized=False) for reason in REASONS)
+        for reason in REASONS:
+            assert rejoining.decide_on_refusal(situation, reason, reason, recognized=False, bound=True) is None
         assert not rejoining.should_dial_back(situation, recognized=False)
         assert None is rejoining.decide_on_existing_cluster(situation, "x")
         assert None is rejoining.decide_on_other_cluster(situation, "x")
