@@ -157,9 +157,10 @@ class Disasters:
         """
         if self._options.start == "members" or len(self._hosts) < 2:
             return False  # with members= alone, a majority of wiped hosts is supposed to bootstrap a new cluster
-        if not all(host.node and host.node.driver.admission.origin == self._origin != "" for host in self._hosts):
-            return False  # an earlier disaster has left a host without the data
-        survivor = self._random.choice(self._hosts)
+        intact = [host for host in self._hosts if host.node and host.node.driver.admission.origin == self._origin != ""]
+        if not intact:
+            return False  # an earlier disaster has left no host with the data
+        survivor = self._random.choice(intact)
         if (
             survivor in self._site.initial_hosts or self._options.start == "expect"
         ):  # bootstrapping peers contact members that joined later, but do not wait for them to respond
