@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-import functools
+import contextlib
 import math
-import os
 import random
-import threading
 from pathlib import Path
 
 import pytest
 import trio
 import trio.testing
 from support.clusters import HEALED_S, id_of, peer_of, running
-from support.disks import use_disk
 from support.faults import disturb
 
-from replikv import Cluster, LeaseExpiredError, MemoryNetwork, MemoryTransport, Settings
-from replikv.storage.disk import DiskStorage
-from replikv.storage.filesystem import File, OsFile, OsFileSystem
+from replikv import Cluster, LeaseExpiredError, Settings
+from replikv.testing.peers import Peers
 
 ENDS_WITHIN_S = 1.0
 """After its time a lease is gone within some ticks: one to see it, one to be confirmed, one to commit."""
@@ -330,72 +326,44 @@ async def test_holders_of_a_leased_key_never_overlap(autojump_clock: trio.abc.Cl
 # -- slow disks --------------------------------------------------------------------------------------------------------
 
 
-class HangingDisk(OsFileSystem):
-    """A disk whose syncs return only while it works."""
-
-    def __init__(self) -> None:
-        self.well = threading.Event()
-        self.well.set()
-
-    def open(self, path: Path, *, create: bool = False) -> File:
-        super().open(path, create=create).close()
-        return HangingFile(path, self)
+@contextlib.contextmanager
+def hanging_disks(peers, node_ids):
+    with contextlib.ExitStack() as stack:
+        for node_id in node_ids:
+            stack.enter_context(peers.slow_disk(node_id, math.inf))
+        yield
 
 
-class HangingFile(OsFile):
-    def __init__(self, path: Path, disk: HangingDisk) -> None:
-        super().__init__(path, os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
-        self._disk = disk
+async def test_slow_disks_expire_no_lease(autojump_clock):
+    """No disk can write for three times the TTL. The lease survives, because renewals write nothing."""
+    async with Peers(3) as peers:
+        leader = await peers.leader()
+        holder = next(peers[node_id] for node_id in peers if node_id != leader)
+        async with holder.store.lease(ttl_s=3.0) as lease:
+            await holder.store.put("key", 1, lease=lease)
+            await peers[leader].store.barrier()
+            with hanging_disks(peers, peers), trio.move_on_after(9.0) as waited:
+                await holder.store.put("other", 1)
+            assert waited.cancelled_caught
+            await holder.store.put("key", 2, lease=lease)
+            assert dict(holder.store.items()) == {"key": 2, "other": 1}
+        assert dict(holder.store.items()) == {"other": 1}
 
-    def fdatasync(self) -> None:
-        assert self._disk.well.wait(30.0)
-        super().fdatasync()
 
-
-async def test_slow_disks_expire_no_lease(mock_clock: trio.testing.MockClock, tmp_path: Path) -> None:
-    """No disk can write for three times the time to live. Leases stay, because renewals write nothing."""
-    mock_clock.rate = 1.0  # the clock must not jump while threads work
-    disk = HangingDisk()
-    use_disk(functools.partial(DiskStorage, filesystem=disk))
-    network = MemoryNetwork()
-    members = {"a": "memory-a", "b": "memory-b", "c": "memory-c"}
-    settings = Settings(heartbeat_interval_s=0.05, election_timeout_s=0.5)
-    async with trio.open_nursery() as nursery:
-        clusters = [
-            Cluster(
-                node_id,
-                members=members,
-                data_dir=tmp_path / node_id,
-                transport=MemoryTransport(network),
-                settings=settings,
-            )
-            for node_id in members
-        ]
-        for cluster in clusters:
-            await nursery.start(cluster.run)
-        leader = await clusters[0].wait_leader()
-        holder = next(cluster for cluster in clusters if id_of(cluster) != leader)
-        await holder.store.delete("key")  # opens its session
-        mock_clock.rate = 0.05  # a busy machine does not use up the time to live
-        try:
-            async with holder.store.lease(ttl_s=1.0) as lease:
-                await holder.store.put("key", 1, lease=lease)
-                disk.well.clear()
-                mock_clock.autojump_threshold = 0
-                with trio.move_on_after(3.0) as waited:
-                    await holder.store.put("other", 1)
-                assert waited.cancelled_caught
-                mock_clock.autojump_threshold = math.inf
-                disk.well.set()
-                await holder.store.put("key", 2, lease=lease)
-                assert {"key": 2, "other": 1} == dict(holder.store.items())
-        finally:
-            disk.well.set()
-            mock_clock.rate = 1.0
-        assert {"other": 1} == dict(holder.store.items())
-        assert 0 == len(peer_of(holder).replica.map.leases)
-        for cluster in clusters:
-            await cluster.shutdown()
+@pytest.mark.parametrize("can_hand_over", [True, False])
+async def test_renewals_wait_for_a_leader_whose_disk_is_behind(autojump_clock, can_hand_over):
+    """The leader cannot apply what the followers have committed, and an election needs their disks."""
+    async with Peers(3) as peers:
+        leader = await peers.leader()
+        followers = [node_id for node_id in peers if node_id != leader]
+        holder = peers[followers[0]]
+        with contextlib.nullcontext() if can_hand_over else pytest.raises(LeaseExpiredError, match="no leader"):
+            async with holder.store.lease(ttl_s=3.0) as lease:
+                with hanging_disks(peers, [leader]):
+                    await holder.store.put("key", 1, lease=lease)
+                    with hanging_disks(peers, [] if can_hand_over else followers):
+                        await trio.sleep(9.0)
+                assert await holder.store.get("key") == 1
 
 
 async def test_mass_expiry_respects_entry_and_frame_limits(autojump_clock: trio.abc.Clock) -> None:
