@@ -49,7 +49,7 @@ class Observer(ObservedNode):
         super().__init__(mount, driver, storage)
         self.oracle = oracle
         self._line = ""
-        self._route, self._since = (0, ""), 0.0
+        self._route, self._since, self._contact_tick = (0, ""), 0.0, 0
         assert isinstance(driver.applier, ObservedApplier)
         assert isinstance(driver.snapshots.taker, ObservedSnapshotTaker)
         driver.applier.observer = driver.snapshots.taker.observer = self
@@ -87,7 +87,11 @@ class Observer(ObservedNode):
 
     def iteration_finished(self) -> None:
         """Record any contact with a leader, and check the node after a driver iteration."""
-        if self.raft.leader and (not self.raft.leader_contact_elapsed or self.raft.leader == self.node_id):
+        # A tick in the same iteration as the leader's message leaves the counter at 1.
+        elapsed, before = self.raft.leader_contact_elapsed, self._contact_tick
+        self._contact_tick = self.driver.ticks - elapsed
+        heard = elapsed == 0 or (elapsed == 1 and self._contact_tick > before)
+        if self.raft.leader and (heard or self.raft.leader == self.node_id):
             now, route = self.process.world.now, (self.raft.term, self.raft.leader)
             was_leaderless = self.oracle.leaderless_s(self) > self.driver.settings.election_timeout_s
             self.oracle.led_at[self.incarnation] = now

@@ -45,7 +45,10 @@ class LeaderChecks(Checks):
         self._before(LeaseServer, "_propose", self._check_revocation)
 
     def _record_contact(self, _: Process, driver: Driver, message: Message, **__: object) -> None:
-        if isinstance(message, AppendEntries | Heartbeat) and not driver.node.raft.leader_contact_elapsed:
+        # A quiescent follower's counter stays at 0, even when it ignores a late message from a former leader.
+        raft = driver.node.raft
+        from_leader = isinstance(message, AppendEntries | Heartbeat) and message.sender == raft.leader
+        if from_leader and not raft.leader_contact_elapsed:
             self._last_contact_at[driver] = self._world.now
 
     def _received_snapshot(self, _: Process, snapshots: SnapshotCoordinator, **__: object) -> None:
