@@ -316,6 +316,9 @@ class Recoveries(Disasters):
                 host.delete(gracefully=False)
                 site.add_host().enable()
             host.start()
+        if self._options.start == "expect":  # the cluster may have been scaled down, but a bootstrap needs every host
+            for _ in range(len(hosts), self._options.peers):
+                site.add_host().enable()
 
     def _keep_restarting(self, hosts: list[Host], until: float) -> Script:
         recoveries = self._world.counts["quorum recoveries"]
