@@ -348,6 +348,7 @@ async def test_slow_disks_expire_no_lease(autojump_clock):
             await holder.store.put("key", 2, lease=lease)
             assert dict(holder.store.items()) == {"key": 2, "other": 1}
         assert dict(holder.store.items()) == {"other": 1}
+        assert len(peer_of(holder).replica.map.leases) == 0
 
 
 @pytest.mark.parametrize("can_hand_over", [True, False])
