@@ -95,8 +95,7 @@ class Recoveries(Disasters):
         site, world, random, options = self._site, self._world, self._random, self._options
         if not options.pods or options.own_limits or options.old_peers or site.durable:
             return False
-        while len(site.enabled_hosts()) < max(2, options.peers):
-            site.add_host().enable()
+        self._scale_up(max(2, options.peers))
         self._expect_writable(site.enabled_hosts(), self._origin)
         mixed = not options.in_memory and random.random() < 0.15
         if mixed:
@@ -317,8 +316,11 @@ class Recoveries(Disasters):
                 site.add_host().enable()
             host.start()
         if self._options.start == "expect":  # the cluster may have been scaled down, but a bootstrap needs every host
-            for _ in range(len(hosts), self._options.peers):
-                site.add_host().enable()
+            self._scale_up(self._options.peers)
+
+    def _scale_up(self, hosts: int) -> None:
+        while len(self._site.enabled_hosts()) < hosts:
+            self._site.add_host().enable()
 
     def _keep_restarting(self, hosts: list[Host], until: float) -> Script:
         recoveries = self._world.counts["quorum recoveries"]
