@@ -20,6 +20,7 @@ else:
             return importlib.import_module("replikv.testing")
         public = importlib.import_module("replikv.public")
         globals().update({each: getattr(public, each) for each in public.__all__}, __all__=public.__all__)
+        importlib.import_module("replikv.recipes")  # otherwise the first Cluster.lock() would block its event loop
         if name in globals():
             return globals()[name]
         raise AttributeError(f"module 'replikv' has no attribute {name!r}")

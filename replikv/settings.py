@@ -9,9 +9,9 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import math
+from dataclasses import dataclass
 
 from replikv.errors import ConfigurationError
-from replikv.lazy_dataclass import dataclass
 
 __all__ = ["Settings"]
 

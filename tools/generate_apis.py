@@ -546,6 +546,8 @@ def write_package(api: Api) -> str:
     for name in replikv.__all__:
         module = HANDWRITTEN_NAMES.get(name) or MODULE_OF.get(name)
         imports.setdefault(f"replikv.{api.name}.{module}" if module else "replikv", set()).add(name)
+    # Imported now, because the first ``Cluster.lock()`` would otherwise block the caller's event loop.
+    imports[f"replikv.{api.name}"] = {"recipes as recipes"}
     lines = [f"from {module} import {', '.join(sorted(names))}" for module, names in sorted(imports.items())]
     start = "async with" if api.await_prefix else "with"
     return f'''{WARNING}
@@ -568,7 +570,7 @@ The peer runs in a background thread, so it keeps working while the application 
 
 
 def write_recipes_package(api: Api) -> str:
-    """Return the source code of ``recipes/__init__.py``, which imports each recipe on first use."""
+    """Return the source code of ``recipes/__init__.py``."""
     if unknown := sorted(set(recipes.__all__) - MODULE_OF.keys() - PLAIN_RECIPES):
         raise LookupError(
             f"tools/generate_apis.py does not know the recipes {', '.join(unknown)}: add a class that uses the"
@@ -578,19 +580,11 @@ def write_recipes_package(api: Api) -> str:
     for name in recipes.__all__:
         module = f"replikv.{api.name}.{MODULE_OF[name]}" if name in MODULE_OF else "replikv.recipes"
         imports.setdefault(module, []).append(name)
-    imports = dict(sorted(imports.items()))
-    lines = [f"    from {module} import {', '.join(names)}" for module, names in imports.items()]
+    lines = [f"from {module} import {', '.join(names)}" for module, names in sorted(imports.items())]
     return f'''{WARNING}
 """The recipes, for programs that use {api.runs_on}."""
 
-import typing
-
-from replikv.lazy_exports import lazy_exports as _lazy_exports
-
-if typing.TYPE_CHECKING:
 {chr(10).join(lines)}
-else:
-    __getattr__, __dir__ = _lazy_exports(globals(), {imports})
 
 {exports(recipes.__all__)}
 '''

@@ -75,6 +75,7 @@ from replikv import (
     WrongClusterError,
     WrongThreadError,
 )
+from replikv.aio import recipes as recipes
 from replikv.aio.cluster import Cluster, Leadership
 from replikv.aio.signals import stop_on_signal
 from replikv.aio.store import Claim, Contenders, Lease, Store, TypedStore

@@ -75,6 +75,7 @@ from replikv import (
     WrongClusterError,
     WrongThreadError,
 )
+from replikv.blocking import recipes as recipes
 from replikv.blocking.cluster import Cluster, Leadership
 from replikv.blocking.signals import stop_on_signal
 from replikv.blocking.store import Claim, Contenders, Lease, Store, TypedStore

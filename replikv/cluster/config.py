@@ -5,9 +5,9 @@ from __future__ import annotations
 import dataclasses
 import os
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 from replikv.errors import ConfigurationError
-from replikv.lazy_dataclass import dataclass
 from replikv.machine.base import StateMachine
 from replikv.peer.membership.messages import NODE_ID_BYTES_MAX
 from replikv.settings import Settings

@@ -11,12 +11,12 @@ import dataclasses
 import difflib
 from collections import deque
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
 from replikv.errors import CompactedError
-from replikv.lazy_dataclass import dataclass
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.store.change import Change
 from replikv.store.store import Store

@@ -14,11 +14,11 @@ from __future__ import annotations
 
 import dataclasses
 import time
+from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple, Self, TypeAlias, TypeVar
 
 import trio
 
-from replikv.lazy_dataclass import dataclass
 from replikv.store import leadership
 
 __all__ = [

@@ -16,10 +16,10 @@ from __future__ import annotations
 import dataclasses
 import enum
 import struct
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from replikv.errors import InternalError
-from replikv.lazy_dataclass import dataclass
 
 __all__ = [
     "BATCHED_VERSION",

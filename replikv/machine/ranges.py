@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator
+from dataclasses import dataclass
 
 from sortedcontainers import SortedList
 
-from replikv.lazy_dataclass import dataclass
 from replikv.machine.sorted_keys import SortedKeys
 
 __all__ = ["KeyRange"]

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
-from replikv.lazy_dataclass import dataclass
 from replikv.peer.membership.readiness import HostPeer
 from replikv.settings import Settings
 from replikv.storage.locations import BackupLocation

@@ -16,10 +16,10 @@ import math
 import random
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
 
 import trio
 
-from replikv.lazy_dataclass import dataclass
 from replikv.machine.replica import Replica
 from replikv.peer.applier import Applier
 from replikv.peer.bootstrap.disk_rollback import RollbackCheck

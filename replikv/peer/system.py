@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextvars
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 from typing import Final
 
-from replikv.lazy_dataclass import dataclass
 from replikv.machine.base import StateMachine
 from replikv.machine.replica import Replica
 from replikv.peer.driver import DriverFactories

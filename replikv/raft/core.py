@@ -13,10 +13,10 @@ acknowledgement of its own entries) are held back too, so that nothing counts un
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from random import Random
 
 from replikv.errors import ConfigurationError, InternalError
-from replikv.lazy_dataclass import dataclass
 from replikv.raft import elections, failover, leader, reads, reconfiguration, replication, transfer
 from replikv.raft.entries import NO_NODE, EntryKind, HardState, SnapshotMetadata
 from replikv.raft.errors import ProposalDroppedError

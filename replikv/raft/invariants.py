@@ -32,11 +32,11 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Iterable
+from dataclasses import dataclass
 from itertools import combinations
 from typing import Final
 
 from replikv.errors import InternalError
-from replikv.lazy_dataclass import dataclass
 from replikv.raft.core import Raft
 from replikv.raft.entries import NO_NODE, Entry, EntryKind
 from replikv.raft.membership import Membership, MembershipChange

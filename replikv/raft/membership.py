@@ -11,10 +11,10 @@ import dataclasses
 import enum
 import json
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from replikv.errors import InternalError
-from replikv.lazy_dataclass import dataclass
 
 __all__ = ["ChangeKind", "MemberChange", "MemberRecord", "Membership", "MembershipChange", "Transition"]
 

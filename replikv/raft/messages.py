@@ -7,7 +7,8 @@ RequestVoteResponse depend on durable state, so the core queues them separately 
 
 from __future__ import annotations
 
-from replikv.lazy_dataclass import dataclass
+from dataclasses import dataclass
+
 from replikv.raft.entries import Entry, SnapshotMetadata
 
 __all__ = [

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import collections
 import enum
+from dataclasses import dataclass
 
 from replikv.errors import InternalError
-from replikv.lazy_dataclass import dataclass
 from replikv.raft.membership import Membership
 from replikv.raft.quorum import VoteResult, joint_committed_index, joint_vote_result
 

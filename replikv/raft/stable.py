@@ -7,10 +7,10 @@ sequence of ``Write`` objects.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Protocol
 
 from replikv.errors import InternalError
-from replikv.lazy_dataclass import dataclass
 from replikv.raft.entries import Entry, HardState, SnapshotMetadata, total_size
 from replikv.raft.membership import Membership
 from replikv.raft.messages import Message

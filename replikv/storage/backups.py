@@ -14,13 +14,13 @@ import os
 import struct
 import uuid
 from collections.abc import Iterator
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
 from replikv.errors import ConfigurationError, StorageError
-from replikv.lazy_dataclass import dataclass
 from replikv.storage.chunkfile import ChunkFileReader, ChunkFileWriter, ChunkFormat
 from replikv.storage.filesystem import TEMPORARY_SUFFIX, File, FileSystem, OsFile
 from replikv.storage.system_calls import BINARY

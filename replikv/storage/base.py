@@ -6,9 +6,9 @@ import abc
 import contextlib
 import uuid
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 
 from replikv.errors import StorageError
-from replikv.lazy_dataclass import dataclass
 from replikv.raft.entries import SnapshotMetadata
 from replikv.raft.stable import MemoryStorage, Write
 from replikv.storage.uring import IoUring

@@ -14,11 +14,11 @@ import contextlib
 import struct
 import zlib
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from replikv.errors import CorruptionError, InternalError, StorageError
-from replikv.lazy_dataclass import dataclass
 from replikv.storage.filesystem import File, FileSystem
 
 __all__ = ["SYNC_BYTES", "ChunkFileReader", "ChunkFileWriter", "ChunkFormat"]

@@ -7,11 +7,11 @@ modifies the log.
 from __future__ import annotations
 
 import dataclasses
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from replikv.errors import CorruptionError, StorageError
-from replikv.lazy_dataclass import dataclass
 from replikv.raft.entries import Entry, HardState, SnapshotMetadata
 from replikv.storage.base import StorageFullError
 from replikv.storage.filesystem import File, FileSystem

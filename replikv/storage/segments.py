@@ -13,11 +13,11 @@ import re
 import struct
 import threading
 import zlib
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from replikv.errors import CorruptionError, StorageError
-from replikv.lazy_dataclass import dataclass
 from replikv.storage.filesystem import SECTOR_BYTES, TEMPORARY_SUFFIX, File, FileSystem
 
 __all__ = ["FRAMES_START", "Segment", "SegmentAllocator", "SegmentHeader", "segment_names"]

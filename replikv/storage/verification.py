@@ -9,10 +9,10 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 
 from replikv.errors import ConfigurationError, CorruptionError, DataDirInUseError
-from replikv.lazy_dataclass import dataclass
 from replikv.raft.entries import SnapshotMetadata
 from replikv.storage.assembly import RecoveredState, assemble, find_owner
 from replikv.storage.base import Identity

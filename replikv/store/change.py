@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+from dataclasses import dataclass
 from typing import Any, Literal, TypeAlias
 
-from replikv.lazy_dataclass import dataclass
 from replikv.store.entry import Entry
 
 __all__ = ["Change", "Kind"]

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
+from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
 import trio
@@ -34,7 +35,6 @@ from replikv.errors import (
     ReplikvError,
     UnavailableError,
 )
-from replikv.lazy_dataclass import dataclass
 from replikv.process.callers import check_may_wait, holder_and_enclosing
 from replikv.process.logs import get_logger
 from replikv.process.unentered import must_enter

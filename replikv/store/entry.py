@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+from dataclasses import dataclass
 from typing import Any, Final, Literal, TypeAlias
 
-from replikv.lazy_dataclass import dataclass
 from replikv.machine.record import Record, unpack_record
 from replikv.machine.values import decode_value
 

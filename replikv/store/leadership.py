@@ -12,11 +12,11 @@ from __future__ import annotations
 import contextlib
 import inspect
 from collections.abc import AsyncGenerator, Callable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Generic, Self, TypeVar
 
 from replikv.errors import ConfigurationError, LeaseExpiredError, OutcomeUnknownError, UnavailableError
-from replikv.lazy_dataclass import dataclass
 from replikv.process.logs import get_logger
 from replikv.store.contenders import Contenders
 from replikv.store.leases import Lease

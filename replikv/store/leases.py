@@ -12,6 +12,7 @@ import contextlib
 import enum
 import math
 from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass
 from typing import Final, Literal, Protocol, TypeAlias, runtime_checkable
 
 import trio
@@ -23,7 +24,6 @@ from replikv.errors import (
     ReplikvError,
     UnavailableError,
 )
-from replikv.lazy_dataclass import dataclass
 from replikv.machine.keyvalue import no_lease
 from replikv.process.forked import forked_error
 from replikv.process.forks import ProcessLocal, register_at_fork

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Any, Final, Literal, TypeAlias
 
 from replikv.errors import ConfigurationError, DuplicateKeyError, EncodingError, LeaseExpiredError, ValueTooLargeError
-from replikv.lazy_dataclass import dataclass
 from replikv.machine import txn as machine_txn
 from replikv.machine.commands import encode_key
 from replikv.machine.keyspace import Keyspace

@@ -7,9 +7,8 @@ protocol (``docs/format.md``). Build refusals from the constants here, and never
 from __future__ import annotations
 
 import enum
+from dataclasses import dataclass
 from typing import Final
-
-from replikv.lazy_dataclass import dataclass
 
 __all__ = [
     "AUTHENTICATES_BY",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import json
 import subprocess
 import sys
@@ -10,16 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from replikv import recipes
-
 OPTIONAL = {
-    "replikv.aio.recipes.queue",
-    "replikv.recipes.barrier",
-    "replikv.recipes.election",
-    "replikv.recipes.jobs",
-    "replikv.recipes.lock",
-    "replikv.recipes.queue",
-    "replikv.recipes.registry",
     "replikv.store.bound.binding",
     "replikv.store.bound.libraries",
     "replikv.store.bound.templates",
@@ -90,14 +80,3 @@ def test_optional_features_are_imported_by_the_caller_that_first_uses_them(tmp_p
     assert (OPTIONAL | UNUSED) & {*report["imported"], *report["running"]} == set()
     assert (OPTIONAL | UNUSED) & {*report["used"]} == OPTIONAL
     assert report["in other threads"] == []
-
-
-@pytest.mark.parametrize("name", ["replikv.recipes", "replikv.aio.recipes", "replikv.blocking.recipes"])
-def test_lazily_imported_recipes_look_like_ordinary_attributes(name: str) -> None:
-    """They are listed by ``dir`` and ``__all__``, and a misspelled name raises the usual error."""
-    package = importlib.import_module(name)
-    assert package.__all__ == recipes.__all__
-    assert set(package.__all__) <= set(dir(package))
-    assert [getattr(package, each).__name__ for each in package.__all__] == package.__all__
-    with pytest.raises(AttributeError, match=f"module '{name}' has no attribute 'Lok'"):
-        package.Lok  # noqa: B018

@@ -162,10 +162,6 @@ def test_recipes_import_only_public_names(module: str) -> None:
     nothing of peers. So applications can write their own."""
     own = {name for name in imports_of(module) if name.split(".")[0] == "replikv"}
     own -= {
-        "replikv.lazy_dataclass",
-        "replikv.lazy_dataclass.dataclass",
-        "replikv.lazy_exports",
-        "replikv.lazy_exports.lazy_exports",
         "replikv.process.logs",
         "replikv.process.logs.get_logger",
         "replikv.process.expiring",

@@ -2,41 +2,14 @@
 # Change the trio class it wraps (or tools/api_wording.py), then run: python tools/generate_apis.py
 """The recipes, for programs that use asyncio."""
 
-import typing
-
-from replikv.lazy_exports import lazy_exports as _lazy_exports
-
-if typing.TYPE_CHECKING:
-    from replikv.aio.recipes.barrier import Barrier
-    from replikv.aio.recipes.counter import Counter
-    from replikv.aio.recipes.election import Elected, Election, Leaders
-    from replikv.aio.recipes.locks import Lock, ReadWriteLock, Semaphore
-    from replikv.aio.recipes.queue import Delivery, Queue
-    from replikv.aio.recipes.registry import Balancer, EndpointWatch, Registration, ServiceRegistry
-    from replikv.aio.recipes.schedule import Schedule
-    from replikv.recipes import DeadItem, Endpoint, Leader, NoEndpointError, Passage, QueueStatistics, Run
-else:
-    __getattr__, __dir__ = _lazy_exports(
-        globals(),
-        {
-            "replikv.aio.recipes.barrier": ["Barrier"],
-            "replikv.aio.recipes.counter": ["Counter"],
-            "replikv.aio.recipes.election": ["Elected", "Election", "Leaders"],
-            "replikv.aio.recipes.locks": ["Lock", "ReadWriteLock", "Semaphore"],
-            "replikv.aio.recipes.queue": ["Delivery", "Queue"],
-            "replikv.aio.recipes.registry": ["Balancer", "EndpointWatch", "Registration", "ServiceRegistry"],
-            "replikv.aio.recipes.schedule": ["Schedule"],
-            "replikv.recipes": [
-                "DeadItem",
-                "Endpoint",
-                "Leader",
-                "NoEndpointError",
-                "Passage",
-                "QueueStatistics",
-                "Run",
-            ],
-        },
-    )
+from replikv.aio.recipes.barrier import Barrier
+from replikv.aio.recipes.counter import Counter
+from replikv.aio.recipes.election import Elected, Election, Leaders
+from replikv.aio.recipes.locks import Lock, ReadWriteLock, Semaphore
+from replikv.aio.recipes.queue import Delivery, Queue
+from replikv.aio.recipes.registry import Balancer, EndpointWatch, Registration, ServiceRegistry
+from replikv.aio.recipes.schedule import Schedule
+from replikv.recipes import DeadItem, Endpoint, Leader, NoEndpointError, Passage, QueueStatistics, Run
 
 __all__ = [
     "Balancer",

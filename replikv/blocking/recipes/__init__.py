@@ -2,41 +2,14 @@
 # Change the trio class it wraps (or tools/api_wording.py), then run: python tools/generate_apis.py
 """The recipes, for programs that use threads."""
 
-import typing
-
-from replikv.lazy_exports import lazy_exports as _lazy_exports
-
-if typing.TYPE_CHECKING:
-    from replikv.blocking.recipes.barrier import Barrier
-    from replikv.blocking.recipes.counter import Counter
-    from replikv.blocking.recipes.election import Elected, Election, Leaders
-    from replikv.blocking.recipes.locks import Lock, ReadWriteLock, Semaphore
-    from replikv.blocking.recipes.queue import Delivery, Queue
-    from replikv.blocking.recipes.registry import Balancer, EndpointWatch, Registration, ServiceRegistry
-    from replikv.blocking.recipes.schedule import Schedule
-    from replikv.recipes import DeadItem, Endpoint, Leader, NoEndpointError, Passage, QueueStatistics, Run
-else:
-    __getattr__, __dir__ = _lazy_exports(
-        globals(),
-        {
-            "replikv.blocking.recipes.barrier": ["Barrier"],
-            "replikv.blocking.recipes.counter": ["Counter"],
-            "replikv.blocking.recipes.election": ["Elected", "Election", "Leaders"],
-            "replikv.blocking.recipes.locks": ["Lock", "ReadWriteLock", "Semaphore"],
-            "replikv.blocking.recipes.queue": ["Delivery", "Queue"],
-            "replikv.blocking.recipes.registry": ["Balancer", "EndpointWatch", "Registration", "ServiceRegistry"],
-            "replikv.blocking.recipes.schedule": ["Schedule"],
-            "replikv.recipes": [
-                "DeadItem",
-                "Endpoint",
-                "Leader",
-                "NoEndpointError",
-                "Passage",
-                "QueueStatistics",
-                "Run",
-            ],
-        },
-    )
+from replikv.blocking.recipes.barrier import Barrier
+from replikv.blocking.recipes.counter import Counter
+from replikv.blocking.recipes.election import Elected, Election, Leaders
+from replikv.blocking.recipes.locks import Lock, ReadWriteLock, Semaphore
+from replikv.blocking.recipes.queue import Delivery, Queue
+from replikv.blocking.recipes.registry import Balancer, EndpointWatch, Registration, ServiceRegistry
+from replikv.blocking.recipes.schedule import Schedule
+from replikv.recipes import DeadItem, Endpoint, Leader, NoEndpointError, Passage, QueueStatistics, Run
 
 __all__ = [
     "Balancer",

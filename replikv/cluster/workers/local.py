@@ -13,13 +13,13 @@ import secrets
 import socket
 import time
 import zlib
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 from replikv.cluster.config import ClusterConfig
 from replikv.cluster.workers.slots import acquire_slot, all_slots_free, open_lock
 from replikv.errors import ConfigurationError, StorageError
-from replikv.lazy_dataclass import dataclass
 from replikv.storage.filesystem import OsFileSystem
 from replikv.storage.meta import read_meta
 from replikv.storage.ownership import open_file

@@ -9,12 +9,12 @@ import contextlib
 import dataclasses
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 from replikv.control.client import ControlClient
 from replikv.errors import ConfigurationError, ReplikvError
-from replikv.lazy_dataclass import dataclass
 from replikv.peer.monitoring.metrics import Histogram, Metrics
 
 __all__ = ["PeerReport", "collect_reports", "local_report", "worker_socket", "worker_sockets"]

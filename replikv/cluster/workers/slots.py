@@ -31,6 +31,7 @@ import contextlib
 import copy
 import itertools
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -39,7 +40,6 @@ import trio
 from replikv.cluster.config import ClusterConfig, host_and_port
 from replikv.cluster.startup import Startup
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
-from replikv.lazy_dataclass import dataclass
 from replikv.machine.base import StateMachine
 from replikv.peer.membership.readiness import HostPeer
 from replikv.peer.peer import Peer

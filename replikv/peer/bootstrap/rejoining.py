@@ -27,10 +27,10 @@ A peer rejoins as a learner with a new incarnation. It deletes its data only aft
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TypeAlias
 
 from replikv.errors import RemovedError, ReplikvError, UpgradeRequiredError, WrongClusterError
-from replikv.lazy_dataclass import dataclass
 from replikv.peer.membership.admission import EMPTY, NAME
 from replikv.transport.base import Hello
 from replikv.transport.refusals import FOR_SILENCE, FORGOTTEN, Refused

@@ -11,9 +11,9 @@ import dataclasses
 import enum
 import json
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any, Final, TypeAlias, TypeVar
 
-from replikv.lazy_dataclass import dataclass
 from replikv.peer.network.protocol import MalformedFrameError
 from replikv.raft.membership import ChangeKind, MemberChange
 

@@ -45,9 +45,9 @@ import dataclasses
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass
 from typing import Final
 
-from replikv.lazy_dataclass import dataclass
 from replikv.peer.membership.admission import EPHEMERAL, SILENT, SPREADS, ZONE, Admission, is_durable
 from replikv.peer.membership.zones import Zone, is_spread, zone_key
 from replikv.process.logs import get_logger

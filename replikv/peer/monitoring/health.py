@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Collection
+from dataclasses import dataclass
 
 import trio
 
-from replikv.lazy_dataclass import dataclass
 from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery
 from replikv.peer.membership.admission import EPHEMERAL, STORAGE, VOLATILE, is_durable
 from replikv.peer.membership.announcements import backup_failures

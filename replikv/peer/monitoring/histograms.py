@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from dataclasses import dataclass
 from typing import Final
-
-from replikv.lazy_dataclass import dataclass
 
 __all__ = ["Distribution", "Histogram"]
 

@@ -6,8 +6,8 @@ Each component keeps its own counters, and updates them once per batch or fsync 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 
-from replikv.lazy_dataclass import dataclass
 from replikv.peer.driver import Driver
 from replikv.peer.monitoring.histograms import Histogram
 from replikv.peer.monitoring.unavailability import unreachable_voters

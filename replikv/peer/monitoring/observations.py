@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 
-from replikv.lazy_dataclass import dataclass
 from replikv.transport.refusals import Rejection
 
 __all__ = ["Contact", "Divergence", "FollowerLag", "Observations", "SnapshotSending"]

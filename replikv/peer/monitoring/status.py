@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 
-from replikv.lazy_dataclass import dataclass
 from replikv.peer.driver import Driver
 from replikv.peer.membership.admission import ZONE
 from replikv.peer.monitoring.unavailability import unreachable_voters

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
-from replikv.lazy_dataclass import dataclass
 from replikv.peer.network.protocol import FRAGMENT_HEADER_BYTES, Fragment, MalformedFrameError, encode_fragment
 from replikv.peer.network.sizes import SMALLEST_FRAME_BYTES, SizeLimits
 from replikv.settings import Settings

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from typing import Final
 
 import trio
 
 from replikv.errors import OutcomeUnknownError, UnavailableError
-from replikv.lazy_dataclass import dataclass
 from replikv.machine.envelope import HEADER, CommandKind, Envelope, ResultStatus
 from replikv.process.results import Raised, Returned, resume
 

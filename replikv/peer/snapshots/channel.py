@@ -15,11 +15,11 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import struct
+from dataclasses import dataclass
 from typing import Final
 
 import trio
 
-from replikv.lazy_dataclass import dataclass
 from replikv.transport.base import Channel
 
 __all__ = [

@@ -10,12 +10,12 @@ import contextlib
 import dataclasses
 import math
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
 import trio
 
 from replikv.errors import InternalError
-from replikv.lazy_dataclass import dataclass
 from replikv.machine.replica import Replica, Restorer
 from replikv.peer.network.protocol import MalformedFrameError, SnapshotHeader, decode
 from replikv.peer.snapshots.channel import (

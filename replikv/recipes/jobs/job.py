@@ -7,10 +7,10 @@ import inspect
 import zlib
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
 from replikv.control.job_state import JobKeys, JobState
-from replikv.lazy_dataclass import dataclass
 from replikv.recipes.jobs.origins import Origin
 from replikv.recipes.jobs.triggers import Cron, Every
 from replikv.recipes.runs import Run

@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import math
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeAlias
 
@@ -14,7 +15,6 @@ import trio
 from replikv import Cluster, ClusterClosedError, Compare, Put, ReplikvError
 from replikv.control import job_state
 from replikv.control.job_state import JobState
-from replikv.lazy_dataclass import dataclass
 from replikv.process.logs import get_logger
 from replikv.recipes.jobs import records
 from replikv.recipes.jobs.attempts import Attempt, Awaiter

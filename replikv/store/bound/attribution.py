@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 import contextvars
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import Final
 
 from replikv.errors import ConfigurationError
-from replikv.lazy_dataclass import dataclass
 
 __all__ = ["Attribution", "attributed", "current_attribution"]
 

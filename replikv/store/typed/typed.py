@@ -5,11 +5,11 @@ from __future__ import annotations
 import dataclasses
 import inspect
 from collections.abc import Callable, Generator, Iterable, Mapping
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 
 from replikv.errors import ConfigurationError, SchemaError
-from replikv.lazy_dataclass import dataclass
 from replikv.machine.record import Record, value_of
 from replikv.machine.values import decode_value
 from replikv.store.arguments import RAISE, check_mapping

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Set
+from dataclasses import dataclass
 from typing import Final
 
 from replikv.errors import ConfigurationError
-from replikv.lazy_dataclass import dataclass
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import Record, is_live, lease_of
 from replikv.machine.reserved_keys import RESERVED_PREFIX, hides_reserved

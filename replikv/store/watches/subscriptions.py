@@ -12,12 +12,12 @@ import contextlib
 import inspect
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass
 from typing import Any, Final
 
 import trio
 
 from replikv.errors import ClusterClosedError, CompactedError, FutureRevisionError, LaggedError
-from replikv.lazy_dataclass import dataclass
 from replikv.machine import keyspace as mvcc
 from replikv.machine.record import is_live
 from replikv.process.exception_groups import is_cancellation

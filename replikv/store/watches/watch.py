@@ -17,12 +17,12 @@ import functools
 import itertools
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Generic, Self, TypeVar
 
 import trio
 
 from replikv.errors import ClusterClosedError, CompactedError, ConfigurationError, InternalError, LaggedError
-from replikv.lazy_dataclass import dataclass
 from replikv.machine import keyspace as mvcc
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import Record, is_live, mod_revision_of
