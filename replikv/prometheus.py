@@ -8,8 +8,8 @@ from typing import Final, NamedTuple, Protocol
 
 from replikv import Cluster, Histogram, Metrics, ReplikvError
 from replikv.cluster.workers.reports import PeerReport, local_report
-from replikv.control import job_state
-from replikv.control.job_status import JobStatus, job_statuses
+from replikv.jobs import state as job_state
+from replikv.jobs.status import JobStatus, job_statuses
 
 try:
     from prometheus_client.core import (

@@ -13,8 +13,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from replikv.control.project import holds_data, parse_path
 from replikv.errors import ConfigurationError, ReplikvError, cli_message
+from replikv.project.directory import holds_data, parse_path
 from replikv.store.bound.secrets import without_passwords
 
 __all__ = [

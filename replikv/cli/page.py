@@ -11,8 +11,8 @@ import socket
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from replikv.control.project import default_data_dir
 from replikv.errors import AddressError, ConfigurationError
+from replikv.project.directory import default_data_dir
 
 if TYPE_CHECKING:
     from replikv.cli.recover import Commands

@@ -18,7 +18,6 @@ from replikv.cluster.environment import arguments_from_env, can_create, has_data
 from replikv.cluster.instances import created_from_env, instances
 from replikv.cluster.runner import Runner
 from replikv.cluster.workers.reports import PeerReport, collect_reports, local_report, worker_sockets
-from replikv.control.job_status import job_findings
 from replikv.control.protocol import control_path
 from replikv.control.server import serve_control
 from replikv.errors import (
@@ -30,6 +29,7 @@ from replikv.errors import (
     cli_message,
     with_cli_message,
 )
+from replikv.jobs.status import job_findings
 from replikv.machine.base import StateMachine
 from replikv.machine.envelope import CommandKind, ResultStatus
 from replikv.peer.membership.admission import LEARNER

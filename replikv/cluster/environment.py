@@ -15,10 +15,10 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from replikv.cluster.config import check_node_id, host_and_port
-from replikv.control.project import LOCAL_NODE_DIR, STATE_DIR, parse_path, state_dir
-from replikv.control.sandbox import current_sandbox
 from replikv.errors import ConfigurationError
 from replikv.process.logs import get_logger
+from replikv.project.directory import LOCAL_NODE_DIR, STATE_DIR, parse_path, state_dir
+from replikv.project.sandbox import current_sandbox
 from replikv.settings import ZONE_BYTES_MAX, Settings
 from replikv.storage.locations import BackupLocation
 from replikv.transport.base import Transport

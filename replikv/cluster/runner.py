@@ -36,8 +36,6 @@ from replikv.cluster.workers.slots import (
     is_taken_over,
 )
 from replikv.cluster.workers.waiting import start_worker
-from replikv.control.job_status import log_stuck_jobs
-from replikv.control.project import LOCAL_NODE_DIR, STATE_DIR
 from replikv.control.protocol import control_path, startup_path
 from replikv.errors import (
     AddressError,
@@ -46,6 +44,7 @@ from replikv.errors import (
     DataDirInUseError,
     UnavailableError,
 )
+from replikv.jobs.status import log_stuck_jobs
 from replikv.peer.bootstrap.enrollment import NoClusterError
 from replikv.peer.peer import Peer
 from replikv.process.exception_groups import sole_error
@@ -57,6 +56,7 @@ from replikv.process.loop_thread import LoopThread, check_trio
 from replikv.process.roles import worker_owner
 from replikv.process.stalls import current_stall_detector
 from replikv.process.threads import run_in_thread
+from replikv.project.directory import LOCAL_NODE_DIR, STATE_DIR
 from replikv.store.bound.bindings import Bindings
 from replikv.store.orphaned_leases import revoke_orphaned_leases
 from replikv.store.store import Store

@@ -11,9 +11,9 @@ import os
 from pathlib import Path
 from typing import Final
 
-from replikv.control.project import STATE_DIR
 from replikv.errors import StorageError
 from replikv.process.logs import get_logger
+from replikv.project.directory import STATE_DIR
 from replikv.storage.filesystem import OsFileSystem
 from replikv.storage.ownership import open_file, write_file
 from replikv.storage.system_calls import try_lock

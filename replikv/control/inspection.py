@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 
 import trio
 
-from replikv.control.job_state import CANDIDATES
+from replikv.jobs.state import CANDIDATES
 from replikv.machine.json_values import to_json
 from replikv.machine.record import Record, unpack_record
 from replikv.machine.reserved_keys import RESERVED_PREFIX

@@ -1,4 +1,4 @@
-"""Listing and controlling scheduled jobs through their keys in the map, which ``job_state.py`` describes.
+"""Listing and controlling scheduled jobs through their keys in the map, which ``jobs/state.py`` describes.
 
 The ``jobs`` and ``job`` calls describe a job with the fields below, which are part of the control protocol. Times are
 Unix timestamps in seconds.
@@ -37,10 +37,10 @@ from typing import Any, Final
 
 import trio
 
-from replikv.control import job_state
-from replikv.control.job_state import PREFIX, JobKeys, PastRun
-from replikv.control.job_status import SLICE_JOBS, JobStatus, job_names, job_statuses
 from replikv.errors import ConfigurationError
+from replikv.jobs import state as job_state
+from replikv.jobs.state import PREFIX, JobKeys, PastRun
+from replikv.jobs.status import SLICE_JOBS, JobStatus, job_names, job_statuses
 from replikv.store.store import Store
 from replikv.store.transact import Transaction
 

@@ -24,7 +24,6 @@ from typing import Any, Final
 import trio
 
 from replikv.control.inspection import describe_record, holders, search
-from replikv.control.job_status import collect_job_findings
 from replikv.control.jobs import describe_job, describe_jobs, steer_job
 from replikv.control.served import ServedCluster
 from replikv.control.settings import LiveSettings
@@ -36,6 +35,7 @@ from replikv.errors import (
     ReplikvError,
     UnavailableError,
 )
+from replikv.jobs.status import collect_job_findings
 from replikv.machine.json_values import from_json, to_json
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.process.threads import run_in_thread

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import pytest
 
-from replikv.control.sandbox import open_sandbox
+from replikv.project.sandbox import open_sandbox
 
 if TYPE_CHECKING:
     from replikv.testing.peers import Peers

@@ -12,7 +12,7 @@ import pytest
 
 from replikv.blocking.recipes import Schedule
 from replikv.cli import main
-from replikv.control.job_state import JobHistory, JobKeys, JobState, PastRun
+from replikv.jobs.state import JobHistory, JobKeys, JobState, PastRun
 
 NEW_YEAR = 1_704_067_200.0  # 2024-01-01 00:00:00 UTC
 

@@ -13,8 +13,8 @@ import pytest
 from replikv import AuthenticationError, ConfigurationError, MemoryNetwork, MemoryTransport, Settings, UnavailableError
 from replikv.blocking import Cluster
 from replikv.cluster.environment import with_zone_from_env
-from replikv.control.project import default_data_dir
 from replikv.demo.ports import HOST, free_ports
+from replikv.project.directory import default_data_dir
 
 SMALL = Settings(wal_segment_bytes=1 << 16, heartbeat_interval_s=0.05, election_timeout_s=0.5)
 

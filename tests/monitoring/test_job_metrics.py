@@ -15,8 +15,8 @@ from support.projects import SMALL
 from replikv import Cluster, aio, blocking
 from replikv.aio import recipes as aio_recipes
 from replikv.blocking import recipes as blocking_recipes
-from replikv.control.job_state import JobKeys, time_of_day
-from replikv.control.job_status import FINDINGS_MAX
+from replikv.jobs.state import JobKeys, time_of_day
+from replikv.jobs.status import FINDINGS_MAX
 from replikv.prometheus import ClusterCollector, MonitoredCluster
 from replikv.recipes import Schedule
 

@@ -3,7 +3,7 @@
 import pytest
 from serving import CLUSTER, GUNICORN, SERVICE, START, WSGI, open_project, separate_hosts, wait_for
 
-from replikv.control.job_status import JobStatus
+from replikv.jobs.status import JobStatus
 from replikv.recipes.jobs.job import CRASH_REPEATS
 
 SCHEDULE = """
@@ -21,7 +21,7 @@ CRASHING_JOB = """
 
 STALLING_JOB = """
     import ctypes
-    from replikv.control.job_status import JobStatus
+    from replikv.jobs.status import JobStatus
 
     @schedule.every(days=1, cut_off="repeat")
     def report():

@@ -20,7 +20,7 @@ from serving import (
     wait_for,
 )
 
-from replikv.control.job_state import JobHistory, JobKeys
+from replikv.jobs.state import JobHistory, JobKeys
 
 ASYNC_JOB = """
     import asyncio, contextlib

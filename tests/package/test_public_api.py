@@ -176,7 +176,7 @@ def test_recipes_import_only_public_names(module: str) -> None:
     }
     own = {name for name in own if not name.startswith(("replikv.process.callers", "replikv.process.unentered"))}
     if module.startswith("recipes/jobs/"):  # the format of their keys is shared with doctor() and the CLI
-        own = {name for name in own if not f"{name}.".startswith("replikv.control.job_state.")} - {"replikv.control"}
+        own = {name for name in own if not f"{name}.".startswith("replikv.jobs.state.")} - {"replikv.jobs"}
     assert set() == {name for name in own if not name.startswith("replikv.recipes.") and name != "replikv"} - {
         f"replikv.{name}" for name in replikv.__all__
     }

@@ -12,9 +12,9 @@ from support.clusters import id_of, running
 from replikv import Cluster, ConfigurationError, Settings, aio, blocking
 from replikv.aio import recipes as aio_recipes
 from replikv.blocking import recipes as blocking_recipes
-from replikv.control import job_state
 from replikv.control.inspection import holders
 from replikv.control.jobs import describe_job
+from replikv.jobs import state as job_state
 from replikv.recipes import Schedule
 from replikv.recipes.jobs import job
 

@@ -15,8 +15,8 @@ from support.clusters import id_of, running
 from replikv import Cluster, ConfigurationError, Put, aio, blocking
 from replikv.aio import recipes as aio_recipes
 from replikv.blocking import recipes as blocking_recipes
-from replikv.control.job_state import JobKeys, JobState, time_of_day
 from replikv.control.jobs import describe_jobs, steer_job
+from replikv.jobs.state import JobKeys, JobState, time_of_day
 from replikv.recipes import Schedule
 from replikv.recipes.jobs.triggers import Cron
 

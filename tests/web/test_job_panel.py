@@ -15,7 +15,7 @@ from pages import ask, running, served
 
 from replikv.blocking.recipes import Schedule
 from replikv.cli import main
-from replikv.control.job_state import JobKeys, JobState
+from replikv.jobs.state import JobKeys, JobState
 
 MARKUP = "<b id=injected>&\u202e"
 ESCAPED = r"<b id=injected>&\u{202e}"

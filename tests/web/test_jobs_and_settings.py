@@ -11,7 +11,7 @@ from pydantic import BaseModel, Field, SecretStr
 from replikv import ConfigurationError
 from replikv.blocking.recipes import Lock, Schedule
 from replikv.cli import main
-from replikv.control.job_state import JobKeys
+from replikv.jobs.state import JobKeys
 from replikv.web import status_page
 
 

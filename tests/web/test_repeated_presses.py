@@ -11,7 +11,7 @@ from forms import opened
 from pages import running
 from pydantic import BaseModel
 
-from replikv.control.job_state import JobKeys, JobState
+from replikv.jobs.state import JobKeys, JobState
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
 

@@ -15,7 +15,6 @@ import click
 from replikv.cli.escapes import discard_output, printable
 from replikv.cli.suggestions import option_suggestion
 from replikv.control.client import ControlClient, NoPeerError, socket_of
-from replikv.control.project import default_data_dir
 from replikv.control.protocol import startup_path
 from replikv.errors import (
     ClusterClosedError,
@@ -25,6 +24,7 @@ from replikv.errors import (
     UnavailableError,
     cli_message,
 )
+from replikv.project.directory import default_data_dir
 
 __all__ = ["Exit", "Handler", "command", "comment_option", "run", "seconds"]
 

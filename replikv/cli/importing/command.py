@@ -20,11 +20,11 @@ from replikv.cli.restore import checked_address, leased_keys_note, report
 from replikv.cluster.config import check_node_id
 from replikv.control.client import ControlClient, socket_of
 from replikv.control.lookalikes import ineffective_writes
-from replikv.control.project import default_data_dir
 from replikv.errors import ConfigurationError, EncodingError, ReplikvError, StorageError, UnavailableError
 from replikv.machine.json_values import to_json
 from replikv.machine.values import decode_value
 from replikv.offline.restore import MapItems, check_new, import_items
+from replikv.project.directory import default_data_dir
 from replikv.settings import Settings
 
 if TYPE_CHECKING:

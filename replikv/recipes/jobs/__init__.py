@@ -11,5 +11,5 @@
     run's process has died, the job's owner records the run as aborted.
 5.  If a process claims a run but cannot call the function, it records that, and the run is claimed again.
 
-``control/job_state.py`` describes the keys.
+``jobs/state.py`` describes the keys.
 """

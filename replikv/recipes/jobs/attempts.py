@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 import trio
 
 from replikv import Lease, LeaseExpiredError
-from replikv.control.job_state import JobState, RunOutcome
+from replikv.jobs.state import JobState, RunOutcome
 from replikv.recipes.jobs.job import Job
 from replikv.recipes.jobs.spans import RunSpan
 from replikv.recipes.jobs.threads import call_in_new_thread, drop_broken_connections

@@ -19,8 +19,8 @@ from replikv import (
     ReplikvError,
     ValueTooLargeError,
 )
-from replikv.control import job_state
-from replikv.control.job_state import JobKeys
+from replikv.jobs import state as job_state
+from replikv.jobs.state import JobKeys
 from replikv.process.logs import get_logger
 from replikv.recipes.jobs.candidates import Candidates
 from replikv.recipes.jobs.job import CLOCK_SLACK_S, Job

@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
-from replikv.control.job_state import JobKeys, JobState
+from replikv.jobs.state import JobKeys, JobState
 from replikv.recipes.jobs.origins import Origin
 from replikv.recipes.jobs.triggers import Cron, Every
 from replikv.recipes.runs import Run

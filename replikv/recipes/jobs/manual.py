@@ -14,7 +14,7 @@ from collections.abc import AsyncGenerator, Awaitable, Iterator
 import trio
 
 from replikv import Cluster, ClusterClosedError, Compare, Lease, ReplikvError, Store
-from replikv.control import job_state
+from replikv.jobs import state as job_state
 from replikv.recipes.changes import wait_changed
 from replikv.recipes.jobs import records
 from replikv.recipes.jobs.attempts import Attempt, describe_error

@@ -10,8 +10,8 @@ from typing import Final
 import trio
 
 from replikv import Compare, Put, ReplikvError, Store, Transaction, ValueTooLargeError
-from replikv.control import job_state
-from replikv.control.job_state import JobHistory, JobState, PastRun
+from replikv.jobs import state as job_state
+from replikv.jobs.state import JobHistory, JobState, PastRun
 from replikv.recipes.jobs.attempts import Attempt
 from replikv.recipes.jobs.job import Job
 from replikv.recipes.jobs.validity import FENCE_S

@@ -13,8 +13,8 @@ from typing import Final, TypeAlias
 import trio
 
 from replikv import Cluster, ClusterClosedError, Compare, Put, ReplikvError
-from replikv.control import job_state
-from replikv.control.job_state import JobState
+from replikv.jobs import state as job_state
+from replikv.jobs.state import JobState
 from replikv.process.logs import get_logger
 from replikv.recipes.jobs import records
 from replikv.recipes.jobs.attempts import Attempt, Awaiter

@@ -18,7 +18,7 @@ from typing import Any, Final
 import trio
 
 from replikv import Compare, Lease
-from replikv.control.job_state import JobState
+from replikv.jobs.state import JobState
 from replikv.process.expiring import ExpiringEvent
 from replikv.recipes.jobs.job import Job
 from replikv.recipes.runs import Run

@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from replikv.control.job_state import OUTCOMES, RUNS_MAX, JobHistory, JobKeys, JobState, RunOutcome
+from replikv.jobs.state import OUTCOMES, RUNS_MAX, JobHistory, JobKeys, JobState, RunOutcome
 from replikv.machine.keyspace import Changes
 from replikv.machine.record import value_of
 from replikv.machine.values import decode_value

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from replikv.cluster import background
-from replikv.control import job_state
+from replikv.jobs import state as job_state
 from replikv.machine.record import lease_of
 from replikv.machine.values import decode_value
 from replikv.peer.bootstrap import seeding

@@ -1,4 +1,4 @@
-"""How scheduled jobs are stored in the map. The scheduler writes these keys, and ``jobs.py`` reports on them.
+"""How scheduled jobs are stored in the map. The scheduler writes these keys, and ``status.py`` reports on them.
 
 Each job has up to three keys under ``_replikv/jobs/NAME/``. Times are Unix timestamps.
 

@@ -16,9 +16,9 @@ from typing import Final
 
 import trio
 
-from replikv.control import job_state
-from replikv.control.job_state import OUTCOMES, PREFIX, JobHistory, JobKeys, JobState, PastRun
 from replikv.errors import ClusterClosedError
+from replikv.jobs import state as job_state
+from replikv.jobs.state import OUTCOMES, PREFIX, JobHistory, JobKeys, JobState, PastRun
 from replikv.process.logs import get_logger
 from replikv.store.store import Store
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from replikv.control.sandbox import current_sandbox
+from replikv.project.sandbox import current_sandbox
 
 __all__ = ["LOCAL_NODE_DIR", "STATE_DIR", "default_data_dir", "find_state_dir", "holds_data", "parse_path", "state_dir"]
 
