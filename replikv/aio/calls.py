@@ -23,6 +23,7 @@ from replikv.bridge.entries import BlockEntry
 from replikv.bridge.loop import NO_ARGUMENTS, POLL_INTERVAL_S, Call, PeerLoop
 from replikv.bridge.wrappers import BaseCaller
 from replikv.errors import ConfigurationError, ReplikvError, WrongThreadError
+from replikv.process.callers import running_loop
 from replikv.process.forked import forked_error, unstarted_error
 from replikv.process.logs import get_logger
 from replikv.process.sigpipe import without_sigpipe
@@ -37,7 +38,7 @@ T = TypeVar("T")
 
 def check_asyncio() -> asyncio.AbstractEventLoop:
     """Return the running asyncio loop. Raise WrongThreadError if the caller is not running under asyncio."""
-    loop = asyncio._get_running_loop()
+    loop = running_loop()
     if loop is None:
         raise WrongThreadError(
             "replikv.aio requires a running asyncio loop: in a trio program, import everything from replikv,"
@@ -223,7 +224,7 @@ class Caller(BaseCaller):
             raise unstarted_error()
         if self.peer_loop.forked:
             raise forked_error()
-        mailbox = self._mailboxes.get(asyncio._get_running_loop())
+        mailbox = self._mailboxes.get(running_loop())
         if mailbox is not None and mailbox.peer_loop is self.peer_loop:
             return mailbox
         if self.twin is not None and (self.twin.has_users or not self.has_users):
@@ -262,7 +263,7 @@ class Caller(BaseCaller):
         if not callable(callback):
             raise ConfigurationError(f"a callback must be callable, not {callback!r:.100}")
 
-        context, loop = contextvars.copy_context(), asyncio._get_running_loop()
+        context, loop = contextvars.copy_context(), running_loop()
 
         async def call_back(arguments: Iterator[object]) -> None:
             await _Callback(self.callback_mailbox(loop), callback, arguments, context).run()
@@ -486,7 +487,7 @@ class AsyncioBlock(MustEnter, AbstractAsyncContextManager[T], Generic[T]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
-        block, loop = self._block, asyncio._get_running_loop()
+        block, loop = self._block, running_loop()
         if block.peer_loop.forked:
             return False  # the block belongs to the parent process
         assert self._cancellation is not None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import inspect
 import math
@@ -28,7 +27,7 @@ from replikv.errors import (
     WrongThreadError,
 )
 from replikv.process import uwsgi
-from replikv.process.callers import without_waiting
+from replikv.process.callers import running_loop, without_waiting
 from replikv.process.expiring import STEP_S
 from replikv.process.forked import forked_error, unstarted_error
 from replikv.process.loop_thread import in_trio
@@ -121,7 +120,7 @@ class Caller(BaseCaller):
     @staticmethod
     def check_thread() -> None:
         """Raise WrongThreadError if an event loop is running in this thread, because a call would block it."""
-        if asyncio._get_running_loop() is not None:
+        if running_loop() is not None:
             raise WrongThreadError(
                 "a replikv.blocking call would block the asyncio loop running in this thread: await the same call on"
                 " cluster.aio, import Cluster from replikv.aio and await its calls, or make this call in a thread with"

@@ -25,6 +25,7 @@ from replikv.cluster.callbacks import Invoker
 from replikv.cluster.instances import created_from_env, instances
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.process import uwsgi
+from replikv.process.callers import running_loop
 from replikv.process.logs import get_logger
 from replikv.process.roles import Role, current_role, is_command
 from replikv.process.unentered import must_enter
@@ -384,7 +385,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         wrapped = self._wrapped
         if wrapped._background_tasks.is_called_by_job:
             return
-        if (wrapped._is_from_env or wrapped._is_isolated) and asyncio._get_running_loop() is not None:
+        if (wrapped._is_from_env or wrapped._is_isolated) and running_loop() is not None:
             # An ASGI server imports the application from inside its event loop, before it starts serving requests.
             blocks_callbacks = (twin := self._caller.twin) is not None and twin.has_users
             callbacks = wrapped._listeners.not_awaited() if blocks_callbacks else contextlib.nullcontext()

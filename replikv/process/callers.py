@@ -1,7 +1,8 @@
-"""What a trio task knows about the asyncio task or thread on whose behalf it runs."""
+"""Identifies the asyncio task or thread that makes a call, or on whose behalf a trio task runs."""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
@@ -9,7 +10,7 @@ from typing import Final, Protocol
 
 import trio
 
-__all__ = ["check_may_wait", "current_user", "holder_and_enclosing", "may_wait", "without_waiting"]
+__all__ = ["check_may_wait", "current_user", "holder_and_enclosing", "may_wait", "running_loop", "without_waiting"]
 
 
 class User(Protocol):
@@ -31,6 +32,14 @@ current_user: Final[ContextVar[User | None]] = ContextVar("current_user", defaul
 
 _not_waiting: Final[set[trio.lowlevel.Task]] = set()
 """The tasks that serve a call with ``timeout_s=0``. A context variable would leak into the tasks that they start."""
+
+
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    """Return the asyncio loop that is running in this thread, if any."""
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
 
 
 def holder_and_enclosing() -> tuple[object, Sequence[object]]:

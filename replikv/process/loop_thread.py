@@ -8,13 +8,13 @@ import queue
 import signal
 import threading
 from _thread import get_ident
-from asyncio import _get_running_loop
 from collections.abc import Callable
 from typing import NoReturn, TypeVar
 
 import trio
 
 from replikv.errors import ClusterClosedError, UnavailableError, WrongThreadError
+from replikv.process.callers import running_loop
 from replikv.process.forked import exit_after_current_step, forked_error
 from replikv.process.forks import register_at_fork
 from replikv.process.results import Result, capture
@@ -33,7 +33,7 @@ def in_trio() -> bool:
 def check_trio() -> None:
     """Raise WrongThreadError unless the caller is running under trio."""
     if not in_trio():
-        if _get_running_loop() is not None:
+        if running_loop() is not None:
             hint = "in an asyncio program, import everything from replikv.aio"
         else:
             hint = "start your program with trio.run(main), or import everything from replikv.blocking"
@@ -77,7 +77,7 @@ class LoopThread:
 
     def check(self) -> None:
         """Raise WrongThreadError unless the caller is running in this event loop."""
-        if get_ident() != self._ident or (_get_running_loop() is not None and asyncio_task() is not self._asyncio_task):
+        if get_ident() != self._ident or (running_loop() is not None and asyncio_task() is not self._asyncio_task):
             raise self._wrong_thread_error()
 
     def check_same_thread(self) -> None:
@@ -158,4 +158,4 @@ class _LoopOfParent:
 
 def asyncio_task() -> object:
     """Return the current asyncio task, if any."""
-    return None if _get_running_loop() is None else asyncio.current_task()
+    return None if running_loop() is None else asyncio.current_task()

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from replikv import Cluster, ConfigurationError
+from replikv.process.callers import running_loop
 from replikv.recipes.jobs.attempts import Attempt
 from replikv.recipes.jobs.job import Job
 
@@ -46,7 +47,7 @@ class Declarations:
                 earlier._remove(name)
         is_first = not self.jobs
         schedules[name], self.jobs[name] = self, job
-        self._lifespans[name] = tasks.exits, asyncio._get_running_loop()
+        self._lifespans[name] = tasks.exits, running_loop()
         if is_first:
             self._task_name = f"schedule {next(_numbers)}"
             self._cluster.accompany(self._task_name, self._serve, is_job=True)

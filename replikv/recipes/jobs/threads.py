@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar
 
 import trio
 
+from replikv.process.callers import running_loop
 from replikv.process.results import Result, capture
 from replikv.process.uwsgi import stop_signals_unblocked
 
@@ -53,7 +54,7 @@ def call_in_new_thread(name: str, function: Callable[[], T]) -> Result[T]:
 
 async def drop_broken_connections() -> None:
     """After an async job, make Django reconnect if necessary. Other jobs may be using the connections that work."""
-    if (database := _django_database()) is None or asyncio._get_running_loop() is None:
+    if (database := _django_database()) is None or running_loop() is None:
         return
 
     def close_broken() -> None:

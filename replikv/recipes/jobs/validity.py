@@ -19,6 +19,7 @@ import trio
 
 from replikv import Compare, Lease
 from replikv.jobs.state import JobState
+from replikv.process.callers import running_loop
 from replikv.process.expiring import ExpiringEvent
 from replikv.recipes.jobs.job import Job
 from replikv.recipes.runs import Run
@@ -130,7 +131,7 @@ class _ObservedRun(Run):
 @contextlib.contextmanager
 def cancelled_by_clock(left_s: Callable[[], float]) -> Iterator[None]:
     """Cancel the current asyncio task when ``left_s`` returns 0, even if the peer's thread cannot get the GIL."""
-    task = asyncio.current_task() if asyncio._get_running_loop() is not None else None
+    task = asyncio.current_task() if running_loop() is not None else None
     if task is None:
         yield
         return
