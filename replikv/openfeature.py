@@ -15,8 +15,8 @@ import trio
 
 import replikv
 from replikv import ClusterClosedError, CompactedError, ConfigurationError, ReplikvError
-from replikv.process import uwsgi
 from replikv.process.logs import get_logger
+from replikv.process.servers import uwsgi
 from replikv.process.threads import run_in_thread
 
 try:

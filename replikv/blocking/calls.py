@@ -26,11 +26,11 @@ from replikv.errors import (
     ReplikvError,
     WrongThreadError,
 )
-from replikv.process import uwsgi
 from replikv.process.callers import running_loop, without_waiting
 from replikv.process.expiring import STEP_S
 from replikv.process.forked import forked_error, unstarted_error
 from replikv.process.loop_thread import in_trio
+from replikv.process.servers import uwsgi
 from replikv.process.threads import try_in_thread
 from replikv.process.unentered import MustEnter
 from replikv.settings import Settings

@@ -10,9 +10,8 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from replikv.errors import ReplikvError
-from replikv.process import uwsgi
-from replikv.process.exits import stop_server
 from replikv.process.logs import get_logger
+from replikv.process.servers import stop_server, uwsgi
 
 __all__ = ["inherited_clusters", "start_in_background"]
 

@@ -24,10 +24,10 @@ from replikv.bridge.supervision import ServerStoppingError
 from replikv.cluster.callbacks import Invoker
 from replikv.cluster.instances import created_from_env, instances
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
-from replikv.process import uwsgi
 from replikv.process.callers import running_loop
 from replikv.process.logs import get_logger
-from replikv.process.roles import Role, current_role, is_command
+from replikv.process.servers import Role, current_role, uwsgi
+from replikv.process.servers.frameworks import is_command
 from replikv.process.unentered import must_enter
 from replikv.store.leadership import LeadershipRound
 

@@ -30,11 +30,11 @@ from replikv.bridge.switching import LATE_S, SwitchIntervalTuner
 from replikv.cluster.background import BackgroundTasks
 from replikv.errors import ClusterClosedError, ConfigurationError, OutcomeUnknownError, ReplikvError, UnavailableError
 from replikv.peer.snapshots.continuous import ContinuousBackup
-from replikv.process import uwsgi
 from replikv.process.exits import call_at_exit, call_before_thread_pools_close
 from replikv.process.forked import forked_error
 from replikv.process.forks import register_at_fork
 from replikv.process.results import Result, Returned, capture, resume
+from replikv.process.servers import uwsgi
 from replikv.process.stalls import STALL_S, StallDetector, current_stall_detector
 from replikv.store.store import Store
 

@@ -12,8 +12,8 @@ import trio
 
 from replikv.cluster.cluster import Cluster
 from replikv.errors import ClusterClosedError
-from replikv.process.exits import hook_into_server, reraise_at_exit, server_is_stopping
-from replikv.process.roles import Role, current_role, may_become_supervisor
+from replikv.process.exits import hook_into_server, reraise_at_exit
+from replikv.process.servers import Role, current_role, is_stopping, may_become_supervisor
 
 __all__ = ["ServerStoppingError", "Supervision"]
 
@@ -54,7 +54,7 @@ class Supervision:
         """
         while self._role is not Role.RELOADER or not has_opened():
             elapsed_s, is_starting = trio.current_time() - self._started_at, not has_opened()
-            if is_starting and elapsed_s >= STARTUP_GRACE_S and server_is_stopping():
+            if is_starting and elapsed_s >= STARTUP_GRACE_S and is_stopping():
                 reraise_at_exit()
                 stop(ServerStoppingError("the server was told to stop while the cluster was starting"))
                 return

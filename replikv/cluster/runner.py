@@ -48,12 +48,12 @@ from replikv.jobs.status import log_stuck_jobs
 from replikv.peer.bootstrap.enrollment import NoClusterError
 from replikv.peer.peer import Peer
 from replikv.process.exception_groups import sole_error
-from replikv.process.exits import stop_server
 from replikv.process.forked import exit_child, forked_error, unstarted_error
 from replikv.process.forks import ProcessLocal
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import LoopThread, check_trio
-from replikv.process.roles import worker_owner
+from replikv.process.servers import stop_server
+from replikv.process.servers.gunicorn import worker_owner
 from replikv.process.stalls import current_stall_detector
 from replikv.process.threads import run_in_thread
 from replikv.project.directory import LOCAL_NODE_DIR, STATE_DIR

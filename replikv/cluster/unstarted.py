@@ -10,10 +10,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from replikv.process import uwsgi
 from replikv.process.exits import call_at_exit
 from replikv.process.logs import get_logger
-from replikv.process.roles import Role, current_role, is_importing
+from replikv.process.main_thread import MainStack
+from replikv.process.servers import Role, current_role, uwsgi
 from replikv.storage.meta import META_NAME
 
 __all__ = ["UnstartedWarning", "has_data"]
@@ -77,7 +77,8 @@ class UnstartedWarning:
         while not self._wakeup.wait(POLL_INTERVAL_S):
             if _is_supervisor():
                 return
-            polls = 0 if polls < GRACE_POLLS and (is_importing() or current_role() is Role.LOADING) else polls + 1
+            is_loading = polls < GRACE_POLLS and (MainStack().is_importing or current_role() is Role.LOADING)
+            polls = 0 if is_loading else polls + 1
             if polls >= GRACE_POLLS:
                 self._check()
 

@@ -1,8 +1,7 @@
-"""Runs cleanup when the process exits, including under servers that bypass ``atexit``, and asks a server to stop."""
+"""Runs cleanup when the process exits, including under servers that bypass ``atexit``."""
 
 from __future__ import annotations
 
-import asyncio
 import atexit
 import contextlib
 import functools
@@ -13,10 +12,11 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
-from replikv.process import uwsgi
-from replikv.process.roles import Role, current_frames, current_role
+from replikv.process import servers
+from replikv.process.main_thread import current_frames
+from replikv.process.servers import celery, uvicorn
 
 __all__ = [
     "call_at_exit",
@@ -24,8 +24,6 @@ __all__ = [
     "hook_into_server",
     "is_multiprocessing_child",
     "reraise_at_exit",
-    "server_is_stopping",
-    "stop_server",
 ]
 
 _functions: Final[dict[Callable[[], object], int]] = {}
@@ -33,9 +31,6 @@ _functions: Final[dict[Callable[[], object], int]] = {}
 
 _PROCESSES: Final = "multiprocessing.process"
 """A module that is slow to import, and is already loaded in any program that uses ``multiprocessing``."""
-
-_connected_pids: Final[set[int]] = set()
-_patched_servers: Final[set[type]] = set()
 
 
 def is_multiprocessing_child() -> bool:
@@ -91,8 +86,7 @@ def call_before_thread_pools_close(function: Callable[[], object], grace_s: Call
 
 def _has_finished() -> bool:
     """Return whether the program has nothing left to do once its main thread has finished."""
-    is_gunicorn_worker = "gunicorn.arbiter" in sys.modules and current_role() is Role.WORKER
-    if is_gunicorn_worker or server_is_stopping() or uwsgi.is_loaded():
+    if servers.is_exiting():
         return True
     pool_worker = sys.modules["concurrent.futures.thread"]._worker.__code__
     idle = {ident for ident, frame in current_frames().items() if frame.f_code is pool_worker}
@@ -111,46 +105,13 @@ def _run_all(**_: object) -> None:
         _run(function)
 
 
-def _signal_owner(package: str) -> Any:
-    """Return the object whose method handles SIGTERM, if its class is, or derives from, one in this package."""
-    owner = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
-    return owner if any(base.__module__.startswith(f"{package}.") for base in type(owner).__mro__) else None
-
-
 def hook_into_server() -> None:
     """Make the server run the functions registered with :func:`call_at_exit`. Idempotent.
 
     Call this periodically, because the server may be imported after the cluster has started.
     """
-    # Celery's pool children finish with os._exit. Connecting takes a lock, and a child that was forked meanwhile would
-    # inherit it in the locked state, so each process connects only once.
-    shutdown = getattr(sys.modules.get("celery.signals"), "worker_process_shutdown", None)
-    if shutdown is not None and os.getpid() not in _connected_pids:
-        _connected_pids.add(os.getpid())
-        shutdown.disconnect(_run_all)  # receivers run in order, and the application's own may still need the cluster
-        shutdown.connect(_run_all, weak=False)
-    # Patch the class, because the instance may be created and told to stop between two calls of this function.
-    server_class = getattr(sys.modules.get("uvicorn.server"), "Server", None)
-    if server_class is not None and server_class not in _patched_servers:
-        _patched_servers.add(server_class)
-        _delay_reraise(server_class)
-
-
-def _delay_reraise(server_class: Any) -> None:
-    """Run the exit functions before uvicorn kills its own process.
-
-    After a graceful shutdown, uvicorn restores the previous SIGTERM handler and raises the signal again. This takes
-    over that last step, and performs it one loop iteration later.
-    """
-    shut_down = server_class.shutdown
-
-    async def shutdown(server: Any, *args: Any, **kwargs: Any) -> None:
-        await shut_down(server, *args, **kwargs)
-        if signal.SIGTERM in getattr(server, "_captured_signals", ()):  # older versions do not raise it again
-            server._captured_signals.clear()
-            asyncio.get_running_loop().call_soon(_reraise)
-
-    server_class.shutdown = shutdown
+    celery.call_at_child_exit(_run_all)
+    uvicorn.delay_sigterm(_reraise)
 
 
 def _reraise() -> None:
@@ -164,24 +125,5 @@ def reraise_at_exit() -> None:
 
     Otherwise it would exit with the status for a boot error, which makes a supervisor stop all of its other workers.
     """
-    if signal.SIGTERM in getattr(_signal_owner("uvicorn"), "_captured_signals", ()):
+    if uvicorn.has_received_sigterm():
         call_at_exit(_reraise)
-
-
-def server_is_stopping() -> bool:
-    """Return whether uvicorn, a gunicorn worker or a uWSGI worker has been told to stop.
-
-    The signal only sets a flag, which is not checked until the application has started.
-    """
-    return (
-        getattr(_signal_owner("uvicorn"), "should_exit", False)
-        or not getattr(_signal_owner("gunicorn"), "alive", True)
-        or uwsgi.is_stopping()
-    )
-
-
-def stop_server() -> bool:
-    """Send SIGTERM to this process if it handles that signal, as servers do, and return whether it was sent."""
-    if handled := callable(signal.getsignal(signal.SIGTERM)) or uwsgi.is_loaded():  # uWSGI's handler is written in C
-        os.kill(os.getpid(), signal.SIGTERM)
-    return handled

@@ -171,8 +171,8 @@ def test_recipes_import_only_public_names(module: str) -> None:
         "replikv.process.results.capture",
         "replikv.process.switch",
         "replikv.process.switch.Switch",
-        "replikv.process.uwsgi",
-        "replikv.process.uwsgi.stop_signals_unblocked",
+        "replikv.process.servers.uwsgi",
+        "replikv.process.servers.uwsgi.stop_signals_unblocked",
     }
     own = {name for name in own if not name.startswith(("replikv.process.callers", "replikv.process.unentered"))}
     if module.startswith("recipes/jobs/"):  # the format of their keys is shared with doctor() and the CLI

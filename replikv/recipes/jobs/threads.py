@@ -14,7 +14,7 @@ import trio
 
 from replikv.process.callers import running_loop
 from replikv.process.results import Result, capture
-from replikv.process.uwsgi import stop_signals_unblocked
+from replikv.process.servers.uwsgi import stop_signals_unblocked
 
 __all__ = ["call_in_new_thread", "drop_broken_connections"]
 

@@ -17,16 +17,17 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from replikv.errors import ConfigurationError
+from replikv.process.main_thread import MainStack
+from replikv.process.servers.adapter import Adapter, Role
 
 __all__ = [
+    "ADAPTER",
     "call_after_fork",
     "check_threads",
     "forks_without_hooks",
     "is_loaded",
-    "is_stopping",
     "stop_signals_blocked",
     "stop_signals_unblocked",
-    "will_fork",
 ]
 
 STOP_SIGNALS: Final = (
@@ -42,6 +43,15 @@ _application_hook: Final[list[Callable[[], object]]] = []
 """The application's own ``uwsgi.post_fork_hook``, if it has one."""
 
 
+def _role(stack: MainStack) -> Role | None:
+    if not is_loaded():
+        return None
+    return Role.WORKER if not _will_fork() else Role.LOADING if stack.runs("") else Role.MASTER  # a master runs only C
+
+
+ADAPTER: Final = Adapter(("uwsgi",), _role, is_stopping=lambda: bool(_received))
+
+
 def _server() -> Any:
     """Return the ``uwsgi`` module, which the server builds in."""
     module = sys.modules.get("uwsgi")
@@ -53,7 +63,7 @@ def is_loaded() -> bool:
     return _server() is not None
 
 
-def will_fork() -> bool:
+def _will_fork() -> bool:
     """Return whether this is the uWSGI process from which workers are forked."""
     server = _server()
     if server is None or server.worker_id() or server.mule_id() or getattr(server, "i_am_the_spooler", bool)():
@@ -63,7 +73,7 @@ def will_fork() -> bool:
 
 def forks_without_hooks() -> bool:
     """Return whether this process will be forked without Python's fork hooks being called."""
-    return will_fork() and not _is_enabled("py-call-uwsgi-fork-hooks")
+    return _will_fork() and not _is_enabled("py-call-uwsgi-fork-hooks")
 
 
 def _is_enabled(option: str) -> bool:
@@ -110,11 +120,6 @@ def _signal_mask(how: int) -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, previous)
 
 
-def is_stopping() -> bool:
-    """Return whether this worker was told to stop while it was starting."""
-    return bool(_received)
-
-
 def call_after_fork(function: Callable[[], object]) -> None:
     """Call a function in each worker after uWSGI has forked it, before it serves any request."""
     server = _server()
@@ -130,7 +135,7 @@ def _run_hooks() -> None:
 
     uWSGI installs a worker's signal handlers only after this. Until then, it ignores SIGTERM and SIGHUP, and it would
     go on to serve requests after a KeyboardInterrupt. The handler here records the signal, because an exception can be
-    swallowed. A cluster that is waiting for its members polls :func:`is_stopping`.
+    swallowed. A cluster that is waiting for its members polls ``ADAPTER.is_stopping``.
     """
     in_application_hook = False
 

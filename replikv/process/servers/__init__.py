@@ -1,0 +1,68 @@
+"""What replikv knows about the server that its process belongs to. Each server has its own adapter module.
+
+Servers do not announce whether a process is a worker or a supervisor, and the application's import looks the same in
+both. The role is therefore read from the main thread's stack. An unrecognized process is treated like a worker, so a
+change in a server may let its supervisor run jobs. If a worker is mistaken for a supervisor instead, the log and
+``doctor()`` report that no process runs its jobs.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from typing import Final
+
+from replikv.process.main_thread import MainStack
+from replikv.process.servers import celery, frameworks, gunicorn, uvicorn, uwsgi
+from replikv.process.servers.adapter import Role
+
+__all__ = ["Role", "current_role", "is_exiting", "is_stopping", "may_become_supervisor", "stop_server"]
+
+ADAPTERS: Final = (frameworks.ADAPTER, uvicorn.ADAPTER, celery.ADAPTER, gunicorn.ADAPTER, uwsgi.ADAPTER)
+"""The first adapter that recognizes the process determines its role."""
+
+_final_roles: Final[dict[int, Role]] = {}
+"""The role of this process once it can no longer change, keyed by pid so that a forked child does not inherit it."""
+
+
+def may_become_supervisor() -> bool:
+    """Return whether a package that can supervise other processes has been imported."""
+    return any(name in sys.modules for adapter in ADAPTERS for name in adapter.packages)
+
+
+def current_role() -> Role:
+    """Return the role of this process. Can be called from any thread."""
+    if (role := _final_roles.get(os.getpid())) is None:
+        role = _read_role(MainStack()) if may_become_supervisor() else Role.UNKNOWN
+        if role not in (Role.UNKNOWN, Role.LOADING):
+            _final_roles[os.getpid()] = role
+    return role
+
+
+def _read_role(stack: MainStack) -> Role:
+    for adapter in ADAPTERS:
+        if (role := adapter.role(stack)) is not None:
+            return role
+    is_launching = any(stack.runs(*adapter.launchers) for adapter in ADAPTERS)
+    return Role.LOADING if is_launching and stack.is_importing else Role.UNKNOWN
+
+
+def is_stopping() -> bool:
+    """Return whether the server has told this process to stop.
+
+    The signal only sets a flag, which the server does not check until the application has started.
+    """
+    return any(adapter.is_stopping() for adapter in ADAPTERS)
+
+
+def is_exiting() -> bool:
+    """Once the main thread has finished, return whether the server ends the process regardless of its other threads."""
+    return (gunicorn.is_loaded() and current_role() is Role.WORKER) or is_stopping() or uwsgi.is_loaded()
+
+
+def stop_server() -> bool:
+    """Send SIGTERM to this process if it handles that signal, as servers do, and return whether it was sent."""
+    if handled := callable(signal.getsignal(signal.SIGTERM)) or uwsgi.is_loaded():  # uWSGI's handler is written in C
+        os.kill(os.getpid(), signal.SIGTERM)
+    return handled

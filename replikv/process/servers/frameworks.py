@@ -1,0 +1,27 @@
+"""The commands of Django and Flask, and the reloaders of their development servers."""
+
+from __future__ import annotations
+
+import sys
+from typing import Final
+
+from replikv.process.main_thread import MainStack
+from replikv.process.servers.adapter import Adapter, Role
+
+__all__ = ["ADAPTER", "is_command"]
+
+
+def _role(stack: MainStack) -> Role | None:
+    reloaders = "werkzeug._reloader:restart_with_reloader", "django.utils.autoreload:restart_with_reloader"
+    return Role.RELOADER if stack.runs(*reloaders) else None
+
+
+ADAPTER: Final = Adapter(("django", "flask", "werkzeug"), _role, launchers=("django.core.management", "flask.cli"))
+
+
+def is_command() -> bool:
+    """Return whether this process is running a Django or Flask command, other than the development server."""
+    stack = MainStack()
+    if stack.runs("django.core.management:execute"):
+        return "runserver" not in " ".join(sys.argv[1:2])
+    return stack.runs("flask.cli:main") and not stack.runs("flask.cli:run_command")

@@ -1,0 +1,40 @@
+"""gunicorn, whose master forks the workers. With ``--preload``, it imports the application first."""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import Final
+
+from replikv.process.main_thread import MainStack, outermost_self
+from replikv.process.servers.adapter import Adapter, Role, sigterm_owner
+
+__all__ = ["ADAPTER", "is_loaded", "worker_owner"]
+
+_ARBITER: Final = "gunicorn.arbiter"
+
+
+def _role(stack: MainStack) -> Role | None:
+    if not stack.runs("gunicorn."):
+        return None
+    # The master runs code from gunicorn.workers too, so only the pid tells the two apart.
+    arbiter = outermost_self(_ARBITER)
+    if getattr(arbiter, "pid", os.getpid()) != os.getpid():
+        return Role.WORKER
+    return Role.MASTER if getattr(arbiter, "WORKERS", None) else Role.LOADING
+
+
+ADAPTER: Final = Adapter(("gunicorn",), _role, is_stopping=lambda: not getattr(sigterm_owner("gunicorn"), "alive", 1))
+
+
+def is_loaded() -> bool:
+    """Return whether gunicorn's server has been imported."""
+    return _ARBITER in sys.modules
+
+
+def worker_owner() -> tuple[int, int] | None:
+    """In a master that is loading the application, return its workers' user and group, unless the user is its own."""
+    if not is_loaded() or _role(MainStack()) is not Role.LOADING:
+        return None
+    config = getattr(outermost_self(_ARBITER), "cfg", None)
+    return None if config is None or config.uid == os.geteuid() else (config.uid, config.gid)
