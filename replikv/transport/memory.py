@@ -45,10 +45,7 @@ class MemoryNetwork:
         self.delay_s = (0.0, 0.0)
         self.duplication = 0.0
         self.reordering = 0.0
-        self._listening: dict[str, MemoryTransport] = {}
-        self._loop: trio.lowlevel.TrioToken | None = None
-        """The event loop in which the listening transports run."""
-        self._channels: set[_Pipe] = set()
+        self._fabric = _Fabric(self)
         self._partitions: list[list[frozenset[str]]] = []
         self._isolated: set[str] = set()
         self._cuts: set[tuple[str, str]] = set()
@@ -83,7 +80,7 @@ class MemoryNetwork:
         partitions remain in effect.
         """
         self._partitions.append([frozenset(group) for group in groups])
-        self._break_channels()
+        self._fabric.break_partitioned_channels()
 
     @contextlib.contextmanager
     def partitioned(self, *groups: Iterable[str]) -> Iterator[None]:
@@ -98,12 +95,12 @@ class MemoryNetwork:
     def isolate(self, node_id: str) -> None:
         """Partition a node from all other nodes, in both directions."""
         self._isolated.add(node_id)
-        self._break_channels()
+        self._fabric.break_partitioned_channels()
 
     def cut(self, sender: str, receiver: str) -> None:
         """Drop all frames from one node to another. The opposite direction still works."""
         self._cuts.add((sender, receiver))
-        self._break_channels()
+        self._fabric.break_partitioned_channels()
 
     def heal(self) -> None:
         """Remove all partitions, isolations and one-way cuts. Faults from ``set_faults`` remain in effect."""
@@ -122,65 +119,73 @@ class MemoryNetwork:
                 return False
         return True
 
-    # -- what transports use -------------------------------------------------------------------------------------------
 
-    def _listen(self, address: str, transport: MemoryTransport) -> None:
-        if not self._listening:
+class _Fabric:
+    """Carries a network's connections, frames and channels, subject to the network's faults."""
+
+    def __init__(self, network: MemoryNetwork) -> None:
+        self._network = network
+        self.listeners: dict[str, _Listener] = {}
+        self._loop: trio.lowlevel.TrioToken | None = None
+        """The event loop in which the listeners run."""
+        self.channels: set[_Pipe] = set()
+
+    def listen(self, address: str, listener: _Listener) -> None:
+        if not self.listeners:
             self._loop = trio.lowlevel.current_trio_token()
         self._check_loop()
-        if address in self._listening:
+        if address in self.listeners:
             raise AddressError(
                 errno.EADDRINUSE, f"cannot listen on {address!r}: another transport of this network uses it"
             )
-        self._listening[address] = transport
+        self.listeners[address] = listener
 
     def _check_loop(self) -> None:
         """Raise WrongThreadError if called from a different event loop, since waking its tasks would crash both."""
-        if self._listening and self._loop is not trio.lowlevel.current_trio_token():
+        if self.listeners and self._loop is not trio.lowlevel.current_trio_token():
             raise WrongThreadError(
                 "a MemoryNetwork only connects peers in one event loop: run them in the same trio.run, or use"
                 " TcpTransport between threads"
             )
 
-    def _unlisten(self, address: str) -> None:
-        transport = self._listening.pop(address)
-        for pipe in [pipe for pipe in self._channels if transport in (pipe.near, pipe.far)]:
+    def unlisten(self, address: str) -> None:
+        listener = self.listeners.pop(address)
+        self.break_channels(lambda pipe: listener in (pipe.near, pipe.far))
+
+    def break_partitioned_channels(self) -> None:
+        self.break_channels(lambda pipe: not self._both_ways(*pipe.node_ids))
+
+    def break_channels(self, is_affected: Callable[[_Pipe], bool]) -> None:
+        for pipe in list(filter(is_affected, self.channels)):
             pipe.break_ends()
 
-    def _break_channels_from(self, node_id: str, target: MemoryTransport) -> None:
-        """Break every channel that ``node_id`` has opened to ``target``."""
-        for pipe in [pipe for pipe in self._channels if pipe.far is target]:
-            if pipe.near is not None and pipe.near.node_id == node_id:
-                pipe.break_ends()
-
-    def _latency_s(self) -> float:
+    def latency_s(self) -> float:
         """Return a random latency for the next frame."""
-        return self.random.uniform(*self.delay_s)
+        return self._network.random.uniform(*self._network.delay_s)
 
-    async def _round_trip(self) -> None:
+    async def round_trip(self) -> None:
         """Sleep for one simulated network round trip."""
-        await trio.sleep(self._latency_s() + self._latency_s())
+        await trio.sleep(self.latency_s() + self.latency_s())
 
-    def _connect(self, caller: MemoryTransport, node_id: str, address: str) -> MemoryTransport:
-        """Return the transport at ``address`` if both sides admit each other, or raise PeerConnectionError."""
+    async def connect(self, caller: MemoryTransport, node_id: str, address: str) -> _Listener:
+        """After a round trip, return the listener if both sides admit each other, or raise PeerConnectionError."""
+        await self.round_trip()
         if caller.stopped:
             raise PeerConnectionError("this transport has stopped")
         us = caller.receiver.hello()
-        target = self._reach(us, address)
-        declined = admit_expected(caller.receiver, node_id, address, target.receiver.hello())
-        if declined is not None:
+        target = self.reach(us, address)
+        if (declined := admit_expected(caller.receiver, node_id, address, target.receiver.hello())) is not None:
             target.receiver.turned_away(us, declined)
             raise DeclinedError(declined)
-        reason = target.receiver.admit(us)
-        if reason is not None:
+        if (reason := target.receiver.admit(us)) is not None:
             raise RefusedError(reason)
-        target._admitted(us.node_id)
+        target.on_admitted(us.node_id)
         return target
 
-    def _reach(self, us: Hello, address: str) -> MemoryTransport:
-        """Return the transport at ``address`` if it is reachable in both directions, or raise PeerConnectionError."""
+    def reach(self, us: Hello, address: str) -> _Listener:
+        """Return the listener at ``address`` if it is reachable in both directions, or raise PeerConnectionError."""
         self._check_loop()
-        target = self._listening.get(address)
+        target = self.listeners.get(address)
         if target is None:
             raise PeerConnectionError(f"no peer listens on {address!r}")
         if not self._both_ways(us.node_id, target.node_id):
@@ -188,29 +193,25 @@ class MemoryNetwork:
         return target
 
     def _both_ways(self, one: str, other: str) -> bool:
-        return self.reaches(one, other) and self.reaches(other, one)
+        return self._network.reaches(one, other) and self._network.reaches(other, one)
 
-    def _transmit(self, session: _Session, frame: bytes) -> None:
+    def transmit(self, session: _Session, frame: bytes) -> None:
         """Schedule a frame for delivery, possibly dropping or duplicating it."""
-        if self.random.random() < self.loss or not self.reaches(session.sender, session.target.node_id):
+        network, target, cost = self._network, session.target, len(frame) + FRAME_OVERHEAD_BYTES
+        if network.random.random() < network.loss or not network.reaches(session.sender, target.node_id):
             return
         session.frames += 1
-        session.queued_bytes += len(frame) + FRAME_OVERHEAD_BYTES
-        session.target._schedule(self._due(session), session, frame, len(frame) + FRAME_OVERHEAD_BYTES)
-        if self.random.random() < self.duplication:
-            session.target._schedule(self._due(session), session, frame, 0)
+        session.queued_bytes += cost
+        target.schedule(self._due(session), session, frame, cost)
+        if network.random.random() < network.duplication:
+            target.schedule(self._due(session), session, frame, 0)
 
     def _due(self, session: _Session) -> float:
-        due = trio.current_time() + self._latency_s()
-        if self.random.random() < self.reordering:
-            return due + self.random.uniform(0.0, self.delay_s[1] or REORDER_DELAY_S)
+        due = trio.current_time() + self.latency_s()
+        if self._network.random.random() < self._network.reordering:
+            return due + self._network.random.uniform(0.0, self._network.delay_s[1] or REORDER_DELAY_S)
         session.in_order_due = max(session.in_order_due, due)
         return session.in_order_due
-
-    def _break_channels(self) -> None:
-        for pipe in list(self._channels):
-            if not self._both_ways(*pipe.node_ids):
-                pipe.break_ends()
 
 
 class _Session:
@@ -221,7 +222,7 @@ class _Session:
 
     __slots__ = ("ended", "frames", "in_order_due", "open", "queued_bytes", "sender", "target")
 
-    def __init__(self, sender: str, target: MemoryTransport) -> None:
+    def __init__(self, sender: str, target: _Listener) -> None:
         self.sender = sender
         self.target = target
         self.open = True
@@ -262,16 +263,8 @@ class MemoryTransport(LinkedTransport):
         self.network = MemoryNetwork() if network is None else network
         self.node_id = ""
         """The local peer's node id, which is set by ``run``."""
-        self._receiver: Receiver | None = None
         self._settings = Settings()
-        self._arriving: list[_Delivery] = []
-        """A heap of inbound frames in transit, limited to ``outbox_bytes_max`` per link."""
-        self._numbers = itertools.count()
-        self._arrival = trio.Event()
-        self._incoming: set[_Session] = set()
-        """The open inbound sessions from other peers."""
-        self._non_member_calls = 0
-        """The number of calls from non-members that are being served or are about to be served."""
+        self._listener: _Listener | None = None
         self.stopped = False
         """Whether ``run`` has exited."""
 
@@ -280,10 +273,14 @@ class MemoryTransport(LinkedTransport):
         return MemoryTransport(self.network)
 
     @property
+    def _fabric(self) -> _Fabric:
+        return self.network._fabric
+
+    @property
     def receiver(self) -> Receiver:
         """The receiver that was passed to ``run``."""
-        assert self._receiver is not None
-        return self._receiver
+        assert self._listener is not None
+        return self._listener.receiver
 
     async def run(
         self,
@@ -298,23 +295,23 @@ class MemoryTransport(LinkedTransport):
         An exception raised by the receiver stops the transport and propagates in an exception group.
         """
         self.check_address(listen)
-        self._receiver, self._settings = receiver, settings
-        self.node_id = receiver.hello().node_id
-        self.network._listen(listen, self)
+        self.node_id, self._settings = receiver.hello().node_id, settings
+        listener = self._listener = _Listener(self, receiver, settings, self._admitted, self._count_received)
+        self._fabric.listen(listen, listener)
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 try:
                     self._start_links()
                     task_status.started(listen)
-                    await self._deliver()
+                    await listener.run(nursery)
                 finally:
                     # Stop listening before the nursery closes, because incoming calls start tasks in the nursery.
-                    self.network._unlisten(listen)
+                    self._fabric.unlisten(listen)
         finally:
             self._nursery = None
             self.stopped = True
-            for session in self._incoming:
+            for session in listener.sessions:
                 session.hang_up()
 
     async def open_channel(self, node_id: str) -> Channel:
@@ -325,13 +322,12 @@ class MemoryTransport(LinkedTransport):
                 errno.EHOSTUNREACH,
                 f"cannot open a channel to {node_id}: its address is unknown, or this transport is not running",
             )
-        await self.network._round_trip()
         try:
-            target = self.network._connect(self, node_id, address)
+            target = await self._fabric.connect(self, node_id, address)
         except PeerConnectionError as exc:
             raise OSError(errno.ECONNREFUSED, f"cannot open a channel to {node_id}: {exc}") from exc
-        near_end, far_end = _Pipe(self.network, (self.node_id, target.node_id), self, target, self._settings).ends
-        target._serve_channel(self.node_id, far_end)
+        near_end, far_end = _Pipe(self._fabric, self.node_id, self._listener, target, self._settings).ends
+        target.serve_channel(self.node_id, far_end)
         return near_end
 
     async def call(self, address: str, hello: Hello, settings: Settings) -> Channel:
@@ -341,17 +337,16 @@ class MemoryTransport(LinkedTransport):
         """
         self.check_address(address)
         with trio.move_on_after(settings.connect_timeout_s):
-            await self.network._round_trip()
+            await self._fabric.round_trip()
             try:
-                target = self.network._reach(hello, address)
-                reason = admit_non_member(target._non_member_calls)
-                if reason is not None:
+                target = self._fabric.reach(hello, address)
+                if (reason := admit_non_member(target.non_member_calls)) is not None:
                     raise RefusedError(reason)
             except PeerConnectionError as exc:
                 raise OSError(errno.ECONNREFUSED, f"cannot connect to {address!r}: {exc}") from exc
-            near_end, far_end = _Pipe(self.network, (hello.node_id, target.node_id), None, target, settings).ends
+            near_end, far_end = _Pipe(self._fabric, hello.node_id, None, target, settings).ends
             near_end.hello = target.receiver.hello()
-            target._serve_non_member(hello, far_end)
+            target.serve_non_member(hello, far_end)
             return near_end
         raise OSError(
             errno.ETIMEDOUT, f"cannot connect to {address!r}: it did not answer within {settings.connect_timeout_s} s"
@@ -365,21 +360,52 @@ class MemoryTransport(LinkedTransport):
             raise ConfigurationError("the address of a MemoryTransport must not be empty")
 
     def _make_link(self, node_id: str) -> Link:
-        return _MemoryLink(self, node_id, self._settings)
+        return _MemoryLink(self, self._fabric, node_id, self._settings)
 
     def _hang_up(self, node_id: str) -> None:
-        for session in self._incoming:
+        if (listener := self._listener) is not None:
+            listener.hang_up(node_id)
+            self._fabric.break_channels(
+                lambda pipe: pipe.far is listener and pipe.near is not None and pipe.near.node_id == node_id
+            )
+
+
+class _Listener:
+    """The receiving side of a transport, which is all that other transports see of it."""
+
+    def __init__(
+        self,
+        transport: MemoryTransport,
+        receiver: Receiver,
+        settings: Settings,
+        on_admitted: Callable[[str], None],
+        on_received: Callable[[str, int], None],
+    ) -> None:
+        self.node_id, self.receiver, self._network = transport.node_id, receiver, transport.network
+        self.frame_bytes_max = settings.frame_bytes_max
+        self.on_admitted, self._on_received = on_admitted, on_received
+        self._arriving: list[_Delivery] = []
+        """A heap of inbound frames in transit, limited to ``outbox_bytes_max`` per link."""
+        self._numbers = itertools.count()
+        self._arrival = trio.Event()
+        self.sessions: set[_Session] = set()
+        """The open inbound sessions from other peers."""
+        self.non_member_calls = 0
+        """The number of calls from non-members that are being served or are about to be served."""
+        self._nursery: trio.Nursery | None = None
+
+    def hang_up(self, node_id: str) -> None:
+        for session in self.sessions:
             if session.sender == node_id:
                 session.hang_up()
-        self.network._break_channels_from(node_id, self)
 
-    # -- arriving ------------------------------------------------------------------------------------------------------
-
-    def _schedule(self, due: float, session: _Session, frame: bytes, cost: int) -> None:
+    def schedule(self, due: float, session: _Session, frame: bytes, cost: int) -> None:
         heapq.heappush(self._arriving, _Delivery(due, next(self._numbers), session, frame, cost))
         self._arrival.set()
 
-    async def _deliver(self) -> None:
+    async def run(self, nursery: trio.Nursery) -> None:
+        """Deliver frames as they arrive, and serve channels in ``nursery``."""
+        self._nursery = nursery
         while True:
             now = trio.current_time()
             while self._arriving and self._arriving[0].due <= now:
@@ -393,26 +419,24 @@ class MemoryTransport(LinkedTransport):
         if delivery.cost:
             session.frames -= 1
             session.queued_bytes -= delivery.cost
-        if session.open and self.network.reaches(session.sender, self.node_id):
-            self._count_received(session.sender, 1)
+        if session.open and self._network.reaches(session.sender, self.node_id):
+            self._on_received(session.sender, 1)
             self.receiver.receive(session.sender, delivery.frame)
 
-    # -- channels ------------------------------------------------------------------------------------------------------
-
-    def _serve_channel(self, node_id: str, channel: Channel) -> None:
+    def serve_channel(self, node_id: str, channel: Channel) -> None:
         assert self._nursery is not None
         serve = functools.partial(self.receiver.serve_channel, node_id, channel)
         self._nursery.start_soon(_serve_and_close, serve, channel)
 
-    def _serve_non_member(self, hello: Hello, channel: Channel) -> None:
+    def serve_non_member(self, hello: Hello, channel: Channel) -> None:
         assert self._nursery is not None
-        self._non_member_calls += 1  # count the call now, because more may arrive before its task starts
+        self.non_member_calls += 1  # count the call now, because more may arrive before its task starts
 
         async def serve() -> None:
             try:
                 await self.receiver.serve_stranger(hello, channel)
             finally:
-                self._non_member_calls -= 1
+                self.non_member_calls -= 1
 
         self._nursery.start_soon(_serve_and_close, serve, channel)
 
@@ -420,9 +444,9 @@ class MemoryTransport(LinkedTransport):
 class _MemoryLink(Link):
     """A link that sends frames over a session. It has no queue, so every frame is immediately in transit."""
 
-    def __init__(self, near: MemoryTransport, node_id: str, settings: Settings) -> None:
+    def __init__(self, near: MemoryTransport, fabric: _Fabric, node_id: str, settings: Settings) -> None:
         super().__init__(node_id, near.receiver, settings, near.network.random)
-        self._near = near
+        self._near, self._fabric = near, fabric
         self._session: _Session | None = None
 
     @property
@@ -436,10 +460,10 @@ class _MemoryLink(Link):
         queued = session.queued_bytes
         if queued and queued + len(frame) + FRAME_OVERHEAD_BYTES > self._settings.outbox_bytes_max:
             return False
-        if len(frame) > session.target._settings.frame_bytes_max:
+        if len(frame) > session.target.frame_bytes_max:
             session.hang_up()  # the same behaviour as over TCP
         else:
-            self._near.network._transmit(session, frame)
+            self._fabric.transmit(session, frame)
         return True
 
     def _discard(self) -> int:
@@ -450,18 +474,15 @@ class _MemoryLink(Link):
         return session.frames
 
     async def _connect_and_hold(self, address: str) -> None:
-        await self._near.network._round_trip()
-        target = self._near.network._connect(self._near, self.node_id, address)
-        for previous in target._incoming:
-            if previous.sender == self._near.node_id:
-                previous.hang_up()  # like the TCP transport, close any session from the node's previous process
+        target = await self._fabric.connect(self._near, self.node_id, address)
+        target.hang_up(self._near.node_id)  # like the TCP transport, close any session from the node's previous process
         session = self._session = _Session(self._near.node_id, target)
-        target._incoming.add(session)
+        target.sessions.add(session)
         try:
             self._up()
             await session.ended.wait()
         finally:
-            target._incoming.discard(session)
+            target.sessions.discard(session)
         raise PeerConnectionError("the remote peer closed the connection")
 
 
@@ -483,39 +504,30 @@ class _Pipe:
     """The state shared by the two ends of a channel."""
 
     def __init__(
-        self,
-        network: MemoryNetwork,
-        node_ids: tuple[str, str],
-        near: MemoryTransport | None,
-        far: MemoryTransport,
-        near_settings: Settings,
+        self, fabric: _Fabric, caller_id: str, near: _Listener | None, far: _Listener, near_settings: Settings
     ) -> None:
-        self.node_ids = node_ids
+        self.node_ids = caller_id, far.node_id
         """The node ids of the two ends, used to apply partitions."""
         self.near = near
         """The transport that opened the channel. The channel breaks when this transport stops. It is None for a channel
         opened with :meth:`Transport.call`, which is independent of the caller's transport."""
         self.far = far
         """The transport that serves the channel. The channel breaks when this transport stops."""
-        self.network = network
+        self.fabric = fabric
         self.broken = False
         there_in, there_out = trio.open_memory_channel[bytes](CHANNEL_FRAMES_MAX)
         back_in, back_out = trio.open_memory_channel[bytes](CHANNEL_FRAMES_MAX)
         self.ends = (
             _MemoryChannel(self, there_in, back_out, near_settings.frame_bytes_max),
-            _MemoryChannel(self, back_in, there_out, far._settings.frame_bytes_max),
+            _MemoryChannel(self, back_in, there_out, far.frame_bytes_max),
         )
-        network._channels.add(self)
+        fabric.channels.add(self)
 
     def break_ends(self) -> None:
         """Break both ends of the channel, causing any pending calls on them to raise."""
         self.broken = True
         for end in self.ends:
             end.release()
-
-    def forget(self) -> None:
-        """Remove the closed channel from the network."""
-        self.network._channels.discard(self)
 
 
 class _MemoryChannel(Channel):
@@ -538,7 +550,7 @@ class _MemoryChannel(Channel):
     async def send(self, frame: bytes) -> None:
         """Send one frame, waiting if the remote peer is slow."""
         self._check()
-        await trio.sleep(self._pipe.network._latency_s())
+        await trio.sleep(self._pipe.fabric.latency_s())
         try:
             await self._outgoing.send(frame)
         except (trio.BrokenResourceError, trio.ClosedResourceError) as exc:
@@ -567,7 +579,7 @@ class _MemoryChannel(Channel):
         """Close this end of the channel for both sending and receiving."""
         self._outgoing.close()
         self._incoming.close()
-        self._pipe.forget()
+        self._pipe.fabric.channels.discard(self._pipe)
 
     def _check(self) -> None:
         if self._closed:

@@ -589,7 +589,7 @@ async def test_another_address_moves_the_peer(tmp_path: Path) -> None:
     async with Cluster(data_dir=tmp_path, transport=MemoryTransport(network)) as cluster:
         identity = peer_of(cluster).identity
         assert ("elsewhere", "elsewhere") == (identity.address, identity.listen)
-        assert ["elsewhere"] == list(network._listening)
+        assert ["elsewhere"] == list(network._fabric.listeners)
 
 
 async def test_a_separate_listen_address_survives_a_move(tmp_path: Path) -> None:

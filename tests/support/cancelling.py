@@ -114,7 +114,7 @@ class Scene:
         found = {id_of(cluster): tables_of(cluster) for cluster in self.peers.all}
         found["network"] = {
             "tasks": trio.lowlevel.current_statistics().tasks_living,
-            "channels": len(self.peers.network._channels),
+            "channels": len(self.peers.network._fabric.channels),
         }
         return found
 

@@ -97,9 +97,9 @@ class Pods:
     def partitioned(self, *sides):
         """Partition the pods. Connections between the sides close, as they do over TCP after a timeout."""
         with self.network.partitioned(*map(self.peers_of, sides)):
-            for transport in self.network._listening.values():
-                for session in transport._incoming:
-                    if not self.network.reaches(session.sender, transport.node_id):
+            for listener in self.network._fabric.listeners.values():
+                for session in listener.sessions:
+                    if not self.network.reaches(session.sender, listener.node_id):
                         session.hang_up()
             yield
 

@@ -9,7 +9,7 @@ import structlog.testing
 import trio
 from support.clusters import running
 
-from replikv import MemoryNetwork
+from replikv.transport.memory import _Fabric
 
 
 async def test_peers_in_memory_are_removed_within_a_minute(autojump_clock: trio.abc.Clock) -> None:
@@ -87,14 +87,14 @@ async def test_missing_learners_are_dialed_rarely_and_named_once(
 ) -> None:
     """They share one sentence of the doctor. One that comes is connected at once."""
     dials: list[float] = []
-    reach = MemoryNetwork._reach
+    reach = _Fabric.reach
 
-    def count(network, hello, address):
+    def count(fabric, hello, address):
         if address == "memory-b":
             dials.append(trio.current_time())
-        return reach(network, hello, address)
+        return reach(fabric, hello, address)
 
-    monkeypatch.setattr(MemoryNetwork, "_reach", count)
+    monkeypatch.setattr(_Fabric, "reach", count)
     async with running("a", heartbeat_interval_s=0.5) as peers:
         with structlog.testing.capture_logs() as logs:
             for node_id in "bcdefgh":

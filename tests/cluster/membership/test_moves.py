@@ -96,13 +96,13 @@ async def test_a_new_listen_address_does_not_change_the_log(autojump_clock: trio
         await trio.sleep(5)
         await peers.shutdown("c")
         await peers.restart("c", listen="inside")
-        peers.network._listening["memory-c"] = peers.network._listening["inside"]
+        peers.network._fabric.listeners["memory-c"] = peers.network._fabric.listeners["inside"]
         assert 1 == await peers["c"].store.get("k")
         before = (await peers.leader()).status().last_index
         await trio.sleep(10)
         assert before == (await peers.leader()).status().last_index
         assert ["memory-c"] * 3 == [cluster.status().members["c"].address for cluster in peers.all]
-        del peers.network._listening["memory-c"]
+        del peers.network._fabric.listeners["memory-c"]
 
 
 # -- over TCP ----------------------------------------------------------------------------------------------------------

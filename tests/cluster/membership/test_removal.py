@@ -402,7 +402,7 @@ async def test_reusing_an_id_closes_the_connections_of_the_removed_process(
             peers.network.cut(node_id, "d")  # as if d were stopped: its connections stay up
         await leader.remove_member("d", force=True)
         await leader.add_member("d", "memory-d2", learner=True)
-        incoming = peer_of(leader).supervisor._transport._incoming  # type: ignore[attr-defined]  # a MemoryTransport
+        incoming = peers.network._fabric.listeners[f"memory-{leader.status().node_id}"].sessions
         assert [] == [session for session in incoming if session.sender == "d" and session.open]
 
 
