@@ -20,7 +20,7 @@ from replikv.store.hints import Hints
 from replikv.store.replicator import Replicator
 from replikv.store.scans import Scan, count_all, count_slowly
 from replikv.store.seqlock import read_consistent, record_during_change, wait_for_writer
-from replikv.store.views import Items, Keys, Values
+from replikv.store.views import Items, Keys, Rows, Values
 
 __all__ = ["LocalMap", "LocalReads"]
 
@@ -154,7 +154,7 @@ class LocalReads(Hints, ProcessLocal):
         """
         length = len(self._prefix)
         scan = self._scan(prefix, start, stop, reverse, limit, revision)
-        return Keys(scan, self._prefix, lambda rows: (key[length:] for key, _ in rows))
+        return Keys(Rows(scan, self._prefix, lambda rows: (key[length:] for key, _ in rows)))
 
     def items(
         self,
@@ -178,7 +178,7 @@ class LocalReads(Hints, ProcessLocal):
         length = len(self._prefix)
         scan = self._scan(prefix, start, stop, reverse, limit, revision)
         return Items(
-            scan, self._prefix, lambda rows: ((key[length:], decode_value(value_of(record))) for key, record in rows)
+            Rows(scan, self._prefix, lambda rows: ((key[length:], decode_value(value_of(data))) for key, data in rows))
         )
 
     def values(
@@ -197,7 +197,7 @@ class LocalReads(Hints, ProcessLocal):
         ['beta', True]
         """
         scan = self._scan(prefix, start, stop, reverse, limit, revision)
-        return Values(scan, self._prefix, lambda rows: (decode_value(value_of(record)) for _, record in rows))
+        return Values(Rows(scan, self._prefix, lambda rows: (decode_value(value_of(record)) for _, record in rows)))
 
     def entries(
         self,
@@ -218,7 +218,7 @@ class LocalReads(Hints, ProcessLocal):
         """
         length = len(self._prefix)
         scan = self._scan(prefix, start, stop, reverse, limit, revision)
-        return Values(scan, self._prefix, lambda rows: (entry_of(key[length:], record) for key, record in rows))
+        return Values(Rows(scan, self._prefix, lambda rows: (entry_of(key[length:], record) for key, record in rows)))
 
     # -- the replica ---------------------------------------------------------------------------------------------------
 

@@ -33,7 +33,7 @@ from replikv.store.entry import Entry, entry_of
 from replikv.store.leases import KEEP, HeldLease, Keep
 from replikv.store.replicator import Propose, Replicator
 from replikv.store.txn import Lowering, nothing_to_keep
-from replikv.store.views import Items, Keys, Values
+from replikv.store.views import Items, Keys, Rows, Values
 
 __all__ = ["Transaction", "run_transaction"]
 
@@ -118,7 +118,7 @@ class Transaction:
         """
         length = len(self._scope)
         found = self._scan(prefix, start, stop, reverse, limit)
-        return Keys(found, self._scope, lambda rows: (key[length:] for key, _ in rows))
+        return Keys(Rows(found, self._scope, lambda rows: (key[length:] for key, _ in rows)))
 
     def items(
         self,
@@ -132,7 +132,7 @@ class Transaction:
         """Like :meth:`keys`, but yield key-value pairs. Each value is decoded when the iterator reaches it."""
         length = len(self._scope)
         found = self._scan(prefix, start, stop, reverse, limit)
-        return Items(found, self._scope, lambda rows: ((key[length:], decode_value(value)) for key, value in rows))
+        return Items(Rows(found, self._scope, lambda rows: ((key[length:], decode_value(data)) for key, data in rows)))
 
     def values(
         self,
@@ -145,7 +145,7 @@ class Transaction:
     ) -> Values[Any]:
         """Like :meth:`items`, but yield only the values."""
         found = self._scan(prefix, start, stop, reverse, limit)
-        return Values(found, self._scope, lambda rows: (decode_value(value) for _, value in rows))
+        return Values(Rows(found, self._scope, lambda rows: (decode_value(value) for _, value in rows)))
 
     def __iter__(self) -> Iterator[str]:
         """Iterate over all keys in order. This counts as a read of the whole map or scope."""

@@ -7,12 +7,13 @@ import inspect
 import itertools
 import warnings
 from collections.abc import Callable, Generator, ItemsView, Iterable, Iterator, KeysView, MappingView, ValuesView
+from dataclasses import dataclass
 from typing import Any, Final, Generic, Self, TypeAlias, TypeVar
 
 from replikv.errors import ClusterClosedError, CompactedError, FutureRevisionError, ReplikvError
 from replikv.store.scans import Scan
 
-__all__ = ["Convert", "Items", "Keys", "Values"]
+__all__ = ["Items", "Keys", "Rows", "Values"]
 
 T_co = TypeVar("T_co", covariant=True)
 
@@ -22,6 +23,29 @@ Convert: TypeAlias = Callable[[Iterable[tuple[str, Any]]], Generator[T_co]]
 REPR_ELEMENTS_MAX: Final = 100
 
 
+@dataclass(slots=True)
+class Rows(Generic[T_co]):
+    """The contents of a view: the stored data of a range, and how to convert it.
+
+    If ``convert`` skips and reports invalid values, ``convert_quietly`` skips the same ones without reporting them.
+    """
+
+    stored: Scan | dict[str, Any]
+    scope: str
+    convert: Convert[T_co]
+    convert_quietly: Convert[T_co] | None = None
+
+    def elements(self) -> Iterator[T_co]:
+        """Iterate over the elements without reporting invalid values."""
+        return (self.convert_quietly or self.convert)(self.stored.items())
+
+    def has(self, key: object, element: object) -> bool:
+        """Return whether the key exists and converts to ``element``."""
+        if not isinstance(key, str) or (data := self.stored.get(name := self.scope + key)) is None:
+            return False
+        return element in [*(self.convert_quietly or self.convert)([(name, data)])]
+
+
 class _View(MappingView, Generic[T_co]):
     """A range of the map in key order, which supports ``len``, ``in``, truth tests, iteration and ``next``.
 
@@ -29,38 +53,24 @@ class _View(MappingView, Generic[T_co]):
     n))`` must end. That loop makes exactly the same calls as two ``for`` loops, so a second loop cannot start over. It
     continues the first, and warns. A view whose length is taken before its first element, as ``list`` and ``sorted``
     do, is not being read in pieces, so each loop over it does start over.
-
-    If ``convert`` skips and reports invalid values, ``convert_quietly`` skips the same ones without reporting them.
     """
 
-    __slots__ = ("_convert", "_convert_quietly", "_cursor", "_read", "_restarts", "_rows", "_scope", "_warns")
+    __slots__ = ("_cursor", "_restarts", "_source", "_warns")
 
-    def __init__(
-        self,
-        rows: Scan | dict[str, Any],
-        scope: str,
-        convert: Convert[T_co],
-        convert_quietly: Convert[T_co] | None = None,
-    ) -> None:
-        self._rows = rows
-        self._scope = scope
-        self._convert = convert
-        self._convert_quietly = convert_quietly
+    def __init__(self, source: Rows[T_co] | Callable[[], Self]) -> None:
+        self._source = source
         self._cursor: Generator[T_co] | None = None
-        self._restarts = self._warns = False
-        self._read: Callable[[], Self] | None = None
+        self._restarts, self._warns = callable(source), False
 
     @classmethod
     def live(cls, read: Callable[[], Self]) -> Self:
         """Return a view that follows the map like a dict's, by calling ``read`` for each operation."""
         with contextlib.suppress(CompactedError, FutureRevisionError, ClusterClosedError):
             read()  # invalid arguments are reported now, and the state of the replica when the view is used
-        view = cls.__new__(cls)
-        view._cursor, view._read, view._restarts, view._warns = None, read, True, False
-        return view
+        return cls(read)
 
-    def _current(self) -> Self:
-        return self if self._read is None else self._read()
+    def _rows(self) -> Rows[T_co]:
+        return self._source if isinstance(self._source, Rows) else self._source()._rows()
 
     def __iter__(self) -> Iterator[T_co]:
         if self._cursor is None:
@@ -87,31 +97,23 @@ class _View(MappingView, Generic[T_co]):
     def __len__(self) -> int:
         if self._cursor is None or inspect.getgeneratorstate(self._cursor) == inspect.GEN_CREATED:
             self._cursor, self._restarts = None, True
-        view = self._current()
-        return sum(1 for _ in view._elements()) if view._convert_quietly else len(view._rows)
+        rows = self._rows()
+        return sum(1 for _ in rows.elements()) if rows.convert_quietly else len(rows.stored)
 
     def __bool__(self) -> bool:
-        view = self._current()
-        return any(True for _ in view._elements()) if view._convert_quietly else bool(view._rows)
+        rows = self._rows()
+        return any(True for _ in rows.elements()) if rows.convert_quietly else bool(rows.stored)
 
     def __repr__(self) -> str:
         try:
-            shown = [*map(repr, itertools.islice(self._current()._elements(), REPR_ELEMENTS_MAX))]
+            shown = [*map(repr, itertools.islice(self._rows().elements(), REPR_ELEMENTS_MAX))]
         except ReplikvError as exc:
             return f"<{type(self).__name__}: {exc}>"
         return f"{type(self).__name__}([{', '.join(shown)}{', ...' if len(shown) == REPR_ELEMENTS_MAX else ''}])"
 
     def _start(self) -> Generator[T_co]:
-        view = self._current()
-        return view._convert(view._rows.items())
-
-    def _elements(self) -> Iterator[T_co]:
-        return (self._convert_quietly or self._convert)(self._rows.items())
-
-    def _has(self, key: object, element: object) -> bool:
-        if not isinstance(key, str) or (data := self._rows.get(name := self._scope + key)) is None:
-            return False
-        return element in [*(self._convert_quietly or self._convert)([(name, data)])]
+        rows = self._rows()
+        return rows.convert(rows.stored.items())
 
 
 class Keys(_View[str], KeysView[str]):
@@ -120,7 +122,7 @@ class Keys(_View[str], KeysView[str]):
     __slots__ = ()
 
     def __contains__(self, key: object) -> bool:
-        return self._current()._has(key, key)
+        return self._rows().has(key, key)
 
 
 class Items(_View[tuple[str, T_co]], ItemsView[str, T_co], Generic[T_co]):
@@ -129,7 +131,7 @@ class Items(_View[tuple[str, T_co]], ItemsView[str, T_co], Generic[T_co]):
     __slots__ = ()
 
     def __contains__(self, item: object) -> bool:
-        return isinstance(item, tuple) and len(item) == 2 and self._current()._has(item[0], item)
+        return isinstance(item, tuple) and len(item) == 2 and self._rows().has(item[0], item)
 
 
 class Values(_View[T_co], ValuesView[T_co], Generic[T_co]):
@@ -138,4 +140,4 @@ class Values(_View[T_co], ValuesView[T_co], Generic[T_co]):
     __slots__ = ()
 
     def __contains__(self, value: object) -> bool:
-        return any(each == value for each in self._current()._elements())
+        return any(each == value for each in self._rows().elements())

@@ -18,7 +18,8 @@ from replikv.store.entry import ABSENT, Absent, Entry, entry_of
 from replikv.store.equality import same_values
 from replikv.store.leases import HeldLease, Keep
 from replikv.store.reads import LocalReads
-from replikv.store.views import Convert, Items, Values
+from replikv.store.scans import Scan
+from replikv.store.views import Items, Rows, Values
 from replikv.store.watches.hub import WatchHub
 from replikv.store.watches.selection import select
 from replikv.store.watches.subscriptions import Relay, Subscription
@@ -154,9 +155,7 @@ class TypedStore(LocalReads, Generic[T]):
         Without ``on_error``, the first such value raises SchemaError and ends the iteration.
         """
         scan = self._scan(prefix, start, stop, reverse, limit, revision)
-        return Items(
-            scan, self._prefix, *self._decoders(lambda key, record: (key, self._decode(key, record)), on_error)
-        )
+        return Items(self._rows(scan, lambda key, record: (key, self._decode(key, record)), on_error))
 
     def values(
         self,
@@ -171,7 +170,7 @@ class TypedStore(LocalReads, Generic[T]):
     ) -> Values[T]:
         """Return a view of the values in key order. Takes the same arguments as :meth:`items`."""
         scan = self._scan(prefix, start, stop, reverse, limit, revision)
-        return Values(scan, self._prefix, *self._decoders(self._decode, on_error))
+        return Values(self._rows(scan, self._decode, on_error))
 
     def entries(
         self,
@@ -186,16 +185,16 @@ class TypedStore(LocalReads, Generic[T]):
     ) -> Values[TypedEntry[T]]:
         """Return a view of each key's :meth:`entry`, in key order. Takes the same arguments as :meth:`items`."""
         scan = self._scan(prefix, start, stop, reverse, limit, revision)
-        decoders = self._decoders(lambda key, record: self._typed_entry(entry_of(key, record)), on_error)
-        return Values(scan, self._prefix, *decoders)
+        return Values(self._rows(scan, lambda key, record: self._typed_entry(entry_of(key, record)), on_error))
 
-    def _decoders(
-        self, decode: Callable[[str, Record], Typed], on_error: Callable[[SchemaError], object] | None
-    ) -> tuple[Convert[Typed], Convert[Typed] | None]:
-        """Return the ``convert`` and ``convert_quietly`` arguments of a view."""
+    def _rows(
+        self, scan: Scan, decode: Callable[[str, Record], Typed], on_error: Callable[[SchemaError], object] | None
+    ) -> Rows[Typed]:
+        """Return the contents of a view that decodes each record, and passes invalid ones to ``on_error``."""
         _check_on_error(on_error)
         decoded = partial(_decoded, len(self._prefix), decode)
-        return partial(decoded, on_error), None if on_error is None else partial(decoded, lambda _: None)
+        quietly = None if on_error is None else partial(decoded, lambda _: None)
+        return Rows(scan, self._prefix, partial(decoded, on_error), quietly)
 
     def _decode(self, key: str, record: Record) -> T:
         return self._schema.decode(key, decode_value(value_of(record)))
