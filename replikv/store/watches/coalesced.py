@@ -42,10 +42,6 @@ class Coalesced:
         key, (record, replaced) = self._changes.popitem(last=False)
         return key, record, replaced
 
-    def clear(self) -> None:
-        """Remove all changes."""
-        self._changes.clear()
-
     def growth(self, changes: Sequence[mvcc.Change]) -> int:
         """Return the number of entries that these changes would add to the buffer.
 

@@ -12,6 +12,7 @@ from replikv.machine import keyspace as mvcc
 from replikv.machine.keyspace import Keyspace
 from replikv.store.replicator import Replicator
 from replikv.store.watches.index import WatchGroup, WatchIndex
+from replikv.store.watches.selection import Selection
 from replikv.store.watches.watch import Watch, WatchOptions
 
 __all__ = ["WatchHub"]
@@ -137,17 +138,17 @@ class WatchHub:
             watch._end(_closed_error())
 
     @trio.lowlevel.enable_ki_protection
-    def add(self, watch: Watch) -> None:
+    def add(self, watch: Watch, selection: Selection) -> None:
         """Make a watch live, so that it receives all changes from now on."""
         if self._pin is None:
             self._keyspace = self.keyspace
             self._pin = self._keyspace.pin()
-        self._live.add(watch)
+        self._live.add(watch, selection)
 
     @trio.lowlevel.enable_ki_protection
-    def remove(self, watch: Watch) -> None:
+    def remove(self, watch: Watch, selection: Selection) -> None:
         """Stop delivering changes to a watch."""
-        self._live.remove(watch)
+        self._live.remove(watch, selection)
         if not self._live and self._pin is not None:
             self._pin.release()
             self._pin = self._keyspace = None
@@ -190,15 +191,7 @@ class WatchHub:
         published = self._pin.revision
         if published < keyspace.floor:
             for watch in list(self._live):
-                if watch._position < keyspace.floor:
-                    watch._keep_baseline(self._keyspace, published)
-                    watch._end(
-                        CompactedError(
-                            f"this replica was replaced by a snapshot whose history starts at {keyspace.floor}, but"
-                            f" the watch of {watch._selection} only reached {published}: read the current state",
-                            keyspace.floor,
-                        )
-                    )
+                watch._end_if_behind(keyspace.floor, self._keyspace, published)
             if not self._live:
                 return False
         self._keyspace = keyspace

@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 __all__ = ["Intervals", "WatchGroup", "WatchIndex"]
 
 
-class WatchGroup(dict["Watch", None]):
+class WatchGroup(dict["Watch", Selection]):
     """A group of live watches that select the same keys, in insertion order. They share each batch of changes.
 
-    This class subclasses dict so that removing a watch is O(1). Unlike a dict, it compares by identity. Wrapping a dict
-    instead of subclassing it would cost an extra cache miss on every access.
+    It is a dict from each watch to its selection, so that removal is O(1). Unlike a dict, it compares by identity.
+    Wrapping a dict instead of subclassing it would cost an extra cache miss on every access.
     """
 
     __slots__ = ()
@@ -74,25 +74,25 @@ class WatchIndex:
         if self._ranges:
             found += self._intervals.at(key)
         if RESERVED_PREFIX <= key < RESERVED_END:  # only for the groups that name internal keys
-            return [group for group in found if key in next(iter(group))._selection]
+            return [group for group in found if key in next(iter(group.values()))]
         return found
 
-    def add(self, watch: Watch) -> None:
+    def add(self, watch: Watch, selection: Selection) -> None:
         """Add a watch that is not in the index. O(log n)."""
-        group = self._find(watch._selection)
+        group = self._find(selection)
         if group is None:
             group = WatchGroup()
-            self._insert(watch._selection, group)
-        group[watch] = None
-        assert next(iter(group))._selection.internal == watch._selection.internal
+            self._insert(selection, group)
+        group[watch] = selection
+        assert next(iter(group.values())).internal == selection.internal
 
-    def remove(self, watch: Watch) -> None:
+    def remove(self, watch: Watch, selection: Selection) -> None:
         """Remove a watch that is in the index. O(log n)."""
-        group = self._find(watch._selection)
+        group = self._find(selection)
         assert group is not None
         del group[watch]
         if not group:
-            self._discard(watch._selection)
+            self._discard(selection)
 
     def _find(self, selection: Selection) -> WatchGroup | None:
         if selection.key is not None:
@@ -159,9 +159,6 @@ class Intervals(Generic[T]):
     def __init__(self) -> None:
         self._root: _Node[T] | None = None
         self._random = random.Random(0)  # noqa: S311  # used for balancing, not for security
-
-    def __bool__(self) -> bool:
-        return self._root is not None
 
     def add(self, start: str, stop: str | None, item: T) -> None:
         """Add an interval and its item in O(log n). The interval must not already be in the tree."""

@@ -124,6 +124,7 @@ class Watch(WarnsIfUnused, ProcessLocal, Generic[C_co]):
         "_progress_revision",
         "_ready",
         "_scope_length",
+        "_selection",
         "_since",
         "_sleeper",
         "_sleepers",
@@ -141,7 +142,7 @@ class Watch(WarnsIfUnused, ProcessLocal, Generic[C_co]):
         self._capacity = options.buffer or BUFFER_CHANGES
         self._hub = hub
         self._check_thread = hub.check_thread
-        self._options = options
+        self._options, self._selection = options, options.selection
         # These three options are read for every change, so they are copied here. With many watches, looking them up
         # through ``_options`` would cause cache misses.
         self._kinds = options.selection.kinds
@@ -177,11 +178,6 @@ class Watch(WarnsIfUnused, ProcessLocal, Generic[C_co]):
         self._progress_due = False
         # Whether a progress notification was requested before the watch caught up. It is sent once the watch is live.
         self._progress_requested = False
-
-    @property
-    def _selection(self) -> Selection:
-        """The selected keys and kinds."""
-        return self._options.selection
 
     @trio.lowlevel.enable_ki_protection
     async def __aenter__(self) -> Self:
@@ -430,7 +426,7 @@ class Watch(WarnsIfUnused, ProcessLocal, Generic[C_co]):
 
     def _go_live(self) -> None:
         self._live, self._baseline = True, None
-        self._hub.add(self)
+        self._hub.add(self, self._selection)
         self._progress_due = self._progress or self._progress_requested
         self._progress_requested = False
 
@@ -492,6 +488,16 @@ class Watch(WarnsIfUnused, ProcessLocal, Generic[C_co]):
                 return
             ready.extend(changes)
 
+    def _end_if_behind(self, floor: int, replaced: Keyspace, published: int) -> None:
+        """Fail with CompactedError if the watch needs changes from before a newly installed snapshot's history."""
+        if self._position < floor:
+            self._keep_baseline(replaced, published)
+            reason = (
+                f"this replica was replaced by a snapshot whose history starts at {floor}, but the watch of"
+                f" {self._selection} only reached {published}: read the current state"
+            )
+            self._end(CompactedError(reason, floor))
+
     def _end(self, error: Exception) -> None:
         """Stop accepting changes. Readers receive the buffered changes and then the error."""
         self._error = error
@@ -502,7 +508,7 @@ class Watch(WarnsIfUnused, ProcessLocal, Generic[C_co]):
         """Stop receiving live changes, and wake the readers."""
         if self._live:
             self._live = False
-            self._hub.remove(self)
+            self._hub.remove(self, self._selection)
         sleepers = self._sleepers[:]
         self._sleepers.clear()  # clear in place, because the abort functions refer to this list
         for task in sleepers:

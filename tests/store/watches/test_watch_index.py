@@ -44,17 +44,18 @@ def test_a_change_finds_exactly_its_matching_watches(steps: list[tuple[Arguments
     there: list[tuple[Arguments, Watch]] = []
     for arguments, leaves in steps:
         watch = Watch(hub, WatchOptions(select("", *arguments, None)), 0)
-        index.add(watch)
+        index.add(watch, watch._selection)
         there.append((arguments, watch))
         if leaves < len(there):
-            index.remove(there.pop(leaves)[1])
+            _, leaving = there.pop(leaves)
+            index.remove(leaving, leaving._selection)
         for key in [*WORDS, "abcd", "x"]:
             found = [one for audience in index.groups_of(key) for one in audience]
             expected = [one for arguments, one in there if matches(arguments, key)]
             assert sorted(map(id, expected)) == sorted(map(id, found))
     assert sorted(id(one) for _, one in there) == sorted(map(id, index))
     for _, watch in there:
-        index.remove(watch)
+        index.remove(watch, watch._selection)
     assert not index
     assert (index._lengths, index._intervals._root) == ([], None)
 
@@ -75,7 +76,7 @@ def test_a_lookup_finds_all_intervals_that_contain_the_key(items: dict[tuple[str
     for key in [*WORDS, "abcd", "x"]:
         expected = [item for (start, stop), item in items.items() if start <= key and (stop is None or key < stop)]
         assert sorted(expected) == sorted(intervals.at(key))
-    assert bool(items) is bool(intervals)
+    assert bool(items) is (intervals._root is not None)
 
 
 @pytest.mark.slow
@@ -105,7 +106,8 @@ def test_watches_that_do_not_match_cost_nothing() -> None:
             name = f"{number:05}"
             sorts: list[Arguments] = [("", name, None, None), (name, None, None, None), ("", None, name, name + "~")]
             for arguments in sorts:
-                index.add(Watch(hub, WatchOptions(select("", *arguments, None)), 0))
+                selection = select("", *arguments, None)
+                index.add(Watch(hub, WatchOptions(selection), 0), selection)
         best = float("inf")
         for _ in range(20):
             began = time.process_time()
@@ -129,10 +131,10 @@ def test_removing_a_watch_costs_the_same_for_shared_keys() -> None:
             for number in range(20_000)
         ]
         for watch in watches:
-            index.add(watch)
+            index.add(watch, watch._selection)
         began = time.process_time()
         for watch in reversed(watches):
-            index.remove(watch)
+            index.remove(watch, watch._selection)
         return time.process_time() - began
 
     assert duration_s(1) < 10 * duration_s(20_000)
