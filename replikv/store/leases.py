@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import math
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final, Literal, Protocol, TypeAlias, runtime_checkable
 
@@ -215,19 +215,34 @@ class Lease(ProcessLocal):
 
     # -- used by the context manager -----------------------------------------------------------------------------------
 
-    @contextlib.contextmanager
+    @contextlib.asynccontextmanager
     @trio.lowlevel.enable_ki_protection
-    def _hold(self) -> Iterator[None]:
-        """Register the lease as held by the current task while the body of its block runs."""
+    async def _hold(self) -> AsyncGenerator[None]:
+        """Keep a newly granted lease alive, registered as held by the current task, until the block exits."""
+        replicator = self._replicator
+        replicator.shutdown_deadline.answered()
+        await replicator.hold_lease(self.id)
+        if trio.current_time() - self._sent > self.ttl_s / 2:  # granting took so long that little of the TTL is left
+            await self._renew()
+        replicator.start_soon(self._keep_alive, f"lease {self.id}")
+        replicator.lease_holders.add(self.id, self._stop)
         held, task = held_leases(), trio.lowlevel.current_task()
         held.setdefault(task, []).append(self)
         self._held = True
         try:
-            yield
+            with self._scope:
+                yield
         finally:
             held[task].remove(self)
             if not held[task]:
                 del held[task]
+            error = self._error()
+            try:
+                await self._release()
+            finally:
+                replicator.lease_holders.remove(self.id)
+        if error is not None:
+            raise error
 
     def _left_s(self) -> float:
         """Return the number of seconds until the lease is lost and the body of its ``with`` block must stop.

@@ -652,24 +652,8 @@ class Store(LocalReads):
         self.check_thread()
         sent = trio.current_time()
         lease = Lease(self._replicator, self.revoke_lease, await self.grant_lease(ttl_s), ttl_s, sent)
-        self._replicator.shutdown_deadline.answered()
-        await self._replicator.hold_lease(lease.id)
-        if trio.current_time() - sent > ttl_s / 2:  # granting the lease took so long that little of its TTL is left
-            await lease._renew()
-        self._replicator.start_soon(lease._keep_alive, f"lease {lease.id}")
-        lease_holders = self._replicator.lease_holders
-        lease_holders.add(lease.id, lease._stop)
-        try:
-            with lease._hold(), lease._scope:
-                yield lease
-        finally:
-            error = lease._error()
-            try:
-                await lease._release()
-            finally:
-                lease_holders.remove(lease.id)
-        if error is not None:
-            raise error
+        async with lease._hold():
+            yield lease
 
     async def grant_lease(self, ttl_s: float, *, id: int | None = None) -> int:  # noqa: A002  # matches LeaseStatus.id
         """Grant a lease that you renew yourself with :meth:`keep_alive`, and return its ID.
