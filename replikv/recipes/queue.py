@@ -144,7 +144,6 @@ class Delivery:
         "_lost",
         "_manual_ack",
         "_queue",
-        "_undo",
         "acknowledged",
         "count",
         "fence",
@@ -152,8 +151,7 @@ class Delivery:
         "number",
     )
 
-    def __init__(self, queue: Queue, claim: Claim, number: int, item: Any, count: int, undo: Txn) -> None:
-        self._undo = undo
+    def __init__(self, queue: Queue, claim: Claim, number: int, item: Any, count: int) -> None:
         self._queue = queue
         self._claim = claim
         self.number = number
@@ -407,20 +405,21 @@ class Queue:
                 raise kind(f"queue {self.name!r} has no item that can be taken now")
             try:
                 async with self._store.lease(self._visibility_s) as lease:
-                    delivery = await self._claim(number, lease)
-                    if delivery is not None:
+                    if (claimed := await self._claim(number, lease)) is not None:
+                        claim, plan = claimed
+                        delivery = Delivery(self, claim, int(plan.number), plan.item, plan.deliveries)
                         try:
-                            async with self._claimants.guard(delivery._claim) as delivery._claim_guard:
+                            async with self._claimants.guard(claim) as delivery._claim_guard:
                                 yield delivery
                             if not delivery._manual_ack or delivery._lost:
                                 await self._acknowledge(delivery)
                             elif not delivery.acknowledged:
-                                await self._fail(delivery, None)
+                                await self._fail(delivery, claim, None)
                         except BaseException as exc:
                             if (user := current_user.get()) is None or user.has_begun:
-                                await self._fail(delivery, exc)
+                                await self._fail(delivery, claim, exc)
                             else:
-                                await self._give_back([delivery._undo], lease)
+                                await self._give_back([plan], lease)
                             raise
                         return
             finally:
@@ -448,8 +447,7 @@ class Queue:
         return number
 
     def _reserve_nowait(self) -> str | None:
-        number = next(self._free(), None)
-        if number is not None:
+        if (number := next(self._free(), None)) is not None:
             self._reserved.add(number)
         return number
 
@@ -478,20 +476,19 @@ class Queue:
                 return
             start = page[-1] + "\0"
 
-    async def _claim(self, number: str, lease: Lease) -> Delivery | None:
+    async def _claim(self, number: str, lease: Lease) -> tuple[Claim, _Plan] | None:
         """Claim the reserved item or the next free one, and release the reservation. Return None if no item is left."""
         reserved: str | None = number
         while reserved is not None:
             try:
-                delivery = await self._attempt(reserved, lease)
+                if (claimed := await self._attempt(reserved, lease)) is not None:
+                    return claimed
             finally:
                 self._release(reserved)
-            if delivery is not None:
-                return delivery
             reserved = self._reserve_nowait()
         return None
 
-    async def _attempt(self, number: str, lease: Lease) -> Delivery | None:
+    async def _attempt(self, number: str, lease: Lease) -> tuple[Claim, _Plan] | None:
         """Try to claim an item. If it is already taken when the command is applied, claim the next free candidate.
 
         Return None if other processes claimed the candidates first, the item was dead-lettered instead, or the command
@@ -512,7 +509,7 @@ class Queue:
             self._candidates = len(plans) // 2  # the command exceeded a limit, so use fewer candidates
             return None
         except (trio.Cancelled, OutcomeUnknownError):
-            await self._give_back([plan.undo for plan in plans if plan.undo], lease)
+            await self._give_back(plans, lease)
             raise
         for plan in plans:
             if result.succeeded:
@@ -520,8 +517,7 @@ class Queue:
                 if plan.undo is None:
                     self._log_dead_letter(plan.number, plan.deliveries, None)
                     return None
-                claim = Claim(self._claims + plan.number, result.revision, lease)
-                return Delivery(self, claim, int(plan.number), plan.item, plan.deliveries, plan.undo)
+                return Claim(self._claims + plan.number, result.revision, lease), plan
             result = result.results[0] if result.results else result
         self._candidates = min(2 * self._candidates, CANDIDATES_MAX)
         return None
@@ -551,14 +547,14 @@ class Queue:
         undo = Txn([Compare.lease(claim, "==", lease.id)], [Delete(claim), restore])
         return _Plan(number, value, count + 1, Txn(compares, claiming), undo)
 
-    async def _give_back(self, undos: list[Txn], lease: Lease) -> None:
+    async def _give_back(self, plans: list[_Plan], lease: Lease) -> None:
         """Revert a claim whose item never reached the caller. If that fails, the claim counts, as after a crash."""
         with lease.cleanup(), contextlib.suppress(ReplikvError):
-            await self._store.txn((), undos)
+            await self._store.txn((), [plan.undo for plan in plans if plan.undo])
 
     # -- failures ------------------------------------------------------------------------------------------------------
 
-    async def _fail(self, delivery: Delivery, error: BaseException | None) -> None:
+    async def _fail(self, delivery: Delivery, claim: Claim, error: BaseException | None) -> None:
         """Schedule a retry for an unfinished item, or dead-letter it. Do nothing if the claim has been lost.
 
         If the cluster is unreachable, the item is redelivered when the claim expires.
@@ -568,10 +564,10 @@ class Queue:
         # shutting down. A cancelled first delivery is therefore not counted as a failure, and the item is redelivered
         # immediately.
         failures = count if error is None or isinstance(error, Exception) else count - 1
-        if delivery.acknowledged or not failures or not delivery._claim.lease.remaining_s:
+        if delivery.acknowledged or not failures or not claim.lease.remaining_s:
             return
-        with delivery._claim.lease.cleanup(), contextlib.suppress(ReplikvError, KeyError):
-            self._claimants.entry_of(delivery._claim)
+        with claim.lease.cleanup(), contextlib.suppress(ReplikvError, KeyError):
+            self._claimants.entry_of(claim)
             if self._max_deliveries is not None and failures >= self._max_deliveries:
                 reason = None if error is None else repr(error)[:ERROR_CHARACTERS_MAX]
                 operations = self._dead_letter_operations(number, self._store[self._items + number], count, reason)
