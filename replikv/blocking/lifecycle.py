@@ -372,7 +372,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
             WrongThreadError: an event loop is running in the calling thread.
         """
         self._wrapped._background_tasks.hold_jobs("command", hold=False)
-        if self._wrapped._is_from_env:
+        if self._wrapped._config.from_env:
             self._pass_on_to_children()
             if uwsgi.forks_without_hooks():
                 self._wrapped._unstarted_warning.disarm()
@@ -385,7 +385,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         wrapped = self._wrapped
         if wrapped._background_tasks.is_called_by_job:
             return
-        if (wrapped._is_from_env or wrapped._is_isolated) and running_loop() is not None:
+        if (wrapped._config.from_env or wrapped._is_isolated) and running_loop() is not None:
             # An ASGI server imports the application from inside its event loop, before it starts serving requests.
             blocks_callbacks = (twin := self._caller.twin) is not None and twin.has_users
             callbacks = wrapped._listeners.not_awaited() if blocks_callbacks else contextlib.nullcontext()
@@ -401,7 +401,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         try:
             use.__enter__()
             self._starts.append(use)
-            if wrapped._is_from_env:
+            if wrapped._config.from_env:
                 wrapped._stops_server = True
         except BaseException:
             use.abandon()

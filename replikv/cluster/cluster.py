@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import os
 import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
@@ -232,7 +233,7 @@ class Cluster(Runner):
                 transport=transport,
                 machine=machine,
             )
-        cluster._is_local, cluster._is_from_env = local and workers, True
+        cluster._config = dataclasses.replace(cluster._config, from_env=True, single_host=local and workers)
         created_from_env(cluster)
         return cluster
 

@@ -24,7 +24,7 @@ class ClusterConfig:
     """The arguments of :class:`~replikv.Cluster`, which documents them.
 
     Raises ConfigurationError if an argument is invalid or conflicts with another. Conflicts with the contents of the
-    data directory are detected later, by ``Startup``.
+    data directory are detected later, by ``Startup``. ``variants.py`` derives the configurations of related peers.
     """
 
     settings: Settings
@@ -42,6 +42,10 @@ class ClusterConfig:
     transport: Transport | None = None
     machine: StateMachine | None = None
     secret: str | bytes | Sequence[str | bytes] | None = dataclasses.field(default=None, repr=False)
+    from_env: bool = False
+    """Whether ``Cluster.from_env`` created this configuration."""
+    single_host: bool = False
+    """Whether this is a cluster of workers that has no configured address, and keeps one in its data directory."""
 
     def __post_init__(self) -> None:
         self._check_types(self.ephemeral, self.settings, self.members, self.data_dir, self.machine)
@@ -128,10 +132,6 @@ class ClusterConfig:
     def may_bootstrap(self) -> bool:
         """Whether this peer is allowed to bootstrap a new cluster, as one of its initial members."""
         return self.members is not None and self.node_id in self.members if self.join else True
-
-    def without_network(self) -> ClusterConfig:
-        """Return the configuration of a single peer with the same data, which reaches no other peer and no backup."""
-        return ClusterConfig(node_id=self.node_id, data_dir=self.data_dir, machine=self.machine, settings=self.settings)
 
     @property
     def other_addresses(self) -> list[str]:

@@ -15,7 +15,7 @@ from typing import Final
 import trio
 
 from replikv.cluster.config import ClusterConfig, host_and_port
-from replikv.cluster.workers.slots import copy_transport
+from replikv.cluster.variants import for_learner
 from replikv.errors import RemovedError, ReplikvError
 from replikv.peer.peer import Peer
 from replikv.process.exception_groups import sole_error
@@ -35,16 +35,12 @@ def guest_config(config: ClusterConfig) -> ClusterConfig | None:
     listen, suffix = config.listen or address, f".guest-{secrets.token_hex(3)}"
     dialed, bound = host_and_port(address, config.transport), host_and_port(listen, config.transport, listening=True)
     port = _free_port(bound.host) if bound and config.transport is None else secrets.choice(EPHEMERAL_PORTS)
-    return ClusterConfig(
+    return for_learner(
+        config,
         node_id=f"{config.node_id or 'host':.40}{suffix}",
         address=str(Address(dialed.host, port)) if dialed else address + suffix,
         listen=str(Address(bound.host, port)) if bound else listen + suffix,
         join=(address, *config.other_addresses),
-        learner=True,
-        transport=copy_transport(config.transport),
-        machine=config.machine,
-        settings=config.settings,
-        secret=config.secret,
     )
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import errno
 import math
 import sys
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Never, Self
 
 import trio
 
+from replikv.cluster import variants
 from replikv.cluster.background import BackgroundTasks
 from replikv.cluster.blocks import RunningBlock, Started
 from replikv.cluster.callbacks import Callbacks
@@ -25,14 +25,12 @@ from replikv.cluster.listeners import Listeners
 from replikv.cluster.startup import Startup
 from replikv.cluster.state_dir import create_for_workers, prepare_state_dir
 from replikv.cluster.unstarted import UnstartedWarning, has_data
-from replikv.cluster.workers.local import LocalCluster, acquire_local_slot
+from replikv.cluster.workers.local import acquire_local_slot
 from replikv.cluster.workers.reports import worker_socket
 from replikv.cluster.workers.slots import (
     HostedPeer,
     WorkerSlots,
     acquire_slot,
-    copy_machine,
-    copy_transport,
     is_taken_over,
 )
 from replikv.cluster.workers.waiting import start_worker
@@ -77,16 +75,12 @@ class Runner(ProcessLocal):
         self._background_tasks = BackgroundTasks()
         self._listeners = Listeners()
         self._callbacks = Callbacks(self._bindings, self._listeners, self._background_tasks)
-        # Whether this is a cluster of workers on a single host. Such a cluster stores its address in its data
-        # directory.
-        self._is_local = False
         # If this runner runs the peer that a host's workers share, the runner of this process's own peer.
         self._worker_runner: Runner | None = None
         # Each task's open ``async with`` blocks, innermost last. None marks a block that did not start the peer.
         self._blocks: dict[trio.lowlevel.Task, list[RunningBlock | None]] = {}
         # The first worker slot to try at the next start. It moves past a slot whose port another program has taken.
         self._first_slot = 1
-        self._is_from_env = False
         # Whether ``shutdown`` was called before the first start, which then fails.
         self._is_shut_down_early = False
         # Whether a test has replaced this cluster with an in-memory one (see ``replikv.testing.isolated``).
@@ -97,7 +91,7 @@ class Runner(ProcessLocal):
         self._unstarted_warning = UnstartedWarning(None if is_sandboxed(data_dir) else data_dir)
         self._reset()
         if config.workers:
-            self._for_workers()  # validates the arguments
+            self._for_workers(config)  # validates the arguments
 
     def _reset(self) -> None:
         """Reset the runtime state to its initial values."""
@@ -135,17 +129,10 @@ class Runner(ProcessLocal):
         """Serve the control socket until cancelled."""
         raise NotImplementedError
 
-    def _for_workers(self, local: LocalCluster | None = None) -> tuple[WorkerSlots, Runner]:
-        """Create the worker slots and the runner for the host's peer. This is done each time the cluster starts.
-
-        For a zero-configuration cluster, ``local`` supplies the arguments that the application omitted.
-        """
-        config = dataclasses.replace(self._config, data_dir=self._startup.data_dir, workers=False)
-        if local is not None:
-            config = local.complete(config)
-        slots = WorkerSlots(config)
-        transport, machine = copy_transport(config.transport), copy_machine(config.machine)
-        host_runner = self._from_config(dataclasses.replace(config, transport=transport, machine=machine))
+    def _for_workers(self, config: ClusterConfig) -> tuple[WorkerSlots, Runner]:
+        """Create the worker slots and the runner for the host's peer. This is done each time the cluster starts."""
+        slots = WorkerSlots(config, self._startup.data_dir)
+        host_runner = self._from_config(variants.for_host(config, self._startup.data_dir))
         host_runner._bindings = Bindings(of=self._bindings)
         host_runner._worker_runner = self
         host_runner._startup.must_exist = self._is_connection
@@ -197,7 +184,7 @@ class Runner(ProcessLocal):
                 " threads APIs; start Python with PYTHON_GIL=1 or -X gil=1"
             )
             get_logger("startup").warning("running without the GIL", reason=reason)
-        if self._is_from_env and not self._is_isolated and is_sandboxed(self._startup.data_dir):
+        if self._config.from_env and not self._is_isolated and is_sandboxed(self._startup.data_dir):
             self._stay_in_sandbox()
         disabled = self._is_isolated or not jobs_enabled(self._startup.data_dir)
         self._startup.prepare()
@@ -217,8 +204,7 @@ class Runner(ProcessLocal):
                 " addresses and backups, choose a data directory"
             )
             get_logger("startup").warning("cluster configuration ignored in a test", reason=reason)
-            self._is_local = self._is_local or config.workers
-            self._config = config.without_network()
+            self._config = variants.for_sandbox(config)
             self._startup = Startup(self._config)
 
     async def _run(self, task_status: trio.TaskStatus[None]) -> None:
@@ -270,7 +256,7 @@ class Runner(ProcessLocal):
                 await run_in_thread(create_for_workers, data_dir, owner)
             if data_dir.parent.name == STATE_DIR:
                 await run_in_thread(prepare_state_dir, data_dir)
-        if self._config.workers or self._is_local:
+        if self._config.workers or self._config.single_host:
             await self._run_worker(task_status)
             return
         self._socket = control_path(data_dir, self._settings.control_socket)
@@ -278,9 +264,7 @@ class Runner(ProcessLocal):
 
     async def _run_isolated(self, task_status: trio.TaskStatus[None]) -> None:
         """Run a new in-memory cluster with this one's settings and state machine."""
-        node_id = self._config.node_id or "test"
-        config = ClusterConfig(node_id=node_id, machine=self._config.machine, settings=self._settings)
-        await self._open_and_run(Startup(config), task_status)
+        await self._open_and_run(Startup(variants.for_isolation(self._config)), task_status)
 
     async def _run_connection(self, task_status: trio.TaskStatus[None]) -> None:
         """Run a peer of the existing cluster, or raise NoClusterError."""
@@ -313,13 +297,13 @@ class Runner(ProcessLocal):
         assert data_dir is not None
         first, self._first_slot = self._first_slot, 1
         with contextlib.ExitStack() as held:
-            if self._is_local:
-                slot, local = await run_in_thread(acquire_local_slot, data_dir, self._config.node_id, held, first)
+            if (config := self._config).single_host:
+                slot, config = await run_in_thread(acquire_local_slot, data_dir, config, held, first)
             else:
-                slot, local = await run_in_thread(acquire_slot, data_dir, held, first), None
+                slot = await run_in_thread(acquire_slot, data_dir, held, first)
             if control_path(data_dir, self._settings.control_socket) is not None:
                 self._socket = worker_socket(data_dir, slot)
-            slots, self._host_runner = self._for_workers(local)
+            slots, self._host_runner = self._for_workers(config)
             hosted = HostedPeer(self._host_runner.run, self._host_runner._open_peer, self._wait_disconnected)
             async with slots.work(slot, hosted) as startup:
                 try:

@@ -6,25 +6,24 @@ The first process to start picks a range of free ports and records it for the pr
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import json
 import os
 import secrets
 import socket
 import time
 import zlib
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 from replikv.cluster.config import ClusterConfig
+from replikv.cluster.variants import for_single_host
 from replikv.cluster.workers.slots import acquire_slot, all_slots_free, open_lock
 from replikv.errors import ConfigurationError, StorageError
 from replikv.storage.filesystem import OsFileSystem
 from replikv.storage.meta import read_meta
 from replikv.storage.ownership import open_file
 
-__all__ = ["LocalCluster", "acquire_local_slot"]
+__all__ = ["acquire_local_slot"]
 
 HOST: Final = "127.0.0.1"
 
@@ -34,26 +33,13 @@ RANGES: Final = range(10240, 19968, 128)
 FORMAT: Final = 1
 
 
-@dataclass(frozen=True, slots=True)
-class LocalCluster:
-    """The configuration that the processes of a single-host cluster share through their data directory."""
-
-    node_id: str
-    address: str
-    secret: str = dataclasses.field(repr=False)
-
-    def complete(self, config: ClusterConfig) -> ClusterConfig:
-        """Fill in the arguments that the application omitted. A custom transport keeps its own secret."""
-        secret = self.secret if config.secret is None and config.transport is None else config.secret
-        return dataclasses.replace(
-            config, node_id=config.node_id or self.node_id, address=config.address or self.address, secret=secret
-        )
-
-
 def acquire_local_slot(
-    data_dir: Path, node_id: str | None, held: contextlib.ExitStack, first: int = 1
-) -> tuple[int, LocalCluster]:
-    """Lock a worker slot, and return its number and the cluster's details. Blocks. Cleanup is pushed onto ``held``."""
+    data_dir: Path, config: ClusterConfig, held: contextlib.ExitStack, first: int = 1
+) -> tuple[int, ClusterConfig]:
+    """Lock a worker slot, and return its number and the completed configuration. Blocks.
+
+    Cleanup is pushed onto ``held``.
+    """
     path = data_dir / "workers" / "local.json"
     try:
         with contextlib.closing(open_lock(path.parent)) as choosing:
@@ -61,14 +47,13 @@ def acquire_local_slot(
                 time.sleep(0.005)
             if all_slots_free(data_dir):
                 identity = read_meta(OsFileSystem(), data_dir)  # the hostname may have changed
-                name = node_id or (socket.gethostname() if identity is None else identity.node_id)
+                name = config.node_id or (socket.gethostname() if identity is None else identity.node_id)
                 address = f"{HOST}:{_reserve_range(data_dir, held) + 1}"
                 _write(path, {"format": FORMAT, "node_id": name, "address": address, "secret": secrets.token_hex(32)})
             found = json.loads(path.read_bytes())
-            return acquire_slot(data_dir, held, first), LocalCluster(
-                found["node_id"], found["address"], found["secret"]
-            )
-    except StorageError:
+            config = for_single_host(config, found["node_id"], found["address"], found["secret"])
+            return acquire_slot(data_dir, held, first), config
+    except (StorageError, ConfigurationError):
         raise
     except (OSError, ValueError, KeyError) as exc:
         raise StorageError(

@@ -28,7 +28,6 @@ its keys and values with that peer. A state machine, however, is duplicated with
 from __future__ import annotations
 
 import contextlib
-import copy
 import itertools
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass
@@ -39,8 +38,8 @@ import trio
 
 from replikv.cluster.config import ClusterConfig, host_and_port
 from replikv.cluster.startup import Startup
+from replikv.cluster.variants import for_learner
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
-from replikv.machine.base import StateMachine
 from replikv.peer.membership.readiness import HostPeer
 from replikv.peer.peer import Peer
 from replikv.peer.system import SYSTEM
@@ -50,15 +49,12 @@ from replikv.raft.membership import ChangeKind, MemberChange
 from replikv.storage.filesystem import File
 from replikv.storage.lease_notes import LeaseNotes
 from replikv.transport.addresses import Address
-from replikv.transport.base import Transport
 
 __all__ = [
     "HostedPeer",
     "WorkerSlots",
     "acquire_slot",
     "all_slots_free",
-    "copy_machine",
-    "copy_transport",
     "is_taken_over",
     "open_lock",
 ]
@@ -96,9 +92,9 @@ class HostedPeer:
 class WorkerSlots:
     """The worker slots of one host. Raises ConfigurationError if the host's configuration is incomplete."""
 
-    def __init__(self, config: ClusterConfig) -> None:
+    def __init__(self, config: ClusterConfig, data_dir: Path | None) -> None:
         address = config.address or (config.members or {}).get(config.node_id or "", "")
-        if config.node_id is None or config.data_dir is None or not address:
+        if config.node_id is None or data_dir is None or not address:
             raise ConfigurationError(
                 "workers=True needs a node_id, an address and a data_dir, which all workers on this host share"
             )
@@ -106,7 +102,7 @@ class WorkerSlots:
         self._config = config
         self._node_id = config.node_id
         self._address = address
-        self._directory = Path(config.data_dir).absolute() / "workers"
+        self._directory = data_dir / "workers"
 
     @contextlib.asynccontextmanager
     async def work(self, number: int, hosted: HostedPeer) -> AsyncGenerator[Startup]:
@@ -131,16 +127,12 @@ class WorkerSlots:
     def _startup(self, number: int, notes: LeaseNotes) -> Startup:
         """Create the Startup for the peer in the given slot."""
         host = self._config
-        config = ClusterConfig(
+        config = for_learner(
+            host,
             node_id=f"{self._node_id}.{number}",
             address=self._slot_address(self._address, number),
             listen=None if host.listen is None else self._slot_address(host.listen, number),
-            join=tuple(dict.fromkeys([self._address, *(host.members or {}).values(), *host.join])),
-            learner=True,
-            transport=copy_transport(host.transport),
-            machine=host.machine,
-            settings=host.settings,
-            secret=host.secret,
+            join=[self._address, *(host.members or {}).values(), *host.join],
         )
         return Startup(config, lease_notes=notes, host=HostPeer(self._node_id, self._address, self._directory.parent))
 
@@ -208,27 +200,6 @@ class WorkerSlots:
             return []
         found = [node_id.rpartition(".") for node_id, member in members.items() if member.role == "learner"]
         return [int(number) for machine, _, number in found if machine == self._node_id and number.isdecimal()]
-
-
-def copy_transport(transport: Transport | None) -> Transport | None:
-    """Return a new transport with the same configuration. Raises ConfigurationError."""
-    if transport is not None and not hasattr(transport, "__copy__"):
-        raise ConfigurationError(
-            f"workers=True needs a second transport for the host's peer; give {type(transport).__name__} a"
-            " __copy__ method that returns a new transport with the same configuration"
-        )
-    return copy.copy(transport)
-
-
-def copy_machine(machine: StateMachine | None) -> StateMachine | None:
-    """Return an independent copy of a state machine. Raises ConfigurationError."""
-    try:
-        return copy.deepcopy(machine)
-    except TypeError as exc:
-        raise ConfigurationError(
-            f"workers=True needs a second {type(machine).__name__} for the host's peer, but copy.deepcopy"
-            f" failed: {exc}; give the class a __deepcopy__ method"
-        ) from exc
 
 
 def open_lock(slot: Path) -> File:
