@@ -75,6 +75,7 @@ class ReplikvProvider(AbstractProvider):
             raise ConfigurationError(f"ReplikvProvider needs a Cluster, not {cluster!r:.100}")
         self._cluster = cluster
         self._trio_cluster = trio_cluster
+        self._lifecycle = trio_cluster._lifecycle
         self._prefix = prefix
         self._log = get_logger("openfeature")
         # The task that emits events. It is set between ``initialize`` and ``shutdown``.
@@ -119,7 +120,7 @@ class ReplikvProvider(AbstractProvider):
 
         self._listener = listener
         _active.add(self)
-        self._trio_cluster._listeners.add(listener)
+        self._lifecycle.registrations.listeners.add(listener)
         if self._is_detached:  # the SDK initializes providers in a thread, which its shutdown may overtake
             self.shutdown()
             return
@@ -135,7 +136,7 @@ class ReplikvProvider(AbstractProvider):
         listener, self._listener, self._outcome = self._listener, None, None
         _active.discard(self)
         if listener is not None:
-            self._trio_cluster._listeners.discard(listener)
+            self._lifecycle.registrations.listeners.discard(listener)
 
     def get_metadata(self) -> Metadata:
         """Return the provider's metadata, which contains its name."""
@@ -148,8 +149,7 @@ class ReplikvProvider(AbstractProvider):
 
     def _problem(self) -> str | None:
         """Return the reason why evaluations fail, or None if they work. Thread-safe."""
-        caller = getattr(self._cluster, "_caller", None)
-        if caller is not None and caller.starts_on_first_use and not self._failed_to_start:
+        if self._lifecycle.starts_on_first_use and not self._failed_to_start:
             return None
         try:
             store = self._trio_cluster.store
@@ -169,6 +169,14 @@ class ReplikvProvider(AbstractProvider):
             else:
                 self._emit(ProviderEvent.PROVIDER_ERROR, message=problem, error_code=ErrorCode.PROVIDER_NOT_READY)
             self._is_reported_ready = is_ready
+
+    def _after_fork_in_child(self) -> None:
+        """Report that the cluster was left behind in the parent, unless the child restarts it."""
+        if self._is_reported_ready and not self._lifecycle.has_heirs:
+            # Use a thread, because the SDK's locks may have been held at the time of the fork.
+            thread = threading.Thread(target=self._report_status, name="replikv openfeature", daemon=True)
+            thread.start()
+            thread.join(HANDLERS_WAIT_S)
 
     # -- evaluation ----------------------------------------------------------------------------------------------------
 
@@ -252,7 +260,7 @@ class ReplikvProvider(AbstractProvider):
         is_active = True
         try:
             # A handler that evaluates a flag must share the running cluster instead of starting it on first use.
-            with self._trio_cluster._background_tasks.calling_job(lambda: is_active):
+            with self._lifecycle.jobs.calling(lambda: is_active):
                 await run_in_thread(function, abandon_on_cancel=True)
         finally:
             is_active = False
@@ -270,14 +278,8 @@ _active: Final[weakref.WeakSet[ReplikvProvider]] = weakref.WeakSet()
 
 
 def _after_fork_in_child() -> None:
-    """Report that the cluster was left behind in the parent, unless the child restarts it."""
     for provider in list(_active):
-        run = getattr(provider._cluster, "_run", None)
-        if provider._is_reported_ready and not (run is not None and run.is_inherited):
-            # Use a thread, because the SDK's locks may have been held at the time of the fork.
-            thread = threading.Thread(target=provider._report_status, name="replikv openfeature", daemon=True)
-            thread.start()
-            thread.join(HANDLERS_WAIT_S)
+        provider._after_fork_in_child()
 
 
 if hasattr(os, "register_at_fork"):

@@ -7,7 +7,7 @@ from itertools import accumulate
 from typing import Final, NamedTuple, Protocol
 
 from replikv import Cluster, Histogram, Metrics, ReplikvError
-from replikv.cluster.workers.reports import PeerReport, local_report
+from replikv.cluster.workers.reports import PeerReport, host_reports, local_report
 from replikv.jobs import state as job_state
 from replikv.jobs.status import JobStatus, job_statuses
 
@@ -187,7 +187,7 @@ class ClusterCollector(Collector):
 
     def _reports(self) -> list[PeerReport]:
         if (cluster := self._trio_cluster()) is not None:
-            return cluster._reports()
+            return host_reports(cluster._lifecycle)
         return [local_report(self._cluster.metrics, self._cluster.doctor)]
 
     def _job_samples(self) -> list[JobSample]:

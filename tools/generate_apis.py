@@ -95,7 +95,7 @@ VIEWS: Final = {"keys": "Keys", "items": "Items", "values": "Values"}
 """Maps each mapping method to the class of its view. In the threads API, the store is a Mapping, so views are live."""
 
 SKIPPED_MEMBERS: Final = {
-    "Cluster": {"accompany", "connect", "lead", "lifespan", "lock", "run", "shutdown", "store"},
+    "Cluster": {"accompany", "connect", "job_host", "lead", "lifespan", "lock", "run", "shutdown", "store"},
     "EtcdGateway": {"run"},
     "Lease": {"cleanup"},
     "Schedule": {"run_now", "stop"},

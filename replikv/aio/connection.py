@@ -3,32 +3,33 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable
 from types import TracebackType
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import Generic, TypeVar
 
-from replikv.aio.calls import AsyncioBlock, check_asyncio
 from replikv.process.unentered import MustEnter
-
-if TYPE_CHECKING:
-    from replikv.aio.lifecycle import ClusterBase
 
 __all__ = ["Connection"]
 
-ClusterT = TypeVar("ClusterT", bound="ClusterBase")
+ClusterT = TypeVar("ClusterT")
 
 
 class Connection(MustEnter, Generic[ClusterT]):
     """Supports a plain ``with`` as well, because the commands of an asyncio application are often synchronous."""
 
-    def __init__(self, cluster: ClusterT, timeout_s: float) -> None:
-        self._cluster = cluster
-        self._timeout_s = timeout_s
+    def __init__(
+        self,
+        cluster: ClusterT,
+        connect: Callable[[], contextlib.AbstractContextManager[object]],
+        connect_async: Callable[[], contextlib.AbstractAsyncContextManager[object]],
+    ) -> None:
+        self._cluster, self._connect, self._connect_async = cluster, connect, connect_async
         self._stack = contextlib.ExitStack()
         self._async_stack = contextlib.AsyncExitStack()
 
     def __enter__(self) -> ClusterT:
         self._mark_used()
-        self._stack.enter_context(self._cluster.blocking.connect(timeout_s=self._timeout_s))
+        self._stack.enter_context(self._connect())
         return self._cluster
 
     def __exit__(
@@ -38,15 +39,7 @@ class Connection(MustEnter, Generic[ClusterT]):
 
     async def __aenter__(self) -> ClusterT:
         self._mark_used()
-        check_asyncio()
-        caller, run = self._cluster._caller, self._cluster._run
-        self._cluster._for_read()  # in a forked worker, the cluster has to outlast the block
-        async with contextlib.AsyncExitStack() as stack:
-            mailbox = caller.open()
-            stack.callback(caller.close, mailbox)
-            block: AsyncioBlock[None] = AsyncioBlock(caller, run.connection(mailbox.peer_loop, self._timeout_s))
-            await stack.enter_async_context(block)
-            self._async_stack = stack.pop_all()
+        await self._async_stack.enter_async_context(self._connect_async())
         return self._cluster
 
     async def __aexit__(

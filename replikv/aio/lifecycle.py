@@ -19,6 +19,8 @@ from replikv.bridge.entries import OpenBlocks
 from replikv.bridge.runs import SharedRun, shut_down_all
 from replikv.cluster.callbacks import Invoker
 from replikv.cluster.instances import created_from_env, instances
+from replikv.cluster.lifecycle import User
+from replikv.cluster.states import Use
 from replikv.errors import ClusterClosedError
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import asyncio_task
@@ -40,11 +42,12 @@ _pairing: Final = threading.Lock()
 class ClusterBase(Wrapper[replikv.Cluster]):
     """The base class of ``Cluster``. The peer runs in a background thread."""
 
-    __slots__ = ("_awaited_task", "_blocking", "_blocks", "_peer_task", "_run")
+    __slots__ = ("_awaited_task", "_blocking", "_blocks", "_lifecycle", "_peer_task", "_run")
 
-    def __init__(self, wrapped: replikv.Cluster, caller: Caller | None = None, run: SharedRun | None = None) -> None:
-        super().__init__(caller or Caller(wrapped._settings), wrapped)
-        self._run = run or SharedRun(wrapped, "await Cluster.shutdown_all()")
+    def __init__(self, wrapped: replikv.Cluster, caller: Caller | None = None) -> None:
+        self._lifecycle = wrapped._lifecycle
+        super().__init__(caller or Caller(self._lifecycle.settings), wrapped)
+        self._run = SharedRun(self._lifecycle, "await Cluster.shutdown_all()")
         self._blocking: blocking.Cluster | None = None
         if caller is None:
             instances.add(self)
@@ -56,10 +59,10 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         self._awaited_task: asyncio.Task[None] | None = None
 
     @classmethod
-    def _from_trio(cls, wrapped: replikv.Cluster, caller: Caller | None = None, run: SharedRun | None = None) -> Self:
+    def _from_trio(cls, wrapped: replikv.Cluster, caller: Caller | None = None) -> Self:
         """Wrap an existing cluster, bypassing the constructor, which would create a new one."""
         wrapper = cls.__new__(cls)
-        ClusterBase.__init__(wrapper, wrapped, caller, run)
+        ClusterBase.__init__(wrapper, wrapped, caller)
         return wrapper
 
     @classmethod
@@ -67,11 +70,6 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         wrapper = cls._from_trio(wrapped)
         created_from_env(wrapper)
         return wrapper
-
-    @classmethod
-    def _beside(cls, other: blocking.Cluster) -> None:
-        """Create the asyncio API for a blocking cluster."""
-        cls._from_trio(other._wrapped, Caller(other._wrapped._settings), other._run)._pair_with(other)
 
     def _pair_with(self, other: blocking.Cluster) -> None:
         with _pairing:
@@ -104,8 +102,8 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         if self._blocking is None:
             from replikv.blocking import calls, cluster  # noqa: PLC0415  # avoids a circular import
 
-            caller = calls.Caller(self._wrapped._settings)
-            self._pair_with(cluster.Cluster._from_trio(self._wrapped, caller, self._run))
+            caller = calls.Caller(self._lifecycle.settings)
+            self._pair_with(cluster.Cluster._from_trio(self._wrapped, caller))
         return cast("blocking.Cluster", self._blocking)
 
     @must_enter
@@ -133,7 +131,19 @@ class ClusterBase(Wrapper[replikv.Cluster]):
             UnavailableError: The cluster exists, but this process could not join it within ``timeout_s``.
             DataDirInUseError: Another process is using ``data_dir``, without ``workers`` or an address to join at.
         """
-        return Connection(self, timeout_s)
+        return Connection(self, lambda: self.blocking.connect(timeout_s=timeout_s), lambda: self._connect(timeout_s))
+
+    @contextlib.asynccontextmanager
+    async def _connect(self, timeout_s: float) -> AsyncGenerator[None]:
+        check_asyncio()
+        self._for_read()  # in a forked worker, the cluster has to outlast the block
+        with self._lifecycle.connecting(timeout_s):
+            mailbox = self._caller.open()
+            try:
+                async with AsyncioBlock(self._caller, self._run.connection(mailbox.peer_loop)):
+                    yield
+            finally:
+                self._caller.close(mailbox)
 
     @property
     def store(self) -> Store:
@@ -202,9 +212,9 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         Args:
             app: the application, which the framework passes in. It is ignored.
         """
-        async with self:
-            self._wrapped._stops_server = True
-            yield
+        with self._lifecycle.using(User(Use.LIFESPAN)):
+            async with self:
+                yield
 
     if not TYPE_CHECKING:  # type checkers already reject a plain ``with``
 
@@ -217,7 +227,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         def __exit__(self, *_: object) -> None: ...
 
     async def __aenter__(self) -> Self:
-        mailbox, enter = self._caller.open(), self._run.entry()
+        mailbox, enter = self._caller.open(), self._run.entry(Use.BLOCK)
         block: AsyncioBlock[object] = AsyncioBlock(self._caller, lambda: enter(mailbox.peer_loop))
         try:
             await block.__aenter__()
@@ -252,7 +262,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         failure is logged, every operation raises ClusterClosedError, and :meth:`run` and :meth:`shutdown` raise the
         peer's error.
         """
-        if self._is_started or self._wrapped._background_tasks.is_called_by_job:
+        if self._is_started or self._lifecycle.jobs.is_calling:
             return
         started = asyncio.Event()
         task = asyncio.create_task(self._run_peer(started), name="replikv peer")
@@ -271,7 +281,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
     def _is_started(self) -> bool:
         """Whether the peer is running because :meth:`start` was called in this loop."""
         loop, task = check_asyncio(), self._peer_task
-        running = not self._run.has_ended and not self._caller.forked
+        running = not self._lifecycle.has_ended and not self._caller.forked
         return running and task is not None and not task.done() and task.get_loop() is loop
 
     async def _run_peer(self, started: asyncio.Event) -> None:
@@ -321,7 +331,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         peer_loop, loop = self._caller.peer_loop, check_asyncio()
         with contextlib.suppress(ClusterClosedError):
             stall_timeout_s = self._caller.settings.request_timeout_s
-            await Mailbox(loop, peer_loop).call(self._run.shutdown, (peer_loop,), stall_timeout_s=stall_timeout_s)
+            await Mailbox(loop, peer_loop).call(self._lifecycle.shutdown, stall_timeout_s=stall_timeout_s)
         if (task := self._peer_task) is not None and task.get_loop() is loop:
             await asyncio.wait([task])
             if not task.cancelled():

@@ -10,7 +10,7 @@ from replikv import recipes
 from replikv.aio.base import Wrapper
 from replikv.recipes.jobs.attempts import Awaiter
 from replikv.recipes.jobs.job import Job
-from replikv.recipes.jobs.manual import claim_run, is_open, traced, unfenced_run
+from replikv.recipes.jobs.manual import traced, unfenced_run
 from replikv.recipes.jobs.threads import call_in_new_thread
 from replikv.recipes.runs import Run
 
@@ -23,12 +23,13 @@ __all__ = ["ScheduleBase"]
 class ScheduleBase(Wrapper[recipes.Schedule]):
     """The base class of ``Schedule``. Each run of an async job is a task in the loop that opened the cluster."""
 
-    __slots__ = ("_cluster",)
+    __slots__ = ("_cluster", "_scheduler")
 
     def __init__(self, cluster: Cluster, wrapped: recipes.Schedule) -> None:
         super().__init__(cluster._caller, wrapped)
         self._cluster = cluster
-        wrapped._awaiter = self._awaiter
+        self._scheduler = wrapped._scheduler
+        self._scheduler.awaiter = self._awaiter
 
     def _awaiter(self) -> Awaiter | None:
         if not self._caller.has_users:  # only ``cluster.blocking`` has the cluster open, so there is no loop to use
@@ -41,8 +42,8 @@ class ScheduleBase(Wrapper[recipes.Schedule]):
         This call waits for the runs in progress, as a shutdown does: each gets its job's grace period to finish, and is
         then aborted. If this call is cancelled, the jobs still stop.
         """
-        self._wrapped._switch.turn(on=False)
-        if is_open(self._wrapped._cluster):
+        self._scheduler.switch.turn(on=False)
+        if self._scheduler.is_open:
             await self._call(self._wrapped.stop)
 
     async def run_now(self, name: str) -> Any:
@@ -61,13 +62,12 @@ class ScheduleBase(Wrapper[recipes.Schedule]):
             LeaseExpiredError: The run lost its lease, so another run may have started.
             TimeoutError: The run exceeded the job's ``timeout_s``. The job's ``retries`` do not apply to this call.
         """
-        schedule = self._wrapped
-        job = schedule._job(name)
+        job = self._scheduler.find(name)
         async with self._cluster.connect():
-            if is_open(schedule._cluster):
-                async with self._block(lambda: claim_run(job, schedule._cluster, schedule._ttl_s)) as run:
+            if self._scheduler.is_open:
+                async with self._block(lambda: self._scheduler.claim(job)) as run:
                     return await _call(job, run)
-        with self._cluster._run.unfenced():
+        with self._scheduler.host.unfenced_run():
             return await _call(job, unfenced_run(job))
 
 

@@ -47,15 +47,8 @@ class Caller(BaseCaller):
     def __init__(self, settings: Settings | None = None) -> None:
         super().__init__(settings)
         self._users: set[object] = set()
-        self.lazy_start: Callable[..., object] | None = None
-        """The function that starts the cluster on first use, if any. Reset to None once it starts in this process."""
-        self.starting = threading.local()
-        """Thread-local state whose ``now`` attribute is true while this thread is starting the cluster."""
-        self.is_child = False
-        """Whether this process was forked from a parent that was running the cluster.
-
-        This only applies to clusters that start on first use.
-        """
+        self.on_use: Callable[[float | None], None] = lambda _: None
+        """Starts the cluster if it starts on first use. Takes a timeout."""
         # The cancel scopes of calls that run until the cluster closes.
         self._cancel_on_close: list[trio.CancelScope] = []
 
@@ -64,19 +57,13 @@ class Caller(BaseCaller):
         """Implement :attr:`BaseCaller.has_users`."""
         return bool(self._users)
 
-    @property
-    def starts_on_first_use(self) -> bool:
-        """Implement :attr:`BaseCaller.starts_on_first_use`."""
-        return self.lazy_start is not None
-
     def ensure_started(self, timeout_s: float | None = None) -> None:
         """Implement :meth:`BaseCaller.ensure_started`."""
-        if (start := self.lazy_start) is not None:
-            start(timeout_s=timeout_s)
+        self.on_use(timeout_s)
 
     def forget_parent(self) -> None:
         """Implement :meth:`BaseCaller.forget_parent`."""
-        self.has_opened, self.is_child, self._users, self._cancel_on_close = False, True, set(), []
+        self.has_opened, self._users, self._cancel_on_close = False, set(), []
 
     def open(self, user: object = None) -> None:
         """Register a user of the peer loop, starting the loop if necessary.
@@ -109,8 +96,7 @@ class Caller(BaseCaller):
 
     def check(self, timeout_s: float | None = None) -> None:
         """Raise ClusterClosedError before :meth:`open` or in a forked child, and WrongThreadError in an event loop."""
-        if self.lazy_start is not None and not getattr(self.starting, "now", False):
-            self.ensure_started(timeout_s)
+        self.on_use(timeout_s)
         if not self.has_opened:
             raise unstarted_error()
         if self.peer_loop.forked:

@@ -19,15 +19,16 @@ from replikv.blocking.invoking import ThreadInvoker
 from replikv.blocking.store import Store
 from replikv.blocking.waiting import ClusterLostEvent
 from replikv.bridge.entries import OpenBlocks
-from replikv.bridge.runs import SharedRun, shut_down_all
+from replikv.bridge.runs import Entry, SharedRun, shut_down_all
 from replikv.bridge.supervision import ServerStoppingError
 from replikv.cluster.callbacks import Invoker
 from replikv.cluster.instances import created_from_env, instances
+from replikv.cluster.lifecycle import Lifecycle, User
+from replikv.cluster.states import Use
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.process.callers import running_loop
 from replikv.process.logs import get_logger
 from replikv.process.servers import Role, current_role, uwsgi
-from replikv.process.servers.frameworks import is_command
 from replikv.process.unentered import must_enter
 from replikv.store.leadership import LeadershipRound
 
@@ -42,6 +43,9 @@ T = TypeVar("T")
 
 _inherited: Final[list[object]] = []
 """Objects that a forked child inherited from its parent, kept alive so that their finalizers never run in the child."""
+
+_starting: Final = threading.local()
+"""Thread-local state, whose ``lifecycle`` attribute identifies the cluster that this thread is starting."""
 
 
 @contextlib.contextmanager
@@ -61,25 +65,27 @@ class _ClusterBlock(ThreadBlock[object]):
     Exiting it is idempotent, because ``cluster.close()`` may already have exited it.
     """
 
-    def __init__(self, peer: ClusterBase, timeout_s: float | None) -> None:
-        caller, run, enter = peer._caller, peer._run, peer._run.entry()
+    def __init__(
+        self, caller: Caller, lifecycle: Lifecycle, enter: Entry, timeout_s: float | None, cluster: ClusterBase
+    ) -> None:
         if timeout_s == 0:  # starting always takes time
             timeout_s = caller.settings.request_timeout_s
-        super().__init__(caller, timeout_s, lambda: enter(caller.peer_loop), lambda *_: peer, lost=peer.lost)
+        super().__init__(caller, timeout_s, lambda: enter(caller.peer_loop), lambda *_: cluster, lost=cluster.lost)
+        self._lifecycle = lifecycle
         self._once = threading.Lock()
-        if run.has_ended:
-            peer.lost.clear()
+        if lifecycle.has_ended:
+            cluster.lost.clear()
 
     def __enter__(self) -> object:
         self._caller.open(self)
         try:
-            self._caller.starting.now = True
+            _starting.lifecycle = self._lifecycle
             with _exit_if_server_is_stopping():
-                peer = super().__enter__()
+                cluster = super().__enter__()
         finally:
-            self._caller.starting.now = False
-        self._caller.lazy_start = None
-        return peer
+            _starting.lifecycle = None
+        self._lifecycle.starts_on_first_use = False
+        return cluster
 
     def abandon(self) -> None:
         try:
@@ -101,82 +107,79 @@ class _ClusterBlock(ThreadBlock[object]):
 class ClusterBase(SharedBlock[replikv.Cluster, Any]):
     """The base class of ``Cluster``. The peer runs in a background thread."""
 
-    __slots__ = ("_aio", "_connections", "_lost", "_run", "_starts")
+    __slots__ = ("_aio", "_lifecycle", "_lost", "_run", "_starts")
 
-    def __init__(self, wrapped: replikv.Cluster, caller: Caller | None = None, run: SharedRun | None = None) -> None:
-        super().__init__(caller or Caller(wrapped._settings), wrapped)
-        self._run = run or SharedRun(wrapped, "Cluster.shutdown_all()")
+    def __init__(self, wrapped: replikv.Cluster, caller: Caller | None = None) -> None:
+        self._lifecycle = wrapped._lifecycle
+        super().__init__(caller or Caller(self._lifecycle.settings), wrapped)
+        self._caller.on_use = self._start_on_first_use
+        self._run = SharedRun(self._lifecycle, "Cluster.shutdown_all()")
         self._aio: aio.Cluster | None = None
         self._reset()
         if caller is None:
             instances.add(self)
 
     def _reset(self) -> None:
-        run = self._run
-        self._lost = ClusterLostEvent(lambda: run.has_ended, lambda: run.has_failed)
+        lifecycle = self._lifecycle
+        self._lost = ClusterLostEvent(lambda: lifecycle.has_ended, lambda: lifecycle.has_failed)
         self._blocks = OpenBlocks()
         self._starts: list[_ClusterBlock] = []
-        self._connections: list[object] = []
 
     @classmethod
-    def _from_trio(cls, wrapped: replikv.Cluster, caller: Caller | None = None, run: SharedRun | None = None) -> Self:
+    def _from_trio(cls, wrapped: replikv.Cluster, caller: Caller | None = None) -> Self:
         """Wrap an existing cluster, bypassing the constructor, which would create a new one."""
         wrapper = cls.__new__(cls)
-        ClusterBase.__init__(wrapper, wrapped, caller, run)
+        ClusterBase.__init__(wrapper, wrapped, caller)
         return wrapper
 
     @classmethod
     def _from_env(cls, wrapped: replikv.Cluster) -> Self:
         wrapper = cls._from_trio(wrapped)
-        wrapper._caller.lazy_start = wrapper._start_on_first_use
+        wrapper._lifecycle.starts_on_first_use = True
         wrapper._pass_on_to_children()
         created_from_env(wrapper)
         return wrapper
 
     def _pass_on_to_children(self) -> None:
-        self._run.is_inherited = True
+        self._lifecycle.has_heirs = True
         inherited_clusters.add(self)
 
-    def _start_on_first_use(self, *, timeout_s: float | None = None) -> None:
-        """Start the cluster, unless a ``connect`` block or the asyncio API is responsible for it."""
-        twin = self._caller.twin
-        if self._wrapped._is_isolated or not (self._connections or (twin is not None and twin.has_users)):
-            if not self._wrapped._running:  # a command that never asked for jobs would abort one when it exits
-                hold = bool(self._run.unfenced_runs) or (not self._caller.is_child and is_command())
-                self._wrapped._background_tasks.hold_jobs("command", hold=hold)
-            self._start(timeout_s)
+    def _start_on_first_use(self, timeout_s: float | None = None) -> None:
+        """Start the cluster if it starts on first use, and nothing else is responsible for that."""
+        lifecycle = self._lifecycle
+        if lifecycle.starts_on_first_use and getattr(_starting, "lifecycle", None) is not lifecycle:
+            twin = self._caller.twin
+            if lifecycle.needs_start(has_async_users=twin is not None and twin.has_users):
+                self._start(lifecycle.use_for_start(is_first_use=True), timeout_s)
 
     def _continue_in_child(self) -> None:
         """Reset the cluster in a forked child, so that the child becomes a separate worker."""
-        wrapped, caller = self._wrapped, self._caller
-        if not wrapped._running and not (caller.is_child and caller.lazy_start):
+        lifecycle, caller = self._lifecycle, self._caller
+        if not lifecycle.is_running and not (lifecycle.is_heir and lifecycle.starts_on_first_use):
             return
-        _inherited.append((vars(wrapped).copy(), self._run.forget_parent(), self._starts, self._blocks))
-        wrapped._reset()
+        _inherited.append((lifecycle.continue_in_child(), self._starts, self._blocks))
         caller.forget_parent()
         if caller.twin is not None:
             caller.twin.forget_parent()
         self._reset()
-        caller.lazy_start = self._start_on_first_use
         # Bound settings, callbacks and a server's jobs need a running cluster, but nothing would start it for them.
-        if wrapped._bindings or wrapped._callbacks:
+        if lifecycle.registrations.bindings or lifecycle.registrations.callbacks:
             start_in_background(caller.ensure_started)
-        elif wrapped._background_tasks.has_jobs:
+        elif lifecycle.jobs.has_jobs:
             start_in_background(lambda: caller.ensure_started() if current_role() is Role.WORKER else None)
 
     def _start_in_uwsgi_worker(self) -> None:
         """Perform the ``start()`` call that uWSGI's master had to postpone."""
-        self._caller.is_child = True
+        self._lifecycle.is_heir = True
         try:
-            self._caller.ensure_started()
+            self._start_on_first_use()
         except (ReplikvError, OSError) as exc:
             get_logger("cluster").error("the peer has failed", reason=str(exc))
-            start_in_background(self._caller.ensure_started)
+            start_in_background(self._start_on_first_use)
 
     def _for_read(self) -> replikv.Cluster:
-        # In a child, the application already started the cluster in the parent process.
-        if self._caller.is_child or self._wrapped._is_isolated:
-            self._caller.ensure_started()
+        if self._lifecycle.starts_on_read:
+            self._start_on_first_use()
         return super()._for_read()
 
     def _invoker(self) -> Invoker:
@@ -190,9 +193,10 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         Both objects use one peer. While this cluster is running, the other can be used from any event loop.
         """
         if self._aio is None:
-            from replikv import aio  # noqa: PLC0415  # avoids a circular import
+            from replikv.aio import calls, cluster  # noqa: PLC0415  # avoids a circular import
 
-            aio.Cluster._beside(cast("Cluster", self))
+            twin = cluster.Cluster._from_trio(self._wrapped, calls.Caller(self._lifecycle.settings))
+            twin._pair_with(cast("Cluster", self))
         return cast("aio.Cluster", self._aio)
 
     @must_enter
@@ -219,19 +223,18 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
             UnavailableError: The cluster exists, but this process could not join it within ``timeout_s``.
             DataDirInUseError: Another process is using ``data_dir``, without ``workers`` or an address to join at.
         """
-        caller, user, connections = self._caller, object(), self._connections
-        if caller.is_child:  # the parent started the cluster, so it has to outlast the block
-            caller.ensure_started()
-        if self._run.has_ended:
+        caller, lifecycle, user = self._caller, self._lifecycle, object()
+        if lifecycle.is_heir:  # the parent started the cluster, so it has to outlast the block
+            self._start_on_first_use()
+        if lifecycle.has_ended:
             self._lost.clear()
-        connections.append(user)
-        try:
-            caller.open(user)
-            with self._block(None, self._run.connection(caller.peer_loop, timeout_s)):
-                yield self
-        finally:
-            caller.close(user)
-            connections.remove(user)
+        with lifecycle.connecting(timeout_s):
+            try:
+                caller.open(user)
+                with self._block(None, self._run.connection(caller.peer_loop)):
+                    yield self
+            finally:
+                caller.close(user)
 
     @property
     def store(self) -> Store:
@@ -240,7 +243,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         A cluster created by :meth:`from_env` starts on first access. For any other cluster, accessing the map before
         the cluster has started raises ClusterClosedError.
         """
-        self._caller.ensure_started()
+        self._start_on_first_use()
         return Store(self._caller, self._wrapped.store)
 
     @property
@@ -274,7 +277,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         """
         from replikv.blocking.recipes import Lock  # noqa: PLC0415  # avoids a circular import
 
-        self._caller.ensure_started(timeout_s)
+        self._start_on_first_use(timeout_s)
         lock = Lock(self.store, name, ttl_s=ttl_s, owner=owner, timeout_s=timeout_s)
         lock._wrapped._expect_use("lock", at_exit=False)
         return lock
@@ -320,17 +323,17 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         Args:
             app: the application, which the framework passes in. It is ignored.
         """
-        use = self._enter()
-        try:
-            await asyncio.to_thread(use.__enter__)
-        except BaseException:
-            use.abandon()
-            raise
-        try:
-            self._wrapped._stops_server = True
-            yield
-        finally:
-            await asyncio.to_thread(use.__exit__, None, None, None)
+        with self._lifecycle.using(User(Use.LIFESPAN)):
+            block = self._enter()
+            try:
+                await asyncio.to_thread(block.__enter__)
+            except BaseException:
+                block.abandon()
+                raise
+            try:
+                yield
+            finally:
+                await asyncio.to_thread(block.__exit__, None, None, None)
 
     if not TYPE_CHECKING:  # type checkers already reject ``async with``
 
@@ -347,9 +350,8 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         def __enter__(self) -> Self:
             return self
 
-    def _enter(self) -> _ClusterBlock:
-        self._wrapped._background_tasks.hold_jobs("command", hold=False)
-        return _ClusterBlock(self, None)
+    def _enter(self, use: Use = Use.BLOCK, timeout_s: float | None = None) -> _ClusterBlock:
+        return _ClusterBlock(self._caller, self._lifecycle, self._run.entry(use), timeout_s, self)
 
     def _exit_unentered(self) -> bool:
         self.close()  # supports ``ExitStack.push`` after ``start``
@@ -371,40 +373,39 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
             TimeoutError: the cluster did not start within ``timeout_s``.
             WrongThreadError: an event loop is running in the calling thread.
         """
-        self._wrapped._background_tasks.hold_jobs("command", hold=False)
-        if self._wrapped._config.from_env:
+        self._lifecycle.allow_jobs()
+        if (use := self._lifecycle.use_for_start()) is Use.SERVICE:
             self._pass_on_to_children()
             if uwsgi.forks_without_hooks():
-                self._wrapped._unstarted_warning.disarm()
-                self._caller.lazy_start = self._start_on_first_use
+                self._lifecycle.postpone_start()
                 uwsgi.call_after_fork(self._start_in_uwsgi_worker)
                 return
-        self._start(timeout_s)
+        self._start(use, timeout_s)
 
-    def _start(self, timeout_s: float | None) -> None:
-        wrapped = self._wrapped
-        if wrapped._background_tasks.is_called_by_job:
+    def _start(self, use: Use, timeout_s: float | None) -> None:
+        lifecycle = self._lifecycle
+        if lifecycle.jobs.is_calling:
             return
-        if (wrapped._config.from_env or wrapped._is_isolated) and running_loop() is not None:
+        if lifecycle.is_automatic and running_loop() is not None:
             # An ASGI server imports the application from inside its event loop, before it starts serving requests.
             blocks_callbacks = (twin := self._caller.twin) is not None and twin.has_users
-            callbacks = wrapped._listeners.not_awaited() if blocks_callbacks else contextlib.nullcontext()
+            callbacks = (
+                lifecycle.registrations.listeners.not_awaited() if blocks_callbacks else contextlib.nullcontext()
+            )
             with ThreadPoolExecutor(1) as pool, _exit_if_server_is_stopping(), callbacks:
-                pool.submit(self._start, timeout_s).result()
+                pool.submit(self._start, use, timeout_s).result()
             return
-        if self._run.has_ended:
+        if lifecycle.has_ended:
             with contextlib.suppress(ReplikvError):  # an error from the previous run
                 self._leave([])
         if self._starts and not self._caller.forked:
             return
-        use = _ClusterBlock(self, timeout_s)
+        block = self._enter(use, timeout_s)
         try:
-            use.__enter__()
-            self._starts.append(use)
-            if wrapped._config.from_env:
-                wrapped._stops_server = True
+            block.__enter__()
+            self._starts.append(block)
         except BaseException:
-            use.abandon()
+            block.abandon()
             raise
 
     def close(self) -> None:
@@ -417,7 +418,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         If the peer has failed, this raises the peer's error. It raises WrongThreadError if an event loop is running in
         the calling thread.
         """
-        self._caller.lazy_start = None
+        self._lifecycle.starts_on_first_use = False
         self._leave([*self._blocks])
 
     def _leave(self, blocks: list[ThreadBlock[Any]]) -> None:
@@ -426,8 +427,8 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
             self._caller.check_thread()
         starts, self._starts = self._starts, []
         with contextlib.ExitStack() as stack:
-            for use in (*starts, *blocks):
-                stack.callback(use.__exit__, None, None, None)
+            for block in (*starts, *blocks):
+                stack.callback(block.__exit__, None, None, None)
 
     def shutdown(self) -> None:
         """Shut down the peer gracefully, whichever thread started it, and wait until it has stopped.
@@ -440,9 +441,9 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         event loop is running in the calling thread.
         """
         self.close()
-        if self._caller.has_opened and not self._caller.peer_loop.exiting and not self._run.has_ended:
+        if self._caller.has_opened and not self._caller.peer_loop.exiting and not self._lifecycle.has_ended:
             with contextlib.suppress(ClusterClosedError):
-                self._call(None, self._run.shutdown, self._caller.peer_loop)
+                self._call(None, self._lifecycle.shutdown)
 
     @staticmethod
     def shutdown_all() -> None:
@@ -469,8 +470,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         """
         user = threading.current_thread()
         try:
-            self._caller.lazy_start = None
-            self._wrapped._background_tasks.hold_jobs("command", hold=False)
+            self._lifecycle.starts_on_first_use = False
             self._caller.open(user)
             self._caller.call(None, self._run.run, (self._caller.peer_loop, lambda: None))
         finally:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from replikv import recipes
 from replikv.blocking.base import Wrapper
 from replikv.recipes.jobs.job import Job
-from replikv.recipes.jobs.manual import claim_run, finish_by_clock, is_open, traced, unfenced_run
+from replikv.recipes.jobs.manual import finish_by_clock, traced, unfenced_run
 from replikv.recipes.runs import Run
 
 if TYPE_CHECKING:
@@ -22,12 +22,13 @@ __all__ = ["ScheduleBase"]
 class ScheduleBase(Wrapper[recipes.Schedule]):
     """The base class of ``Schedule``. Each run of a coroutine job gets its own event loop in the job's thread."""
 
-    __slots__ = ("_cluster",)
+    __slots__ = ("_cluster", "_scheduler")
 
     def __init__(self, cluster: Cluster, wrapped: recipes.Schedule) -> None:
         super().__init__(cluster._caller, wrapped)
         self._cluster = cluster
-        wrapped._awaiter = lambda: None
+        self._scheduler = wrapped._scheduler
+        self._scheduler.awaiter = lambda: None
 
     def stop(self, *, timeout_s: float | None = None) -> None:
         """Stop running jobs in this process until the next :meth:`start`. Other processes take them over.
@@ -38,8 +39,8 @@ class ScheduleBase(Wrapper[recipes.Schedule]):
         Args:
             timeout_s: The maximum number of seconds to wait before raising TimeoutError. The jobs stop regardless.
         """
-        self._wrapped._switch.turn(on=False)
-        if is_open(self._wrapped._cluster):
+        self._scheduler.switch.turn(on=False)
+        if self._scheduler.is_open:
             self._call(timeout_s, self._wrapped.stop)
 
     def run_now(self, name: str) -> Any:
@@ -56,17 +57,16 @@ class ScheduleBase(Wrapper[recipes.Schedule]):
             LeaseExpiredError: The run lost its lease, so another run may have started.
             TimeoutError: The run exceeded the job's ``timeout_s``. The job's ``retries`` do not apply to this call.
         """
-        schedule = self._wrapped
-        job = schedule._job(name)
+        job = self._scheduler.find(name)
         with self._cluster.connect():
-            if is_open(schedule._cluster):
+            if self._scheduler.is_open:
                 with self._block(
                     None,
-                    lambda: claim_run(job, schedule._cluster, schedule._ttl_s),
+                    lambda: self._scheduler.claim(job),
                     lambda _, run, lost: dataclasses.replace(run, lost=lost),
                 ) as run:
                     return _call(job, run)
-        with self._cluster._run.unfenced():
+        with self._scheduler.host.unfenced_run():
             return _call(job, unfenced_run(job))
 
 

@@ -27,7 +27,7 @@ import trio
 
 from replikv.bridge.puts import begin_put
 from replikv.bridge.switching import LATE_S, SwitchIntervalTuner
-from replikv.cluster.background import BackgroundTasks
+from replikv.cluster.lifecycle import Lifecycle
 from replikv.errors import ClusterClosedError, ConfigurationError, OutcomeUnknownError, ReplikvError, UnavailableError
 from replikv.peer.snapshots.continuous import ContinuousBackup
 from replikv.process.exits import call_at_exit, call_before_thread_pools_close
@@ -93,6 +93,11 @@ class Call:
         # The cancel scope of the task that runs the call, while the call is running.
         self.scope: Cancellable | None = None
 
+    def count_stalls(self, *, is_stalled: bool) -> int:
+        """Record one check of the loop, and return how many in a row have found it stalled after the deadline."""
+        self._stalls = self._stalls + 1 if is_stalled and time.monotonic() >= self.deadline else 0
+        return self._stalls
+
     def answer(self, value: Any, error: BaseException | None) -> None:
         """Deliver the finished call's value or error to the caller. Must not raise."""
         raise NotImplementedError
@@ -148,8 +153,8 @@ class PeerLoop:
         self._unregister_at_exit: Callable[[], object] = lambda: None
         self.exiting = False
         """Whether the process is exiting, in which case context managers exit without waiting for their bodies."""
-        self.before_exit: dict[object, BackgroundTasks] = {}
-        """Each running cluster's tasks, whose jobs finish at process exit while the loop still serves calls."""
+        self.before_exit: set[Lifecycle] = set()
+        """The running clusters, whose jobs finish at process exit while the loop still serves calls."""
         self._is_prepared_for_exit = False
         self.awaited_bodies: set[trio.Event] = set()
         """An event for each ``with`` body that is still running after its context manager was cancelled.
@@ -186,7 +191,7 @@ class PeerLoop:
             if loop is None:
                 loop = cls._shared = cls()
                 loop._unregister_at_exit = call_at_exit(loop._exit)
-                call_before_thread_pools_close(_prepare_shared_loop_for_exit, _longest_grace_s)
+                call_before_thread_pools_close(cls._prepare_shared_for_exit, cls._longest_grace_s)
             loop._users.add(user)
             return loop
 
@@ -205,6 +210,21 @@ class PeerLoop:
             if not loop._users:
                 loop.call_soon(loop.nursery.cancel_scope.cancel)
                 cls._shared = None
+
+    @classmethod
+    def forget_shared(cls) -> None:
+        """Reset the shared loop in a forked child. Another thread may have been starting or stopping it meanwhile."""
+        cls._shared, cls._shared_lock = None, threading.Lock()
+
+    @classmethod
+    def _prepare_shared_for_exit(cls) -> None:
+        if (loop := cls._shared) is not None:
+            loop._prepare_exit()
+
+    @classmethod
+    def _longest_grace_s(cls) -> float:
+        running = () if (loop := cls._shared) is None else loop.before_exit.copy()
+        return max((lifecycle.jobs.grace_s for lifecycle in running), default=0.0)
 
     def _exit(self) -> None:
         """Stop the loop at process exit and join its thread.
@@ -226,8 +246,8 @@ class PeerLoop:
 
         async def run_all() -> None:
             async with trio.open_nursery() as nursery:
-                for tasks in self.before_exit.values():
-                    nursery.start_soon(tasks.finish_jobs)
+                for lifecycle in self.before_exit:
+                    nursery.start_soon(lifecycle.finish_jobs)
 
         if self.before_exit and not self._ended and not self._is_prepared_for_exit:
             self._is_prepared_for_exit = True
@@ -290,9 +310,7 @@ class PeerLoop:
         Call this every ``POLL_INTERVAL_S``. The stall must be detected twice in a row, because it may only mean that
         the whole process was suspended. In that case the loop is about to resume and will report a more precise result.
         """
-        stalled = time.monotonic() >= call.deadline and self.stall_detector.late_s > STALL_S
-        call._stalls = call._stalls + 1 if stalled else 0
-        if call._stalls < 2:
+        if call.count_stalls(is_stalled=self.stall_detector.late_s > STALL_S) < 2:
             return None
         call.abandoned = True  # set before reading ``taken``; the loop sets ``taken`` before reading this flag
         taken, stall = call.taken, self.stall_detector.stall(math.inf)
@@ -500,24 +518,8 @@ def _check_select() -> None:
         )
 
 
-def _prepare_shared_loop_for_exit() -> None:
-    if (loop := PeerLoop._shared) is not None:
-        loop._prepare_exit()
-
-
-def _longest_grace_s() -> float:
-    loop = PeerLoop._shared
-    return max((tasks.grace_s for tasks in loop.before_exit.copy().values()), default=0.0) if loop else 0.0
-
-
-def _forget_shared_loop() -> None:
-    """Reset the shared loop in a forked child. Another thread may have been starting or stopping it during the fork."""
-    PeerLoop._shared = None
-    PeerLoop._shared_lock = threading.Lock()
-
-
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forget_shared_loop)
+    os.register_at_fork(after_in_child=PeerLoop.forget_shared)
 
 
 def _without_cancellation(error: BaseException) -> BaseException | None:

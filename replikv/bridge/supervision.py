@@ -5,13 +5,14 @@ The server may start after the cluster, as in a script that ends with ``app.run(
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
 import trio
 
-from replikv.cluster.cluster import Cluster
+from replikv.cluster.lifecycle import Lifecycle
+from replikv.cluster.states import State
 from replikv.errors import ClusterClosedError
+from replikv.jobs.eligibility import ServerState
 from replikv.process.exits import hook_into_server, reraise_at_exit
 from replikv.process.servers import Role, current_role, is_stopping, may_become_supervisor
 
@@ -32,50 +33,43 @@ class ServerStoppingError(ClusterClosedError):
 
 
 class Supervision:
-    """Keeps jobs out of supervisor processes, and stops the cluster when the process no longer has a use for it.
+    """Tells the lifecycle about this process's role, and stops the cluster when the process has no more use for it."""
 
-    ``is_inherited`` says whether forked children restart this cluster. If they do not, a master that declares jobs is
-    the only process that can run them. The same is true if the master starts the cluster after forking its workers.
-    """
-
-    def __init__(self, cluster: Cluster, *, is_inherited: bool) -> None:
-        self._cluster = cluster
+    def __init__(self, lifecycle: Lifecycle) -> None:
+        self._lifecycle = lifecycle
         self._started_at = self._unknown_since = trio.current_time()
         self._role = current_role()
-        self._leaves_jobs_to_workers = is_inherited and self._role is not Role.MASTER
-        # Once jobs may have started, only a definite role stops them. A command can import a module at any time.
+        # Workers that were forked before the cluster started have not inherited it.
+        self._has_heirs = lifecycle.has_heirs and self._role is not Role.MASTER
         self._has_run_jobs = False
-        self._hold_jobs()
+        self._report()
 
-    async def run(self, has_opened: Callable[[], bool], stop: Callable[[ServerStoppingError | None], None]) -> None:
-        """Poll until cancelled. Calls ``stop`` to shut the cluster down.
+    async def run(self, scope: trio.CancelScope) -> None:
+        """Poll until the scope is cancelled."""
+        lifecycle, (shortest_s, longest_s) = self._lifecycle, POLL_INTERVALS_S
+        with scope:
+            while (is_starting := lifecycle.state is State.STARTING) or self._role is not Role.RELOADER:
+                elapsed_s = trio.current_time() - self._started_at
+                if is_starting and elapsed_s >= STARTUP_GRACE_S and is_stopping():
+                    reraise_at_exit()
+                    lifecycle.abort_startup(
+                        ServerStoppingError("the server was told to stop while the cluster was starting")
+                    )
+                    return
+                await trio.sleep(shortest_s if is_starting else min(max(shortest_s, elapsed_s / 10), longest_s))
+                hook_into_server()
+                if self._role is not Role.UNKNOWN or is_starting:
+                    self._unknown_since = trio.current_time()
+                self._role = current_role()
+                self._report()
+            # The reloader's peer would keep validating settings against the old code. Its child runs its own.
+            await lifecycle.shutdown()
 
-        ``has_opened`` returns whether startup has finished, and stays true while the cluster shuts down.
-        """
-        while self._role is not Role.RELOADER or not has_opened():
-            elapsed_s, is_starting = trio.current_time() - self._started_at, not has_opened()
-            if is_starting and elapsed_s >= STARTUP_GRACE_S and is_stopping():
-                reraise_at_exit()
-                stop(ServerStoppingError("the server was told to stop while the cluster was starting"))
-                return
-            shortest_s, longest_s = POLL_INTERVALS_S
-            await trio.sleep(shortest_s if is_starting else min(max(shortest_s, elapsed_s / 10), longest_s))
-            hook_into_server()
-            if self._role is not Role.UNKNOWN or is_starting:
-                self._unknown_since = trio.current_time()
-            self._role = current_role()
-            self._hold_jobs()
-        # The reloader's peer would keep validating settings against the old code. Its child runs its own.
-        stop(None)
-
-    def _hold_jobs(self) -> None:
-        if self._role is Role.UNKNOWN:
-            is_new = trio.current_time() < self._unknown_since + SETTLE_S
-            hold = self._leaves_jobs_to_workers and is_new and may_become_supervisor() and not self._has_run_jobs
-        elif self._role is Role.MASTER:
-            hold = self._leaves_jobs_to_workers
-        else:
-            hold = self._role is Role.RELOADER or (self._role is Role.LOADING and not self._has_run_jobs)
-        self._has_run_jobs = self._has_run_jobs or not hold
-        self._cluster._background_tasks.is_server_worker = self._role is Role.WORKER
-        self._cluster._background_tasks.hold_jobs("supervisor", hold=hold)
+    def _report(self) -> None:
+        is_settling = trio.current_time() < self._unknown_since + SETTLE_S and may_become_supervisor()
+        self._lifecycle.observe_server(
+            ServerState(
+                role=self._role, has_heirs=self._has_heirs, is_settling=is_settling, has_run_jobs=self._has_run_jobs
+            )
+        )
+        self._has_run_jobs = self._has_run_jobs or self._lifecycle.jobs.hold is None

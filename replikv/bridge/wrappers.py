@@ -49,11 +49,6 @@ class BaseCaller:
         """Whether the application currently has the cluster open through this API."""
         raise NotImplementedError
 
-    @property
-    def starts_on_first_use(self) -> bool:
-        """Whether :meth:`ensure_started` would try to start the cluster."""
-        return self.twin is not None and self.twin.starts_on_first_use
-
     def ensure_started(self, timeout_s: float | None = None) -> None:
         """Start the cluster if it starts on first use and has not started yet."""
         raise NotImplementedError

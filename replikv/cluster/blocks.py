@@ -16,11 +16,14 @@ __all__ = ["RunningBlock", "Started", "block_error"]
 
 
 class RunningBlock:
-    """Runs a peer for the duration of an ``async with`` block. Cancelling ``scope`` stops the peer."""
+    """Runs a peer for the duration of an ``async with`` block. ``stop`` cancels ``scope``, the peer's scope."""
 
-    def __init__(self, run: Callable[[trio.TaskStatus[None]], Awaitable[None]], scope: trio.CancelScope) -> None:
+    def __init__(
+        self, run: Callable[[trio.TaskStatus[None]], Awaitable[None]], scope: trio.CancelScope, stop: Callable[[], None]
+    ) -> None:
         self._run = run
         self._scope = scope
+        self._stop = stop
         self._nursery_manager: contextlib.AbstractAsyncContextManager[trio.Nursery] | None = None
         self._failure: BaseException | None = None
 
@@ -33,7 +36,7 @@ class RunningBlock:
             if self._failure is None:  # a failure also cancels this scope; in that case, raise the failure below
                 await trio.lowlevel.checkpoint_if_cancelled()
         except BaseException:
-            self._scope.cancel()
+            self._stop()
             nursery.cancel_scope.cancel()
             await self._close_nursery()
             raise
@@ -67,7 +70,7 @@ class RunningBlock:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
         """Stop the peer. Takes the same arguments and returns the same result as ``__aexit__``."""
-        self._scope.cancel()
+        self._stop()
         try:
             swallowed = await self._close_nursery(kind, error, traceback)
         except (trio.Cancelled, BaseExceptionGroup):  # cancelled from outside; a real error takes precedence

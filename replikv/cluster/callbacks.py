@@ -5,19 +5,18 @@ from __future__ import annotations
 import contextlib
 import inspect
 import traceback
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import trio
 
-from replikv.cluster.background import BackgroundTasks
 from replikv.cluster.effective_changes import EffectiveChanges, Target
 from replikv.cluster.listeners import Listeners
 from replikv.errors import ClusterClosedError, ConfigurationError
+from replikv.jobs.host import JobHost
 from replikv.process.exception_groups import is_cancellation
-from replikv.process.logs import get_logger
-from replikv.store.bound.bindings import Bindings
+from replikv.process.logs import Logger, get_logger
 from replikv.store.change import Change
 from replikv.store.store import Store
 from replikv.store.watches.subscriptions import log_exit
@@ -43,10 +42,9 @@ async def invoke_in_task(function: Callable[[], object]) -> None:
 class Callbacks:
     """The callbacks of one Cluster. They survive a restart."""
 
-    def __init__(self, bindings: Bindings, listeners: Listeners, tasks: BackgroundTasks) -> None:
-        self._redact = bindings.redact
+    def __init__(self, listeners: Listeners, jobs: JobHost) -> None:
         self._listeners = listeners
-        self._tasks = tasks
+        self._jobs = jobs
         self._all: dict[_Callback, None] = {}
         # A binding is added here only after ``bind`` has populated its object.
         self._bindings: dict[Binding, None] = {}
@@ -66,7 +64,9 @@ class Callbacks:
             )
 
         def register(function: CallbackFunction) -> CallbackFunction:
-            callback = _Callback(self, str.__str__(key), function, invoke, current_run())
+            callback = _Callback(
+                str.__str__(key), function, invoke, current_run(), self._bindings, self._jobs, self._log
+            )
             same_key = [each for each in self._all.copy() if each.key == callback.key]
             if not any(each.function == function for each in same_key):
                 for earlier in filter(callback.replaces, same_key):
@@ -93,9 +93,16 @@ class _Callback:
     """One registration of a function."""
 
     def __init__(
-        self, owner: Callbacks, key: str, function: Callable[..., object], invoke: Invoker, run: object
+        self,
+        key: str,
+        function: Callable[..., object],
+        invoke: Invoker,
+        run: object,
+        bindings: Collection[Binding],
+        jobs: JobHost,
+        log: Logger,
     ) -> None:
-        self._owner = owner
+        self._bindings, self._jobs, self._log = bindings, jobs, log
         self.key = key
         self.function = function
         self._takes_change = _takes_change(function)
@@ -145,11 +152,11 @@ class _Callback:
                 self._follow(self._changes)
 
     def _follow(self, changes: EffectiveChanges) -> None:
-        target = Target(self.key, list(self._owner._bindings))
+        target = Target(self.key, list(self._bindings))
         if self._target is None or target.bindings != self._target.bindings:
             self._target, self.problem = target, target.problem()
             if self.problem:
-                self._owner._log.error("a callback will never be called", callback=self._name, reason=self.problem)
+                self._log.error("a callback will never be called", callback=self._name, reason=self.problem)
             changes.follow(target)
 
     async def _deliver(self, changes: EffectiveChanges) -> None:
@@ -167,7 +174,7 @@ class _Callback:
         is_active = True
         try:
             # Like a job, the function shares the running cluster, and so never waits for its startup or shutdown.
-            with self._owner._tasks.calling_job(lambda: is_active):
+            with self._jobs.calling(lambda: is_active):
                 await self._invoke(lambda: function() if is_active else None)
         except Exception as exc:
             self._log_failure(exc, change)
@@ -184,9 +191,9 @@ class _Callback:
             is_active = False
 
     def _log_failure(self, error: Exception, change: Change) -> None:
-        log = self._owner._log.bind(key=change.key, revision=change.revision)
+        log = self._log.bind(key=change.key, revision=change.revision)
         text = "".join(traceback.format_exception(error))
-        if (redacted := self._owner._redact(text)) == text:
+        if (redacted := self._jobs.redact(text)) == text:
             log.exception("a subscription's callback failed", exc_info=error, callback=self._name)
         else:
             log.error("a subscription's callback failed", callback=self._name, reason=redacted)

@@ -6,21 +6,18 @@ import contextlib
 import dataclasses
 import os
 import socket
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-import trio
-
+from replikv.cluster.base import ClusterBase
 from replikv.cluster.callbacks import CallbackFunction, Invoker, invoke_in_task
 from replikv.cluster.config import ClusterConfig, check_address, check_node_id
 from replikv.cluster.environment import arguments_from_env, can_create, has_data_dir
 from replikv.cluster.instances import created_from_env, instances
+from replikv.cluster.lifecycle import Lifecycle
 from replikv.cluster.runner import Runner
-from replikv.cluster.workers.reports import PeerReport, collect_reports, local_report, worker_sockets
-from replikv.control.protocol import control_path
-from replikv.control.server import serve_control
+from replikv.cluster.states import State
 from replikv.errors import (
     ClusterClosedError,
     ConfigurationError,
@@ -30,15 +27,16 @@ from replikv.errors import (
     cli_message,
     with_cli_message,
 )
+from replikv.jobs.host import JobHost
 from replikv.jobs.status import job_findings
 from replikv.machine.base import StateMachine
 from replikv.machine.envelope import CommandKind, ResultStatus
 from replikv.peer.membership.admission import LEARNER
 from replikv.peer.monitoring.metrics import Metrics
 from replikv.peer.monitoring.status import Status
+from replikv.peer.peer import Peer
 from replikv.peer.requests.outcomes import Outcome
 from replikv.peer.snapshots.backup import back_up
-from replikv.process.forked import forked_error
 from replikv.process.logs import get_logger
 from replikv.process.unentered import must_enter
 from replikv.raft.membership import ChangeKind, MemberChange
@@ -57,7 +55,7 @@ __all__ = ["Cluster"]
 T = TypeVar("T")
 
 
-class Cluster(Runner):
+class Cluster(ClusterBase):
     """A cluster peer that runs inside this process and holds a replica of the shared key-value map.
 
     Use it as a context manager, or start :meth:`run` in your own nursery::
@@ -152,25 +150,24 @@ class Cluster(Runner):
             )
         if isinstance(join, bool):
             join = list(members.values()) if join and members else ()
-        super().__init__(
-            ClusterConfig(
-                node_id=node_id,
-                members=dict(members) if isinstance(members, Mapping) else members,
-                address=address,
-                listen=listen,
-                join=(join,) if isinstance(join, str) else tuple(join),
-                expect=expect,
-                learner=learner,
-                data_dir=data_dir,
-                ephemeral=ephemeral,
-                backup=backup if backup is None or isinstance(backup, BackupLocation) else BackupLocation(backup),
-                workers=workers,
-                transport=transport,
-                machine=machine,
-                settings=settings if settings is not None else Settings(),
-                secret=secret,
-            )
+        config = ClusterConfig(
+            node_id=node_id,
+            members=dict(members) if isinstance(members, Mapping) else members,
+            address=address,
+            listen=listen,
+            join=(join,) if isinstance(join, str) else tuple(join),
+            expect=expect,
+            learner=learner,
+            data_dir=data_dir,
+            ephemeral=ephemeral,
+            backup=backup if backup is None or isinstance(backup, BackupLocation) else BackupLocation(backup),
+            workers=workers,
+            transport=transport,
+            machine=machine,
+            settings=settings if settings is not None else Settings(),
+            secret=secret,
         )
+        super().__init__(Runner(config, self, _new_host))
         instances.add(self)
 
     @classmethod
@@ -233,65 +230,22 @@ class Cluster(Runner):
                 transport=transport,
                 machine=machine,
             )
-        cluster._config = dataclasses.replace(cluster._config, from_env=True, single_host=local and workers)
+        runner = cluster._runner
+        runner.config = dataclasses.replace(runner.config, from_env=True, single_host=local and workers)
         created_from_env(cluster)
         return cluster
-
-    @staticmethod
-    def _from_config(config: ClusterConfig) -> Cluster:
-        cluster = Cluster.__new__(Cluster)
-        Runner.__init__(cluster, config)
-        return cluster
-
-    @trio.lowlevel.enable_ki_protection
-    async def _serve_control(self, node_id: str, path: Path, *, task_status: trio.TaskStatus[None]) -> None:
-        await serve_control(self, node_id, path, task_status=task_status)
-
-    @contextlib.asynccontextmanager
-    async def lifespan(self, app: object = None) -> AsyncGenerator[None]:  # noqa: ARG002
-        """Run the cluster for the lifetime of an ASGI application: ``FastAPI(lifespan=cluster.lifespan)``.
-
-        If the peer fails, the server is sent SIGTERM so that it does not keep serving requests without the cluster.
-        """
-        async with self:
-            self._stops_server = True
-            yield
-
-    @must_enter
-    @contextlib.asynccontextmanager
-    async def connect(self, *, timeout_s: float = 10.0) -> AsyncGenerator[Self]:
-        """Use the existing cluster from a command or a script, for settings, the map and locks.
-
-        ::
-
-            async with cluster.connect():
-                print(settings.discount)
-
-        Unlike entering the cluster itself, this never creates a cluster and never runs jobs. If the server is down, it
-        uses this host's data, and logs a warning if there is no quorum to confirm that the data is current. If there is
-        no cluster at all, as in a Docker build, it logs a warning and the block still runs: bound settings keep their
-        defaults, and using the map or a lock raises ClusterClosedError.
-
-        If the cluster is already running in this process, the block shares it and changes nothing.
-
-        Args:
-            timeout_s: How long to wait for a cluster that exists, in seconds.
-
-        Raises:
-            UnavailableError: The cluster exists, but this process could not join it within ``timeout_s``.
-            DataDirInUseError: Another process is using ``data_dir``, without ``workers`` or an address to join at.
-        """
-        async with self._connect(lambda: self, timeout_s):
-            yield self
 
     # -- using the cluster ---------------------------------------------------------------------------------------------
 
     @property
     def store(self) -> Store:
         """The replicated map. Raises ClusterClosedError if the cluster has not started yet."""
-        if self._store is None:
-            raise self._closed_error()
-        return self._store
+        if (store := self._runner.store) is None:
+            raise self._lifecycle.closed_error()
+        return store
+
+    def _open_peer(self) -> Peer:
+        return self._lifecycle.open_peer()
 
     def bind(self, prefix: str, settings: T, *, fields: Iterable[str] | None = None) -> T:
         """Keep a settings object in sync with the keys under a prefix, one key per field, and return the object.
@@ -319,10 +273,7 @@ class Cluster(Runner):
             ConfigurationError: An argument is invalid, or the class's checks cannot be run again on this object. The
                 message gives the reason.
         """
-        self._bindings.add(prefix, settings, fields)
-        self._callbacks.add_binding(next(each for each in self._bindings if each.settings is settings))
-        if not self._is_isolated:
-            self._unstarted_warning.arm()
+        self._runner.registrations.bind(prefix, settings, fields)
         return settings
 
     def on_change(self, key: str) -> Callable[[CallbackFunction], CallbackFunction]:
@@ -357,9 +308,9 @@ class Cluster(Runner):
         return self._on_change(key, invoke_in_task)
 
     def _on_change(self, key: str, invoke: Invoker) -> Callable[[CallbackFunction], CallbackFunction]:
-        decorator = self._callbacks.decorator(key, invoke, lambda: self._ended if self._running else None)
-        if not self._is_isolated:
-            self._unstarted_warning.arm()
+        registrations = self._runner.registrations
+        decorator = registrations.callbacks.decorator(key, invoke, self._lifecycle.current_run)
+        registrations.unstarted_warning.arm()
         return decorator
 
     def accompany(self, name: str, function: Callable[[], Awaitable[object]], *, is_job: bool = False) -> None:
@@ -374,7 +325,15 @@ class Cluster(Runner):
 
         Can be called from any thread. Raises ConfigurationError if ``name`` is already in use.
         """
-        self._background_tasks.add(name, function, is_job=is_job)
+        (self.job_host if is_job else self._runner.registrations.tasks).add(name, function)
+
+    @property
+    def job_host(self) -> JobHost:
+        """The interface through which Schedule takes part in startup and shutdown. It is not meant for applications.
+
+        :meta private:
+        """
+        return self._lifecycle.jobs
 
     @property
     def is_leader(self) -> bool:
@@ -383,7 +342,9 @@ class Cluster(Runner):
         Do not rely on this for correctness, because a new leader may already have been elected. With ``workers``, this
         is true in the worker process that runs the leading peer. Can be read from any thread.
         """
-        return self._leads()
+        if not self._lifecycle.is_responsive(self._lifecycle.settings.election_timeout_s):
+            return False  # not running, or unresponsive for long enough that a new leader has been elected
+        return any(peer.monitor.is_leader for peer in self._runner.peers)
 
     def status(self) -> Status:
         """Return this peer's current view of itself and the cluster.
@@ -406,11 +367,8 @@ class Cluster(Runner):
 
         Can be called from any thread, and never blocks.
         """
-        if self._forked:
-            raise forked_error()
-        if self._thread is None:
-            return not self._is_shut_down_early
-        return self._running and self._thread.is_responsive(self._settings.request_timeout_s)
+        lifecycle = self._lifecycle
+        return lifecycle.state is State.NEW or lifecycle.is_responsive(lifecycle.settings.request_timeout_s)
 
     def ready(self) -> bool:
         """Return whether this peer has caught up and can currently accept writes. Intended for startup probes.
@@ -432,11 +390,8 @@ class Cluster(Runner):
 
         Can be called from any thread, and never blocks.
         """
-        if self._forked:
-            raise forked_error()
-        if self._peer is None or self._thread is None:
-            return False
-        return self._thread.is_responsive(self._settings.election_timeout_s) and self._peer.monitor.ready
+        is_responsive = self._lifecycle.is_responsive(self._lifecycle.settings.election_timeout_s)
+        return is_responsive and (peer := self._runner.peer) is not None and peer.monitor.ready
 
     def metrics(self) -> Metrics:
         """Return this peer's counters and measurements, for export to a monitoring system.
@@ -445,21 +400,8 @@ class Cluster(Runner):
         starts without a quorum has no metrics until it has joined. See docs/monitoring.md for the list of metrics and
         advice on which ones to watch.
         """
-        peer = self._open_peer()
-        return peer.monitor.metrics(watches=0 if self._hub is None else self._hub.watches)
-
-    def _reports(self) -> list[PeerReport]:
-        """Return a report for each peer on this host, starting with the one that holds the data. Blocks briefly."""
-        own, host, data_dir = local_report(self.metrics, self._peer_findings), self._host_runner, self._startup.data_dir
-        if host is None or data_dir is None or self._socket is None or not self._running:
-            return [own]
-        host_socket = control_path(data_dir, self._settings.control_socket)
-        assert host_socket is not None
-        assert isinstance(host, Cluster)
-        local = {self._socket: own} | (
-            {host_socket: local_report(host.metrics, host._peer_findings)} if host._running else {}
-        )
-        return collect_reports([host_socket, *worker_sockets(data_dir)], local)
+        peer, hub = self._open_peer(), self._runner.hub
+        return peer.monitor.metrics(watches=0 if hub is None else hub.watches)
 
     def doctor(self) -> list[str]:
         """Return a message for each problem this peer has detected, most important first, or an empty list.
@@ -473,27 +415,11 @@ class Cluster(Runner):
         Can be called from any thread as soon as startup has begun. Outside the peer's own thread, it also reports when
         the peer's event loop is blocked.
         """
-        findings = self._peer_findings()
-        if self._peer is not None:
+        findings = self._lifecycle.peer_findings()
+        if self._runner.peer is not None:
             with contextlib.suppress(ClusterClosedError):
-                findings += job_findings(self.store, is_current=self._is_current)
+                findings += job_findings(self.store, is_current=self._runner.is_current)
         return findings
-
-    @property
-    def _is_current(self) -> bool:
-        """Whether this peer has a leader and has caught up with it."""
-        return (peer := self._created_peer) is not None and peer.supervisor.caught_up
-
-    def _peer_findings(self) -> list[str]:
-        """Return the findings of :meth:`doctor`, except for those about jobs."""
-        if self._created_peer is not None and not self._forked:
-            problems = self._created_peer.monitor.doctor()
-            if self._host_runner is not None and self._host_runner._created_peer is not None:
-                problems += self._host_runner._created_peer.monitor.doctor()
-            return list(dict.fromkeys(problems + self._bindings.problems() + self._callbacks.problems()))
-        if self._running and not self._forked:
-            return []  # the data directory is being opened
-        raise self._closed_error()
 
     async def propose(self, command: bytes) -> bytes:
         """Apply a command to your own StateMachine exactly once, and return the result.
@@ -511,14 +437,14 @@ class Cluster(Runner):
             OutcomeUnknownError: The command may have been applied, or may be applied later.
         """
         peer = self._open_peer()
-        if self._config.machine is None:
+        if self._runner.config.machine is None:
             raise ConfigurationError("this cluster has no StateMachine; create it with Cluster(..., machine=...)")
         if not isinstance(command, bytes):
             raise EncodingError(f"a command must be bytes, not {type(command).__name__}")
-        if len(command) > self._settings.command_bytes_max:
+        if len(command) > self._lifecycle.settings.command_bytes_max:
             raise ValueTooLargeError(
                 f"the command has {len(command)} bytes, but Settings.command_bytes_max is"
-                f" {self._settings.command_bytes_max}; split the command, or raise the limit on every peer"
+                f" {self._lifecycle.settings.command_bytes_max}; split the command, or raise the limit on every peer"
             )
         if not peer.replica.cluster_settings.versions.machine:
             await peer.wait_machine()
@@ -762,10 +688,10 @@ class Cluster(Runner):
                 await peer.barrier()
         except UnavailableError as exc:
             advice = "you can back up the state that this peer has applied"
-            if self._startup.data_dir is not None:
+            if self._runner.data_dir is not None:
                 advice += (
                     ". If the majority is permanently lost, stop this peer, then use 'replikv export"
-                    f" {self._startup.data_dir}' to export its data or 'replikv recover' to create a new cluster from"
+                    f" {self._runner.data_dir}' to export its data or 'replikv recover' to create a new cluster from"
                     " it"
                 )
             error = UnavailableError(f"no backup was written: {exc}. With local=True, {advice}")
@@ -783,7 +709,16 @@ class Cluster(Runner):
         """
         peer = self._open_peer()
         replica = peer.replica
-        return peer.access.call(lambda: (replica.position, replica.digest().hex()), self._settings.request_timeout_s)
+        return peer.access.call(
+            lambda: (replica.position, replica.digest().hex()), self._lifecycle.settings.request_timeout_s
+        )
+
+
+def _new_host(config: ClusterConfig, worker: Runner) -> Lifecycle:
+    """Create the Cluster for the peer that a host's workers share, and return its lifecycle."""
+    host = Cluster.__new__(Cluster)
+    ClusterBase.__init__(host, Runner(config, host, _new_host, worker))
+    return host._lifecycle
 
 
 def check_token(token: object) -> tuple[int, int]:

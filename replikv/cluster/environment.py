@@ -23,7 +23,7 @@ from replikv.settings import ZONE_BYTES_MAX, Settings
 from replikv.storage.locations import BackupLocation
 from replikv.transport.base import Transport
 
-__all__ = ["arguments_from_env", "can_create", "has_data_dir", "is_sandboxed", "jobs_enabled", "with_zone_from_env"]
+__all__ = ["arguments_from_env", "can_create", "has_data_dir", "is_sandboxed", "jobs_variable", "with_zone_from_env"]
 
 PREFIX: Final = "REPLIKV_"
 
@@ -148,7 +148,7 @@ def arguments_from_env(transport: Transport | None, **given: Any) -> Iterator[di
     used are appended to its message.
     """
     _check_spelling(given)
-    jobs_enabled(None)  # report an invalid value now, rather than at startup
+    jobs_variable()  # report an invalid value now, rather than at startup
     arguments, origins = dict(given), []
     for name, (argument, read) in VARIABLES.items():
         if arguments[argument] is None and (text := os.environ.get(PREFIX + name, "").strip()):
@@ -178,10 +178,10 @@ def is_sandboxed(data_dir: Path | None) -> bool:
     return sandbox is not None and data_dir is not None and data_dir.is_relative_to(sandbox.directory)
 
 
-def jobs_enabled(data_dir: Path | None) -> bool:
-    """Return the value of REPLIKV_JOBS. It defaults to true, except in a sandbox. Raises ConfigurationError."""
+def jobs_variable() -> bool | None:
+    """Return the value of REPLIKV_JOBS, or None if it is not set. Raises ConfigurationError."""
     if not (text := os.environ.get(PREFIX + "JOBS", "").strip()):
-        return not is_sandboxed(data_dir)
+        return None
     try:
         return _boolean(text)
     except ConfigurationError as exc:

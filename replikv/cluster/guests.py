@@ -52,7 +52,7 @@ def _free_port(host: str) -> int:
     return secrets.choice(EPHEMERAL_PORTS)
 
 
-async def run_guest(run: Callable[[], Awaitable[None]], open_peer: Callable[[], Peer]) -> None:
+async def run_guest(run: Callable[[], Awaitable[None]], open_peer: Callable[[], Peer | None]) -> None:
     """Run a guest until cancelled, and remove it from the cluster before it stops.
 
     If that fails, the leader removes it after ``Settings.memory_member_remove_after_s``.
@@ -76,15 +76,15 @@ async def run_guest(run: Callable[[], Awaitable[None]], open_peer: Callable[[], 
             finally:
                 is_leaving = True
                 try:
-                    await _leave(open_peer)
+                    if (peer := open_peer()) is not None:
+                        await _leave(peer)
                 finally:
                     running.cancel()
     except BaseExceptionGroup as group:
         raise sole_error(group) from None
 
 
-async def _leave(open_peer: Callable[[], Peer]) -> None:
-    with contextlib.suppress(ReplikvError):
-        peer = open_peer()
-        with trio.CancelScope(deadline=trio.current_time() + peer.settings.election_timeout_s, shield=True):
-            await peer.change_membership([MemberChange(ChangeKind.REMOVE, peer.node_id)], forced=False)
+async def _leave(peer: Peer) -> None:
+    deadline = trio.current_time() + peer.settings.election_timeout_s
+    with contextlib.suppress(ReplikvError), trio.CancelScope(deadline=deadline, shield=True):
+        await peer.change_membership([MemberChange(ChangeKind.REMOVE, peer.node_id)], forced=False)

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from replikv.cluster.environment import is_sandboxed
 from replikv.process.exits import call_at_exit
 from replikv.process.logs import get_logger
 from replikv.process.main_thread import MainStack
@@ -45,7 +46,7 @@ class UnstartedWarning:
 
     def __init__(self, data_dir: Path | None) -> None:
         self._data_dir = data_dir
-        self._is_disarmed = data_dir is None
+        self._is_disarmed = data_dir is None or is_sandboxed(data_dir)
         self._wakeup = threading.Event()
         self._unregister: Callable[[], object] | None = None
 

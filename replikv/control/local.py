@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
 import trio
 
@@ -15,16 +15,9 @@ from replikv.control.operations import Operations, call
 from replikv.control.served import ServedCluster
 from replikv.errors import ClusterClosedError, ReplikvError
 from replikv.process.logs import get_logger
-from replikv.process.loop_thread import LoopThread
 from replikv.store.bound.attribution import Attribution, attributed
 
-__all__ = ["LocalClient", "LocalCluster"]
-
-
-class LocalCluster(ServedCluster, Protocol):
-    """A trio cluster whose event loop can be reached from other threads."""
-
-    _thread: LoopThread | None
+__all__ = ["LocalClient"]
 
 
 class LocalClient:
@@ -33,8 +26,9 @@ class LocalClient:
     Calls block, so they must be made from a thread other than the peer's. ``answer_s`` is the response timeout.
     """
 
-    def __init__(self, cluster: LocalCluster, *, answer_s: float = ANSWER_TIMEOUT_S) -> None:
+    def __init__(self, cluster: ServedCluster, *, answer_s: float = ANSWER_TIMEOUT_S) -> None:
         self._cluster = cluster
+        self._lifecycle = cluster._lifecycle
         self._answer_s = answer_s
         self._attribution = Attribution(None, "process")
 
@@ -49,7 +43,7 @@ class LocalClient:
         """
         outcome: Future[Any] = Future()
         try:
-            peer, thread = self._cluster._open_peer(), self._cluster._thread
+            peer, thread = self._lifecycle.open_peer(), self._lifecycle.thread
             assert thread is not None
             thread.call_soon(partial(_start, peer.start_soon, partial(self._run, name, arguments, outcome), outcome))
             with contextlib.suppress(TimeoutError):

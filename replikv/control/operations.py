@@ -61,6 +61,8 @@ class Operations:
 
     def __init__(self, cluster: ServedCluster, send: Callable[[object], Awaitable[None]]) -> None:
         self._cluster = cluster
+        self._lifecycle = cluster._lifecycle
+        self._bindings = self._lifecycle.registrations.bindings
         self._send = send
 
     # -- the map -------------------------------------------------------------------------------------------------------
@@ -211,7 +213,7 @@ class Operations:
         ``spellings`` of the keys as environment variables. ``credentials`` maps each field's key to whether its name
         marks it as a credential, and ``overwritten`` lists the keys whose stored values the class replaces.
         """
-        return self._cluster._bindings.describe()
+        return self._bindings.describe()
 
     async def check(self, values: dict[str, Any]) -> None:
         """Validate values against the settings objects passed to ``Cluster.bind``, without writing anything.
@@ -219,14 +221,14 @@ class Operations:
         Raise SchemaError as ``update`` would.
         """
         store = self._cluster.store
-        self._cluster._bindings.check({key: store._value(key, from_json(value)) for key, value in values.items()})
+        self._bindings.check({key: store._value(key, from_json(value)) for key, value in values.items()})
 
     async def as_written(self, values: dict[str, Any], literals: dict[str, Any]) -> dict[str, Any]:
         """Return values from a file, with the file's own text wherever a bound field takes text.
 
         ``literals`` has the same values, but with the text of each number, bool and date, such as "1.10" for 1.1.
         """
-        choose = self._cluster._bindings.as_written
+        choose = self._bindings.as_written
         return {key: to_json(choose(key, from_json(one), from_json(literals.get(key)))) for key, one in values.items()}
 
     async def settings(self) -> Sequence[dict[str, Any]]:
@@ -260,11 +262,11 @@ class Operations:
         return await self._settings().undo(keys, {} if revisions is None else revisions)
 
     def _settings(self) -> LiveSettings:
-        return LiveSettings(self._cluster.store, self._cluster._bindings)
+        return LiveSettings(self._cluster.store, self._bindings)
 
     def _masked(self, found: dict[str, Any]) -> dict[str, Any]:
         """If a secret is stored under the key of this entry or change, redact its values and its size."""
-        if not self._cluster._bindings.hides(found["key"]):
+        if not self._bindings.hides(found["key"]):
             return found
         if found.get("kind", "put") == "put":
             found["value"] = HIDDEN
@@ -275,7 +277,7 @@ class Operations:
 
     def _for_display(self, found: dict[str, Any]) -> dict[str, Any]:
         """Like ``_masked``, but also mask credentials."""
-        bindings = self._cluster._bindings
+        bindings = self._bindings
         if "value" not in found or not bindings.may_concern(found["key"].encode()) or bindings.hides(found["key"]):
             return self._masked(found)
         found["value"] = to_json(bindings.masked(found["key"], from_json(found["value"])))
@@ -376,10 +378,10 @@ class Operations:
 
         At most 10 job problems are listed individually.
         """
-        found = self._cluster._peer_findings()
+        found = self._lifecycle.peer_findings()
         if jobs:
             with contextlib.suppress(ClusterClosedError):
-                found += await collect_job_findings(self._cluster.store, is_current=self._cluster._is_current)
+                found += await collect_job_findings(self._cluster.store, is_current=self._lifecycle.runner.is_current)
         return found
 
     async def add_member(self, node_id: str, address: str, learner: bool = False, force: bool = False) -> None:
@@ -409,7 +411,7 @@ class Operations:
         or can reach a quorum, return None without streaming anything. With ``by_reference``, stream a reference to a
         snapshot file instead.
         """
-        status, driver = await self.status(), self._cluster._open_peer().supervisor.driver
+        status, driver = await self.status(), self._lifecycle.open_peer().supervisor.driver
         replica = driver.replica
         reached = [member["reachable"] for member in status["members"].values() if member["role"] == "voter"]
         if 2 * sum(reached) > len(reached) or not replica.position:

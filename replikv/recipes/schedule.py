@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import difflib
 import inspect
 import math
 from collections.abc import Callable
@@ -13,15 +12,11 @@ from typing import Any, TypeVar
 import trio
 
 from replikv import Cluster, ConfigurationError
-from replikv.process.switch import Switch
 from replikv.recipes.arguments import check_seconds
-from replikv.recipes.jobs.attempts import Awaiter
-from replikv.recipes.jobs.declarations import Declarations
-from replikv.recipes.jobs.dispatcher import Dispatcher
 from replikv.recipes.jobs.job import CutOff, Job, Missed
-from replikv.recipes.jobs.manual import claim_run, is_open, traced, unfenced_run
+from replikv.recipes.jobs.manual import traced, unfenced_run
 from replikv.recipes.jobs.origins import origin_of
-from replikv.recipes.jobs.runner import Process
+from replikv.recipes.jobs.scheduler import Scheduler
 from replikv.recipes.jobs.threads import call_in_new_thread
 from replikv.recipes.jobs.triggers import Cron, Every
 from replikv.recipes.runs import Run
@@ -64,11 +59,7 @@ class Schedule:
         if type(autostart) is not bool:
             raise ConfigurationError(f"autostart must be True or False, not {autostart!r:.100}")
         self._cluster = cluster
-        self._ttl_s = ttl_s
-        self._declarations = Declarations(cluster, self._serve)
-        self._switch = Switch(on=autostart)
-        # Returns the means of running an async job. The asyncio and threads APIs override this.
-        self._awaiter: Callable[[], Awaiter | None] = lambda: lambda function: function()
+        self._scheduler = Scheduler(cluster, ttl_s, autostart=autostart)
 
     def start(self) -> None:
         """Let this process run jobs, after ``autostart=False`` or :meth:`stop`.
@@ -78,7 +69,7 @@ class Schedule:
 
         The schedule stays started if the cluster restarts, and in forked workers.
         """
-        self._switch.turn(on=True)
+        self._scheduler.switch.turn(on=True)
 
     async def stop(self) -> None:
         """Stop running jobs in this process until the next :meth:`start`. Other processes take them over.
@@ -86,8 +77,8 @@ class Schedule:
         This call waits for the runs in progress, as a shutdown does: each gets its job's grace period to finish, and is
         then aborted. If this call is cancelled, the jobs still stop.
         """
-        self._switch.turn(on=False)
-        await self._switch.wait_stopped()
+        self._scheduler.switch.turn(on=False)
+        await self._scheduler.switch.wait_stopped()
 
     async def run_now(self, name: str) -> Any:
         """Run a job once in this process, wait for it, and return its result or raise its exception.
@@ -105,20 +96,12 @@ class Schedule:
             LeaseExpiredError: The run lost its lease, so another run may have started.
             TimeoutError: The run exceeded the job's ``timeout_s``. The job's ``retries`` do not apply to this call.
         """
-        job = self._job(name)
+        job = self._scheduler.find(name)
         async with self._cluster.connect():
-            if is_open(self._cluster):
-                async with claim_run(job, self._cluster, self._ttl_s) as run:
+            if self._scheduler.is_open:
+                async with self._scheduler.claim(job) as run:
                     return await _call(job, run)
         return await _call(job, unfenced_run(job))
-
-    def _job(self, name: object) -> Job:
-        jobs = self._declarations.jobs
-        if isinstance(name, str) and name in jobs:
-            return jobs[name]
-        nearest = difflib.get_close_matches(str(getattr(name, "__name__", name))[:100], jobs, n=1, cutoff=0)
-        hint = f"; the closest name is {nearest[0]!r}" if nearest else ""
-        raise ConfigurationError(f"this schedule has no job named {name!r:.100}{hint}")
 
     def every(
         self,
@@ -245,28 +228,15 @@ class Schedule:
                 cut_off=cut_off,
                 timeout_s=math.inf if timeout_s is None else timeout_s,
                 retries=retries,
-                grace_s=self._cluster._settings.shutdown_timeout_s if grace_s is None else grace_s,
+                grace_s=self._scheduler.host.shutdown_timeout_s if grace_s is None else grace_s,
                 origin=origin_of(function, trigger.description) if name is None else None,
-                redact=self._cluster._bindings.redact,
-                calling=self._cluster._background_tasks.calling_job,
+                redact=self._scheduler.host.redact,
+                calling=self._scheduler.host.calling,
             )
-            self._declarations.add(job)
+            self._scheduler.add(job)
             return function
 
         return declare
-
-    async def _serve(self) -> None:
-        cluster, declarations = self._cluster, self._declarations
-        async with trio.open_nursery() as nursery:
-            node_id = cluster.status().node_id
-            process = Process(cluster, node_id, self._ttl_s, self._awaiter, nursery, declarations.abandoned)
-
-            async def dispatch() -> None:
-                dispatcher = Dispatcher(declarations.jobs, process)
-                declarations.on_change = dispatcher.declared
-                await dispatcher.run()
-
-            await self._switch.run_while_on(dispatch)
 
 
 def _takes_run(function: object) -> bool:

@@ -9,6 +9,8 @@ from typing import Any, TypeAlias
 import replikv
 from replikv import aio, blocking
 from replikv.cluster.instances import instances, observers
+from replikv.cluster.lifecycle import Lifecycle
+from replikv.cluster.states import Mode
 from replikv.errors import ConfigurationError, ReplikvError
 from replikv.store.bound.objects import clone, update_in_place
 
@@ -75,30 +77,30 @@ class isolated:  # noqa: N801  # used like a function, as contextlib.suppress is
             cluster = cluster.blocking
         if isinstance(cluster, blocking.Cluster):
             self._isolate_wrapper(cluster)
-        elif isinstance(cluster, replikv.Cluster) and not cluster._running:
-            self._replace(cluster)
+        elif isinstance(cluster, replikv.Cluster) and not cluster._lifecycle.is_running:
+            self._replace(cluster._lifecycle)
         elif self._clusters:
             raise ConfigurationError("a running trio cluster cannot be isolated; enter it inside the isolated() block")
 
     def _isolate_wrapper(self, cluster: blocking.Cluster) -> None:
-        caller = cluster._caller
-        starts_on_use = caller.lazy_start is not None or cluster._wrapped._running
-        self._undo.callback(setattr, caller, "lazy_start", cluster._start_on_first_use if starts_on_use else None)
+        lifecycle = cluster._lifecycle
+        starts_on_first_use = lifecycle.starts_on_first_use or lifecycle.is_running
+        self._undo.callback(setattr, lifecycle, "starts_on_first_use", starts_on_first_use)
         _shut_down(cluster)
-        self._replace(cluster._wrapped)
+        self._replace(lifecycle)
         self._undo.callback(_shut_down, cluster)
-        caller.lazy_start = cluster._start_on_first_use
+        lifecycle.starts_on_first_use = True
 
-    def _replace(self, cluster: replikv.Cluster) -> None:
-        was_isolated = cluster._is_isolated
-        _switch(cluster, True)
-        for binding in cluster._bindings:  # the test may also change the object directly
+    def _replace(self, lifecycle: Lifecycle) -> None:
+        was_isolated = lifecycle.mode is Mode.ISOLATED
+        lifecycle.isolate(is_isolated=True)
+        for binding in lifecycle.registrations.bindings:  # the test may also change the object directly
             saved = clone(binding.settings)
             self._undo.callback(update_in_place, binding.settings, saved)
             for value in (binding.value_at(path) for path in (one.path for one in binding.fields.values())):
                 if type(value) in (list, dict, set):
                     self._undo.callback(_refill, value, value.copy())
-        self._undo.callback(_switch, cluster, was_isolated)
+        self._undo.callback(lifecycle.isolate, is_isolated=was_isolated)
 
 
 def _refill(collection: Any, contents: Any) -> None:
@@ -107,13 +109,6 @@ def _refill(collection: Any, contents: Any) -> None:
 
 
 def _shut_down(cluster: blocking.Cluster) -> None:
-    if cluster._wrapped._running or cluster._caller.has_users:
-        with contextlib.suppress(ReplikvError) if cluster._run.has_ended else contextlib.nullcontext():
+    if cluster._lifecycle.is_running or cluster._caller.has_users:
+        with contextlib.suppress(ReplikvError) if cluster._lifecycle.has_ended else contextlib.nullcontext():
             cluster.shutdown()
-
-
-def _switch(cluster: replikv.Cluster, is_isolated: bool) -> None:
-    cluster._is_isolated = is_isolated
-    cluster._unstarted_warning.disarm()
-    if not cluster._running:
-        cluster._bindings.reset()

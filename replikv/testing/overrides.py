@@ -58,12 +58,12 @@ def _binding_of(settings: object) -> tuple[Bindings | None, Binding, tuple[str, 
 
     An unbound object gets a temporary binding.
     """
-    clusters = [each for each in list(instances) if isinstance(each, Cluster)]
-    for cluster in sorted(clusters, key=lambda each: not each._running):
-        for binding in cluster._bindings:
+    lifecycles = [each._lifecycle for each in list(instances) if isinstance(each, Cluster)]
+    for lifecycle in sorted(lifecycles, key=lambda each: not each.is_running):
+        for binding in lifecycle.registrations.bindings:
             for path in ((), *(one.path for one in binding.fields.values())):
                 if binding.value_at(path) is settings and library_of(type(settings)):
-                    return cluster._bindings, binding, path
+                    return lifecycle.registrations.bindings, binding, path
     return None, Binding("/", settings), ()
 
 

@@ -302,13 +302,13 @@ class _Process(Cluster):
         instances.discard(self)  # not one of the application's clusters
         self.host = host
         self.killed = False
-        self._startup = _Startup(host, config)
+        self._runner.startup = _Startup(host, config)
         # Maps each application task's cancel scope to an event that is set when the task finishes.
         self._tasks: dict[trio.CancelScope, trio.Event] = {}
 
     @property
     def is_open(self) -> bool:
-        return self._peer is not None
+        return self._runner.peer is not None
 
     async def kill(self) -> None:
         """Kill the process and wait for it to stop, without waiting for application tasks to finish their cleanup."""

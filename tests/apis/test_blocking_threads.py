@@ -21,7 +21,6 @@ import trio
 from support.disks import use_disk
 from support.faults import FailingDisk
 
-import replikv
 from replikv.blocking import (
     Cluster,
     ClusterClosedError,
@@ -202,14 +201,14 @@ def test_a_failed_peer_is_named_by_every_call(workers: bool, disk: FailingDisk, 
     """
     network = MemoryTransport(MemoryNetwork())
 
-    class OnFailingDisk(replikv.Cluster):
-        async def run(self, *, task_status):  # runs in the peer's thread, which has its own context
-            use_disk(functools.partial(DiskStorage, filesystem=disk))
-            await super().run(task_status=task_status)
+    cluster = Cluster("b", address="b:1", data_dir=tmp_path, transport=network, workers=workers)
+    runner = cluster._lifecycle.runner
 
-    cluster = Cluster._from_trio(
-        OnFailingDisk("b", address="b:1", data_dir=tmp_path, transport=network, workers=workers)
-    )
+    async def run_on_failing_disk(*arguments, run=runner.run):  # runs in the peer's thread, which has its own context
+        use_disk(functools.partial(DiskStorage, filesystem=disk))
+        await run(*arguments)
+
+    runner.run = run_on_failing_disk
     cluster.start()
     store = cluster.store
     store["a"] = 1

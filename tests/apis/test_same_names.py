@@ -15,7 +15,7 @@ APIS = ["aio", "blocking"]
 
 MISSING = {
     ("blocking", "Lease", "cleanup"),  # a thread is not cancelled, so it needs no shield
-    *((api, "Cluster", "accompany") for api in APIS),  # for recipes, which run on trio
+    *((api, "Cluster", name) for api in APIS for name in ("accompany", "job_host")),  # for recipes, which run on trio
     *((api, "Store", "check_thread") for api in APIS),  # for recipes with locks of their own
     *((api, "TypedStore", "check_thread") for api in APIS),
 }

@@ -77,12 +77,12 @@ async def test_a_new_cluster_has_everything_from_before_a_clean_shutdown(autojum
             seen = set()
 
             async def look(worker):
-                await worker._opened.wait()
+                await worker._lifecycle._run.opened_or_ended.wait()
                 seen.add((worker.store["discount"], worker.store["session"]))
 
             async with trio.open_nursery() as nursery:
                 for worker in pods.all:
-                    await until(lambda worker=worker: worker._running)
+                    await until(lambda worker=worker: worker._lifecycle.is_running)
                     nursery.start_soon(look, worker)
             await pods.check(20)
         assert {(20, 1)} == seen
@@ -167,7 +167,7 @@ async def test_an_unreadable_location_blocks_the_bootstrap_until_it_works(autoju
     async with deployment(tmp_path, backup=location, **KINDS[kind]) as pods:
         pods.start("abc")
         await trio.sleep(15)
-        assert not any(worker._peer for worker in pods.all)
+        assert not any(worker._runner.peer for worker in pods.all)
         assert f"cannot read the directory {location}" in " ".join(pods["a"].doctor())
         assert "waiting for a to restore" in " ".join(pods["b"].doctor())
         assert not re.search("repair the network|cannot be reached", " ".join(pods["b"].doctor()))
@@ -197,7 +197,7 @@ async def test_a_member_that_is_restoring_does_not_invite_a_quorum_recovery(auto
     async with deployment(tmp_path, backup=location, workers=False) as pods:
         pods.start("abc")
         await trio.sleep(14)
-        supervisor = pods["a"]._created_peer.supervisor
+        supervisor = pods["a"]._runner.created_peer.supervisor
         assert STRANDED in supervisor.connections.hello().attributes
         hellos, waiting = [], supervisor.runtime
 
@@ -492,7 +492,7 @@ async def test_recovery_keeps_a_log_that_goes_beyond_the_backup(autojump_clock, 
         for command in (b"20", b"300"):
             with trio.move_on_after(0.01):
                 await pods["c"].propose(command)
-        runtime, state = pods["c"]._peer.supervisor.runtime, Replica(Total())
+        runtime, state = pods["c"]._runner.peer.supervisor.runtime, Replica(Total())
         state.restore(runtime.replica.snapshot())
         log = runtime.driver.node.raft.log
         state.apply_some(unpack_commands(log.slice(log.last_index() - 1, log.last_index())[0].data))

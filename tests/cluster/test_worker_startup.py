@@ -43,7 +43,7 @@ def snapshot_files(directory):
 
 
 def host_replica(worker):
-    return worker._host_runner._open_peer().replica
+    return worker._runner.host.open_peer().replica
 
 
 async def start_together(start, hosts, **arguments):
@@ -147,7 +147,7 @@ async def test_reads_do_not_go_back_if_the_quorum_is_lost_during_a_slow_join(
     store = workers["a.1"].store
     await store.update(ITEMS | {"count": 0})
     await trio.sleep(2)
-    await workers["c.1"]._host_runner.snapshot()
+    await workers["c.1"]._runner.host.open_peer().snapshot()
     snapshot_files(tmp_path / "c")[-1].write_bytes(b"damaged")  # so that the worker needs a transfer
     network.partition(["c.2"], OTHER_HOSTS)  # and gets it from its own host
 

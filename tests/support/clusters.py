@@ -227,8 +227,8 @@ async def running(
 
 def peer_of(cluster: Cluster) -> Peer:
     """The internal peer of a cluster."""
-    assert cluster._peer is not None
-    return cluster._peer
+    assert cluster._runner.peer is not None
+    return cluster._runner.peer
 
 
 def id_of(cluster: Cluster) -> str:

@@ -122,9 +122,9 @@ class Pods:
         for node_id in self.peers_of(names):
             self.network.isolate(node_id)
         for worker in [worker for name in names for worker in self.workers[name]]:
-            for cluster in filter(None, (worker, worker._host_runner)):
-                if cluster._created_peer is not None and cluster._created_peer.supervisor.current is not None:
-                    cluster._created_peer.supervisor.current.running = False
+            for runner in filter(None, (worker._runner, worker._runner.host and worker._runner.host.runner)):
+                if runner.created_peer is not None and runner.created_peer.supervisor.current is not None:
+                    runner.created_peer.supervisor.current.running = False
         await self.stop(names)
         self.network._isolated.difference_update(self.peers_of(names))
 

@@ -7,17 +7,21 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from replikv.control.client import ControlClient
+from replikv.control.protocol import control_path
 from replikv.errors import ConfigurationError, ReplikvError
 from replikv.peer.monitoring.metrics import Histogram, Metrics
 
-__all__ = ["PeerReport", "collect_reports", "local_report", "worker_socket", "worker_sockets"]
+if TYPE_CHECKING:
+    from replikv.cluster.lifecycle import Lifecycle
+
+__all__ = ["PeerReport", "host_reports", "local_report", "worker_socket"]
 
 ANSWER_TIMEOUT_S: Final = 1.0
 
@@ -40,11 +44,6 @@ def worker_socket(data_dir: Path, slot: int) -> Path:
     return data_dir / "workers" / str(slot) / "control.sock"
 
 
-def worker_sockets(data_dir: Path) -> list[Path]:
-    """Return the control sockets of the host's workers, including any that a killed worker left behind."""
-    return sorted((data_dir / "workers").glob("[1-9]*/control.sock"))
-
-
 def local_report(metrics: Callable[[], Metrics], doctor: Callable[[], list[str]]) -> PeerReport:
     """Return the report of a peer in this process."""
     found, problems = None, []
@@ -54,8 +53,18 @@ def local_report(metrics: Callable[[], Metrics], doctor: Callable[[], list[str]]
     return PeerReport(found, tuple(problems))
 
 
-def collect_reports(sockets: list[Path], local: Mapping[Path, PeerReport]) -> list[PeerReport]:
-    """Return a report for each socket, in order. ``local`` has those of the peers in this process. Blocks."""
+def host_reports(lifecycle: Lifecycle) -> list[PeerReport]:
+    """Return a report for each peer on this host, starting with the one that holds the data. Blocks briefly."""
+    runner = lifecycle.runner
+    own, host, data_dir = local_report(runner.served.metrics, lifecycle.peer_findings), runner.host, runner.data_dir
+    if host is None or data_dir is None or runner.socket is None or not lifecycle.is_running:
+        return [own]
+    host_socket, local = control_path(data_dir, lifecycle.settings.control_socket), {runner.socket: own}
+    assert host_socket is not None
+    if host.is_running:
+        local[host_socket] = local_report(host.runner.served.metrics, host.peer_findings)
+    # This includes any socket that a killed worker left behind.
+    sockets = [host_socket, *sorted((data_dir / "workers").glob("[1-9]*/control.sock"))]
     with ThreadPoolExecutor(THREADS_MAX, "replikv metrics") as pool:
         asked = {path: pool.submit(_ask, path) for path in sockets if path not in local}
     return [local[path] if path in local else asked[path].result() for path in sockets]

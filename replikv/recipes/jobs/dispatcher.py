@@ -123,7 +123,7 @@ class Dispatcher:
             self._was_set_back = self._was_set_back or offset < self._clock_offset - CLOCK_SLACK_S
             self._clock_offset = offset
             self._touch(list(self._jobs))
-        if self._is_standby != (is_standby := self._process.cluster._background_tasks.is_standby):
+        if self._is_standby != (is_standby := self._process.cluster.job_host.is_standby):
             self._is_standby = is_standby
             self._touch(list(self._jobs))
         corrections: list[Put | Delete] = []

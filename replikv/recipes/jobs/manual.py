@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Awaitable, Iterator
 
 import trio
 
-from replikv import Cluster, ClusterClosedError, Compare, Lease, ReplikvError, Store
+from replikv import Cluster, Compare, Lease, ReplikvError, Store
 from replikv.jobs import state as job_state
 from replikv.recipes.changes import wait_changed
 from replikv.recipes.jobs import records
@@ -23,16 +23,7 @@ from replikv.recipes.jobs.spans import RunSpan
 from replikv.recipes.jobs.validity import Validity, cancelled_by_clock
 from replikv.recipes.runs import Run
 
-__all__ = ["claim_run", "finish_by_clock", "is_open", "traced", "unfenced_run"]
-
-
-def is_open(cluster: Cluster) -> bool:
-    """Return whether the cluster is running in this process. Thread-safe."""
-    try:
-        len(cluster.store)
-    except ClusterClosedError:
-        return False
-    return True
+__all__ = ["claim_run", "finish_by_clock", "traced", "unfenced_run"]
 
 
 def unfenced_run(job: Job) -> Run:

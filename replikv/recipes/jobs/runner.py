@@ -159,7 +159,7 @@ class JobRunner:
         log = self.log.bind(attempt=run.attempt)
         on_error = lambda error: log.exception("a job has failed", exc_info=error)  # noqa: E731
         attempt.start(self._process.nursery, run, self._process.awaiter(), on_error)
-        with self._process.cluster._background_tasks.delaying_shutdown(self.job.grace_s):
+        with self._process.cluster.job_host.delaying_shutdown(self.job.grace_s):
             try:
                 await attempt.wait_until_timeout()
                 if attempt.timed_out or (attempt.is_active and attempt.outcome == "cut off"):
@@ -181,7 +181,7 @@ class JobRunner:
         if attempt.is_active and validity.lease.remaining_s:
             attempt.timed_out, attempt.graceful = validity.is_overdue, True
         attempt.abort()
-        timeout_s = self._process.cluster._settings.shutdown_timeout_s
+        timeout_s = self._process.cluster.job_host.shutdown_timeout_s
         with trio.move_on_at(max(began + timeout_s, trio.current_time() + CLEANUP_SHARE * timeout_s)):
             await attempt.wait()
 

@@ -143,7 +143,7 @@ class Chaos:
         """Shut down a process that has claimed a job's run, but may not know that yet. Random stops rarely hit this."""
         for host in self.site.hosts:
             for process in list(host.processes.values()):
-                peer = process.cluster._peer
+                peer = process.cluster._runner.peer
                 is_claimant = peer is not None and peer.node_id == node_id
                 if is_claimant and self._begun and not self.world.faults_ended and self._deployer.may_stop([host]):
                     host.stop(process)

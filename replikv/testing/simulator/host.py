@@ -200,7 +200,7 @@ class Host(BaseHost):
         for process in self.processes.values():
             with contextlib.suppress(ClusterClosedError):
                 if not process.stalled:
-                    process.do(lambda cluster: findings.extend(cluster._peer_findings()), process.cluster)
+                    process.do(lambda cluster: findings.extend(cluster._lifecycle.peer_findings()), process.cluster)
         return findings
 
     # -- starting ------------------------------------------------------------------------------------------------------

@@ -75,7 +75,7 @@ class Process(BaseProcess):
     @property
     def ready(self) -> bool:
         """The result of a readiness probe, which is also checked for correctness. A paused process is not ready."""
-        peer = self.cluster._peer
+        peer = self.cluster._runner.peer
         if self.is_open and peer is not None and peer.shutdown_deadline.peer_is_stopping and peer.monitor.ready:
             violated("accurate readiness", f"{self.name} reports ready while it is shutting down")
         if not self.is_open or self.stalled or self.stopping or peer is None or not peer.monitor.ready:

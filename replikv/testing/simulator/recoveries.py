@@ -268,13 +268,8 @@ class Recoveries(Disasters):
     def _fail_leaders_backups(self) -> None:
         """Make the backup location unreachable for the leader only, so that another voter has to take over backups."""
         for process in self._site.processes():
-            for cluster in filter(None, (process.cluster, process.cluster._host_runner)):
-                if (
-                    (peer := cluster._peer)
-                    and peer.monitor.is_leader
-                    and peer.supervisor.backup
-                    and len(self._hosts) > 1
-                ):
+            for peer in process.cluster._runner.peers:
+                if peer.monitor.is_leader and peer.supervisor.backup and len(self._hosts) > 1:
                     peer.supervisor.backup.location = SimulatedBackupLocation(
                         Mount(Volume(SimulatedDisk(self._random)), process)
                     )
@@ -369,11 +364,8 @@ class Recoveries(Disasters):
 
     def _backed_up(self, now: float) -> set[str]:
         """Return the keys that must have been backed up by ``now``."""
-        backups = [process.cluster._host_runner or process.cluster for process in self._site.processes()]
-        interval_s = max(
-            (one._peer.supervisor.backup._interval_s() for one in backups if one._peer and one._peer.supervisor.backup),
-            default=0,
-        )
+        peers = [peer for process in self._site.processes() for peer in process.cluster._runner.peers]
+        interval_s = max((peer.supervisor.backup._interval_s() for peer in peers if peer.supervisor.backup), default=0)
         lag_s = self._intervals_behind * interval_s + 0.5 + 40 * self._options.write_s
         return {key for key, (at, _) in self._acknowledged.items() if self._options.backup and at < now - lag_s}
 

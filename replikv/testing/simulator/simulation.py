@@ -15,7 +15,7 @@ import uuid
 from collections.abc import Iterator
 from typing import Final
 
-from replikv.cluster import background
+from replikv.cluster import lifecycle
 from replikv.jobs import state as job_state
 from replikv.machine.record import lease_of
 from replikv.machine.values import decode_value
@@ -177,7 +177,7 @@ class Simulation(World):
             patch.set(stalls.StallDetector, "watched", lambda *_: contextlib.nullcontext())
             patch.set(health, "wall_offset_s", lambda: 0.0)
             # Neither must the kind of process that runs the simulation, such as a sweep's worker.
-            patch.set(background, "is_multiprocessing_child", lambda: False)
+            patch.set(lifecycle, "is_multiprocessing_child", lambda: False)
             self._replace_wall_clock(patch)
             check_rules(self, patch)
             try:

@@ -122,10 +122,10 @@ async def test_a_worker_is_ready_only_once_its_host_votes_again(autojump_clock, 
             await pods.stop(name)
             shutil.rmtree(tmp_path / name)
             pods.start(name * 2)
-            await until(lambda name=name: all(worker._peer for worker in pods.workers[name]))
+            await until(lambda name=name: all(worker._runner.peer for worker in pods.workers[name]))
             worker = pods.workers[name][1]
             await (worker.wait_ready() if name != "b" else until(worker.ready))
-            (host,) = [one._host_runner for one in pods.workers[name] if one._host_runner._peer]
+            (host,) = [one._runner.host.runner.served for one in pods.workers[name] if one._runner.host.runner.peer]
             assert (15, "voter") == (host.store["discount"], worker.status().members[name].role)
         await pods.check()
 
@@ -137,7 +137,7 @@ async def test_lease_notes_of_an_earlier_cluster_revoke_nothing(autojump_clock, 
         pods.start("a")
         await pods.ready()
         lease = await pods.workers["a"][1].store.grant_lease(600)
-        await pods.workers["a"][1]._peer.hold_lease(lease)
+        await pods.workers["a"][1]._runner.peer.hold_lease(lease)
         await pods.crash("a")
         saved = shutil.copytree(tmp_path / "a/workers/2", tmp_path / "notes")
         pods.start("aa")
@@ -212,5 +212,5 @@ async def test_the_variables_decide_whether_a_pod_is_ephemeral(
     """Either way it has a directory, and brackets work with both kinds of IP address."""
     for name, value in {"ADDRESS": given, "JOIN": "shop:7001", "EXPECT": "3", **variables}.items():
         monkeypatch.setenv(f"REPLIKV_{name}", value)
-    config = Cluster.from_env()._config
+    config = Cluster.from_env()._runner.config
     assert (ephemeral, address, True) == (config.is_ephemeral, config.address, config.data_dir is not None)

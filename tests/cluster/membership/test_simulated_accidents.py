@@ -25,7 +25,7 @@ def has_heard(host, other):
 
 def is_stranded(host):
     process, hellos = host.processes[0], []
-    process.do(lambda: hellos.append(process.cluster._peer.supervisor.connections.hello()))
+    process.do(lambda: hellos.append(process.cluster._runner.peer.supervisor.connections.hello()))
     return STRANDED in hellos[0].attributes
 
 
@@ -297,7 +297,7 @@ def test_a_survivor_answers_hellos_while_it_recovers_the_quorum():
 
         async def greet(process):
             while True:
-                process.cluster._peer.supervisor.connections.hello()
+                process.cluster._runner.peer.supervisor.connections.hello()
                 await trio.sleep(0.002)
 
         survivor.processes[0].spawn(greet)
@@ -525,7 +525,7 @@ def test_a_peer_is_not_stranded_when_it_resumes_from_a_pause(place):
     with machines(start="expect", ephemeral=True, founding_timeout_s=0.5) as (simulation, hosts):
         process, hellos = start(simulation, hosts)[place].processes[0], []
         process.stalled_until = simulation.now + 4.0
-        process.do(lambda: hellos.append(process.cluster._peer.supervisor.connections.hello()))
+        process.do(lambda: hellos.append(process.cluster._runner.peer.supervisor.connections.hello()))
         assert simulation.advance_until(lambda: hellos, 5.0)
 
         assert STRANDED not in hellos[0].attributes

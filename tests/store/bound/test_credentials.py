@@ -140,7 +140,7 @@ async def test_replaced_credentials_are_still_redacted(cluster):
     cluster.bind("s/", Shop())
     for number in "12":
         await cluster.store.put("s/databases", {"default": {"PASSWORD": f"hunter{number}-db"}})
-    assert f"db {HIDDEN} {HIDDEN} {HIDDEN}" == cluster._bindings.redact("db hunter0-db hunter1-db hunter2-db")
+    assert f"db {HIDDEN} {HIDDEN} {HIDDEN}" == cluster.job_host.redact("db hunter0-db hunter1-db hunter2-db")
 
 
 async def test_asterisks_in_an_edited_value_keep_the_credential(cluster, peer):

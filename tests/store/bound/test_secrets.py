@@ -66,7 +66,7 @@ def test_a_type_is_secret_if_it_may_contain_a_secret(annotation):
     """So it is if it cannot be resolved."""
     cluster = Cluster("a")
     cluster.bind("s/", dataclasses.make_dataclass("Shop", [("x", annotation, None)])())
-    assert (annotation in SECRET) == cluster._bindings.hides("s/x")
+    assert (annotation in SECRET) == cluster._runner.registrations.bindings.hides("s/x")
 
 
 def refuse_short(tokens):

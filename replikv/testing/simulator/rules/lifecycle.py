@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from replikv.cluster.background import BackgroundTasks
+from replikv.cluster.lifecycle import Lifecycle
 from replikv.errors import RemovedError
 from replikv.peer.bootstrap.decisions import Decisions
 from replikv.peer.bootstrap.disk_rollback import RollbackCheck
@@ -37,7 +37,7 @@ class LifecycleChecks(Checks):
         # restarts the shutdown timeout. Responses that arrive after the peer has begun to stop are not counted.
         self._answered_at: dict[Process, float] = {}
         self._before(ShutdownDeadline, "answered", self._record_response)
-        self._after(BackgroundTasks, "finish_jobs", self._check_jobs_finished)
+        self._after(Lifecycle, "finish_jobs", self._check_jobs_finished)
         self._after(Decisions, "caught_up", self._check_caught_up)
         self._after(Quiescence, "sleep", self._check_quiescence)
         self._after(Lease, "__init__", self._record_lease)
@@ -150,10 +150,10 @@ class LifecycleChecks(Checks):
         if not leaving.peer_is_stopping:
             self._answered_at[process] = self._world.now
 
-    def _check_jobs_finished(self, process: Process, tasks: BackgroundTasks, **_: object) -> None:
+    def _check_jobs_finished(self, process: Process, lifecycle: Lifecycle, **_: object) -> None:
         """The jobs' grace periods are shorter than the shutdown timeout, so that bounds the wait for them, too."""
-        if tasks.has_jobs:
-            limit_s = process.cluster._settings.shutdown_timeout_s / (1 - self._options.drift) + 0.3
+        if lifecycle.jobs.has_jobs:
+            limit_s = lifecycle.settings.shutdown_timeout_s / (1 - self._options.drift) + 0.3
             if self._world.now > max(process.stopped_at, process.stalled_until) + limit_s:
                 violated("graceful shutdown", f"{process.name} waited too long for its jobs")
             self._answered_at[process] = self._world.now

@@ -1,0 +1,128 @@
+"""Starting and stopping a cluster in a trio program."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncGenerator
+from types import TracebackType
+from typing import TYPE_CHECKING, Never, Self
+
+import trio
+
+from replikv.cluster.lifecycle import Lifecycle, User
+from replikv.cluster.runner import Runner
+from replikv.cluster.states import Use
+from replikv.process.forked import exit_child
+from replikv.process.forks import ProcessLocal
+from replikv.process.unentered import must_enter
+
+__all__ = ["ClusterBase"]
+
+
+class ClusterBase(ProcessLocal):
+    """The base class of ``Cluster``. The peer runs in the nursery of the task that starts it."""
+
+    def __init__(self, runner: Runner) -> None:
+        self._runner = runner
+        self._lifecycle = Lifecycle(runner)
+        # Each task's open ``async with`` blocks, innermost last.
+        self._blocks: dict[trio.lowlevel.Task, list[contextlib.AsyncExitStack]] = {}
+
+    def __repr__(self) -> str:
+        peer = self._runner.created_peer or self._runner.stopped_peer
+        return "<Cluster, not started>" if peer is None else f"<Cluster {peer.node_id}>"
+
+    @trio.lowlevel.enable_ki_protection
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Run the peer until :meth:`shutdown` is called or the task is cancelled.
+
+        Start it with ``await nursery.start(cluster.run)``, which returns at the point where an ``async with`` block
+        would be entered. When stopped, the peer shuts down gracefully, shielded from cancellation for at most
+        ``settings.shutdown_timeout_s``, after any job that is running has had its grace period.
+
+        If the peer fails, this raises the cause: StorageError, CorruptionError, DataDirInUseError, WrongClusterError,
+        RemovedError, UpgradeRequiredError, or InternalError if the replica has diverged. It raises ConfigurationError
+        if the arguments conflict with the data on disk.
+        """
+        await self._lifecycle.run(task_status)
+
+    @trio.lowlevel.enable_ki_protection
+    async def shutdown(self) -> None:
+        """Shut the peer down, and wait until all acknowledged writes are on disk and its tasks have finished.
+
+        If you call this inside an ``async with`` block, exit the block yourself afterwards. Unless the block holds a
+        lease, its body keeps running without the cluster. Repeated calls do nothing. If the cluster has never been
+        started, the next attempt to start it raises ClusterClosedError. If this call is cancelled, the peer still shuts
+        down.
+
+        From another thread, use ``trio.from_thread.run(cluster.shutdown)``. If trio did not start that thread, also
+        pass ``trio_token=``.
+        """
+        await self._lifecycle.shutdown(cancels_start=True)
+
+    if not TYPE_CHECKING:  # hidden from type checkers, so that they flag a plain ``with``
+
+        def __enter__(self) -> Never:
+            raise TypeError(
+                "replikv.Cluster needs 'async with'; in a threaded program, import everything from replikv.blocking"
+            )
+
+        def __exit__(self, *_: object) -> None: ...
+
+    @trio.lowlevel.enable_ki_protection
+    async def __aenter__(self) -> Self:
+        block = await self._lifecycle.enter()
+        self._blocks.setdefault(trio.lowlevel.current_task(), []).append(block)
+        return self
+
+    @trio.lowlevel.enable_ki_protection
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool | None:  # a plain bool would tell type checkers that exceptions may be suppressed
+        if self._lifecycle.runs_in_parent:
+            exit_child(error)
+        task = trio.lowlevel.current_task()
+        if task not in self._blocks:
+            raise RuntimeError("this task has not entered the cluster; with trio, the task that enters it must exit it")
+        block = self._blocks[task].pop()
+        if not self._blocks[task]:
+            del self._blocks[task]
+        return await block.__aexit__(kind, error, traceback)
+
+    @contextlib.asynccontextmanager
+    async def lifespan(self, app: object = None) -> AsyncGenerator[None]:  # noqa: ARG002
+        """Run the cluster for the lifetime of an ASGI application: ``FastAPI(lifespan=cluster.lifespan)``.
+
+        If the peer fails, the server is sent SIGTERM so that it does not keep serving requests without the cluster.
+        """
+        with self._lifecycle.using(User(Use.LIFESPAN)):
+            async with self:
+                yield
+
+    @must_enter
+    @contextlib.asynccontextmanager
+    async def connect(self, *, timeout_s: float = 10.0) -> AsyncGenerator[Self]:
+        """Use the existing cluster from a command or a script, for settings, the map and locks.
+
+        ::
+
+            async with cluster.connect():
+                print(settings.discount)
+
+        Unlike entering the cluster itself, this never creates a cluster and never runs jobs. If the server is down, it
+        uses this host's data, and logs a warning if there is no quorum to confirm that the data is current. If there is
+        no cluster at all, as in a Docker build, it logs a warning and the block still runs: bound settings keep their
+        defaults, and using the map or a lock raises ClusterClosedError.
+
+        If the cluster is already running in this process, the block shares it and changes nothing.
+
+        Args:
+            timeout_s: How long to wait for a cluster that exists, in seconds.
+
+        Raises:
+            UnavailableError: The cluster exists, but this process could not join it within ``timeout_s``.
+            DataDirInUseError: Another process is using ``data_dir``, without ``workers`` or an address to join at.
+        """
+        with self._lifecycle.connecting(timeout_s):
+            async with self._lifecycle.connect(lambda: self):
+                yield self

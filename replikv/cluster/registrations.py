@@ -1,0 +1,41 @@
+"""What an application has registered with a Cluster. All of it survives a restart or a fork."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+
+from replikv.cluster.background import BackgroundTasks
+from replikv.cluster.callbacks import Callbacks
+from replikv.cluster.listeners import Listeners
+from replikv.cluster.unstarted import UnstartedWarning
+from replikv.jobs.host import JobHost
+from replikv.settings import Settings
+from replikv.store.bound.bindings import Bindings
+
+__all__ = ["Registrations"]
+
+
+class Registrations:
+    """The bound settings, callbacks, jobs and background tasks of one Cluster.
+
+    The peer that a host's workers share has none of its own, but validates writes against those of its ``worker``.
+    """
+
+    def __init__(self, settings: Settings, data_dir: Path | None, worker: Registrations | None = None) -> None:
+        self.bindings: Bindings = Bindings(of=None if worker is None else worker.bindings)
+        self.tasks = BackgroundTasks()
+        self.listeners = Listeners()
+        self.unstarted_warning = UnstartedWarning(data_dir)
+        self.jobs = JobHost(self.tasks, self.bindings.redact, settings.shutdown_timeout_s)
+        self.callbacks = Callbacks(self.listeners, self.jobs)
+
+    def bind(self, prefix: str, settings: object, fields: Iterable[str] | None) -> None:
+        """Implement :meth:`Cluster.bind`."""
+        self.bindings.add(prefix, settings, fields)
+        self.callbacks.add_binding(next(each for each in self.bindings if each.settings is settings))
+        self.unstarted_warning.arm()
+
+    def problems(self) -> list[str]:
+        """Return the ``doctor()`` findings about settings and callbacks. Thread-safe."""
+        return self.bindings.problems() + self.callbacks.problems()

@@ -1,0 +1,123 @@
+"""The interface through which scheduled jobs take part in a cluster's startup and shutdown."""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from typing import Final, Protocol
+
+import trio
+
+from replikv.jobs.eligibility import Hold
+from replikv.process.switch import Switch
+
+__all__ = ["JobHost"]
+
+_job: Final = contextvars.ContextVar[tuple["JobHost", Callable[[], bool]] | None]("job", default=None)
+
+
+class Tasks(Protocol):
+    """The functions that run whenever the cluster does."""
+
+    def add(self, name: str, function: Callable[[], Awaitable[object]]) -> None: ...
+    def remove(self, name: str) -> None: ...
+
+
+class JobHost:
+    """Runs one cluster's job tasks while its lifecycle allows it, and tracks the runs that a shutdown waits for."""
+
+    def __init__(self, tasks: Tasks, redact: Callable[[str], str], shutdown_timeout_s: float) -> None:
+        self._tasks = tasks
+        self.redact = redact
+        """Removes the values of secret settings from a text."""
+        self.shutdown_timeout_s = shutdown_timeout_s
+        self.has_jobs = False
+        self.hold: Hold | None = None
+        """Why jobs do not run in this process, or None if they do."""
+        self.is_standby = False
+        """Whether to run jobs only if no other process can. A child in a process pool may be killed at any time."""
+        self.exits = 0
+        """How often the application has exited the cluster or stopped it. A job can be redeclared after each exit."""
+        self._switch = Switch(on=True)
+        # For each run in progress, an event that is set when it has finished or been aborted, and its grace period.
+        self._runs: dict[trio.Event, float] = {}
+        self._unfenced_runs: list[None] = []
+
+    # -- for schedules -------------------------------------------------------------------------------------------------
+
+    def add(self, name: str, function: Callable[[], Awaitable[object]]) -> None:
+        """Run a function whenever this process runs jobs. Thread-safe."""
+        self.has_jobs = True
+        self._tasks.add(name, partial(self._switch.run_while_on, function))
+
+    def remove(self, name: str) -> None:
+        """Do not start a function again. If it is running, it continues."""
+        self._tasks.remove(name)
+
+    @contextlib.contextmanager
+    def delaying_shutdown(self, grace_s: float) -> Iterator[None]:
+        """Keep the peer running during a job's run. Once it is cancelled, the block must exit within a bounded time."""
+        runs, finished = self._runs, trio.Event()
+        runs[finished] = grace_s
+        try:
+            yield
+        finally:
+            del runs[finished]
+            finished.set()
+
+    @contextlib.contextmanager
+    def calling(self, is_active: Callable[[], bool]) -> Iterator[None]:
+        """Mark the current context as that of a job's function. Tasks that inherit it may outlast ``is_active``."""
+        token = _job.set((self, is_active))
+        try:
+            yield
+        finally:
+            with contextlib.suppress(ValueError):  # the garbage collector is closing a coroutine
+                _job.reset(token)
+
+    @contextlib.contextmanager
+    def unfenced_run(self) -> Iterator[None]:
+        """Mark a ``run_now`` call that found no cluster. If its function starts one, that must not start the jobs."""
+        self._unfenced_runs.append(None)
+        try:
+            yield
+        finally:
+            self._unfenced_runs.pop()
+
+    # -- for the lifecycle ---------------------------------------------------------------------------------------------
+
+    @property
+    def is_calling(self) -> bool:
+        """Whether the caller is part of a scheduled run.
+
+        Such a caller shares the running cluster. It must neither keep the cluster open nor wait for it to stop, because
+        the shutdown waits for the run.
+        """
+        return (job := _job.get()) is not None and job[0] is self and job[1]()
+
+    @property
+    def has_unfenced_run(self) -> bool:
+        """Whether any thread is inside :meth:`unfenced_run`."""
+        return bool(self._unfenced_runs)
+
+    @property
+    def grace_s(self) -> float:
+        """The longest grace period of the runs in progress, or 0 if there are none. Thread-safe."""
+        return max(self._runs.copy().values(), default=0.0)
+
+    def follow(self, decide: Callable[[], Hold | None]) -> None:
+        """Start or stop the jobs according to a decision, which is repeated in case another thread has changed it."""
+        while (hold := decide()) is not self.hold or self._switch.is_on != (hold is None):
+            self.hold = hold
+            self._switch.turn(on=hold is None)
+
+    def forget_runs(self) -> None:
+        """Discard the runs of the previous shutdown, or of the parent process. Call this before each start."""
+        self._runs = {}
+
+    async def wait_for_runs(self) -> None:
+        """Wait until no run is in progress."""
+        while self._runs:
+            await next(iter(self._runs)).wait()
