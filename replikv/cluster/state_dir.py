@@ -1,4 +1,4 @@
-"""Creates the data directory, and keeps the default one out of version control and source distributions.
+"""Creates the data directory, keeps the default one out of Git, and warns if it would end up in an sdist.
 
 The directory holds the cluster's secret and everything in the map, which may include passwords.
 """
@@ -7,20 +7,17 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fnmatch
 import os
+import tomllib
 from pathlib import Path
-from typing import Final
 
 from replikv.errors import StorageError
 from replikv.process.logs import get_logger
-from replikv.project.directory import STATE_DIR
 from replikv.storage.filesystem import OsFileSystem
-from replikv.storage.ownership import open_file, write_file
-from replikv.storage.system_calls import try_lock
+from replikv.storage.ownership import write_file
 
 __all__ = ["create_for_workers", "prepare_state_dir"]
-
-IGNORE_RULE: Final = f"# replikv's data, which includes the cluster's secret\n{STATE_DIR}/\n".encode()
 
 
 def create_for_workers(data_dir: Path, owner: tuple[int, int]) -> None:
@@ -50,39 +47,34 @@ def prepare_state_dir(data_dir: Path) -> None:
     with contextlib.suppress(OSError):
         if not (state / ".gitignore").exists():
             write_file(state / ".gitignore", b"*\n")
-    _exclude_from_sdist(state)
+    with contextlib.suppress(OSError, ValueError, TypeError, AttributeError):  # hatchling would reject the project too
+        if project := _nearest(state.parent, "pyproject.toml"):
+            _warn_if_packed(state, project)
 
 
-def _exclude_from_sdist(state: Path) -> None:
-    """Add the directory to the project's ``.gitignore`` if the project is built with hatchling.
+def _warn_if_packed(state: Path, project: Path) -> None:
+    """Warn if the project is built with hatchling, and its source distribution would contain the directory.
 
     hatchling packs every file that the project's own ``.gitignore`` does not exclude, and never reads nested ones.
     The other build backends either respect ``.replikv/.gitignore`` or include only what the project lists.
     """
-    project, ignore = _nearest(state.parent, "pyproject.toml"), None
-    try:
-        if project is None or b"hatchling" not in project.read_bytes():
-            return
-        # A new file would hide the rules of one further up from hatchling, which reads only the nearest.
-        ignore = _nearest(project.parent, ".gitignore") or project.with_name(".gitignore")
-        with open(ignore, "a+b", opener=lambda name, flags: open_file(name, flags, 0o666)) as file:
-            if not try_lock(file.fileno()):  # workers start together, and another one is doing the same
-                return
-            file.seek(0)
-            if _is_ignored(state.relative_to(ignore.parent), rules := file.read()):
-                return
-            file.write(b"\n" + IGNORE_RULE if rules else IGNORE_RULE)
-    except OSError as exc:
-        # A read-only checkout is a deployment, from which nobody builds a distribution.
-        get_logger("startup").debug("cannot update .gitignore", path=str(ignore), reason=str(exc))
-        return
-    get_logger("startup").info("data directory added to .gitignore", path=str(ignore))
+    config, path = tomllib.loads(project.read_text("utf-8")), state.relative_to(project.parent)
+    build = config.get("tool", {}).get("hatch", {}).get("build", {})
+    sdist = build | build.get("targets", {}).get("sdist", {})
+    # A new file would hide the rules of one further up from hatchling, which reads only the nearest.
+    ignore = _nearest(project.parent, ".gitignore") or project.with_name(".gitignore")
+    excluded = sdist.get("exclude", []) + (ignore.read_text("utf-8").splitlines() if ignore.exists() else [])
+    included = sdist.get("only-include") or sdist.get("packages") or sdist.get("include") or ["*"]
+    is_hatchling = config.get("build-system", {}).get("build-backend") == "hatchling.build"
+    if is_hatchling and _matches(path, included) and not _matches(path, excluded):
+        reason = f"hatchling would pack {state}, which holds the cluster's secret; add the line .replikv/ to {ignore}"
+        get_logger("startup").warning("data directory not excluded from sdist", reason=reason)
 
 
-def _is_ignored(state: Path, rules: bytes) -> bool:
-    """Return whether a rule names the whole directory. A broader rule is not recognized, which only adds a line."""
-    patterns = {line.strip().rstrip("/*") for line in os.fsdecode(rules).splitlines()}
-    return bool(patterns & {STATE_DIR, f"**/{STATE_DIR}", state.as_posix(), f"/{state.as_posix()}"})
+def _matches(path: Path, patterns: list[str]) -> bool:
+    """Return whether a Git-style pattern matches the directory or one of its parents. Negations are not applied."""
+    names = [name for p in (path, *path.parents[:-1]) for name in (p.name, f"{p}", f"{p}/", f"/{p}", f"/{p}/")]
+    return any(fnmatch.filter(names, pattern.rstrip("/ ")) for pattern in patterns)
 
 
 def _nearest(start: Path, name: str) -> Path | None:

@@ -9,6 +9,7 @@ from support.projects import SMALL, project, python  # noqa: F401
 
 from replikv import MemoryNetwork, MemoryTransport, StorageError
 from replikv.blocking import Cluster
+from replikv.cluster.state_dir import prepare_state_dir
 from replikv.storage.ownership import write_file
 
 pytestmark = pytest.mark.usefixtures("project")
@@ -107,28 +108,91 @@ def test_an_unwritable_default_directory_names_the_variable(arguments, monkeypat
         start_once(transport=MemoryTransport(MemoryNetwork()), **arguments)
 
 
-def test_only_a_hatchling_project_gets_a_rule_in_the_gitignore_that_hatchling_reads(monkeypatch):
+def sdist_warnings(caplog):
+    return [text for text in caplog.messages if text.startswith("data directory not excluded from sdist")]
+
+
+def test_a_hatchling_project_is_told_which_gitignore_to_edit_and_none_is_changed(monkeypatch, caplog):
     Path(".git").mkdir()
-    Path(".gitignore").write_bytes(b"# .replikv\r\n/.replikv\r\n.env")
+    ignore = Path(".gitignore").absolute()
+    ignore.write_bytes(b".env\n")
     Path("service").mkdir()
     monkeypatch.chdir("service")
-    Path("pyproject.toml").write_text(HATCH.replace("hatchling.build", "flit_core.buildapi"), "utf-8")
-    start_once(workers=False)
-    assert Path("../.gitignore").read_bytes().endswith(b".env")
-    assert b"*\n" == Path(".replikv/.gitignore").read_bytes()
     Path("pyproject.toml").write_text(HATCH, "utf-8")
-    start_once(workers=False)
-    start_once(workers=False)
-    rules = [line for line in Path("../.gitignore").read_text("utf-8").splitlines() if not line.startswith("#")]
-    assert (["/.replikv", ".env", ".replikv/"], False) == (rules, Path(".gitignore").exists())
+    start_once()
+    (warning,) = sdist_warnings(caplog)
+    assert f"add the line .replikv/ to {ignore}" in warning
+    assert (b".env\n", False) == (ignore.read_bytes(), Path(".gitignore").exists())
+    assert b"*\n" == Path(".replikv/.gitignore").read_bytes()
+
+    ignore.write_bytes(b".env\n.replikv/\n")
+    start_once()
+    assert [warning] == sdist_warnings(caplog)
+
+
+def test_a_missing_gitignore_is_not_created(project, caplog):  # noqa: F811
+    Path(".git").mkdir()
+    Path("pyproject.toml").write_text(HATCH, "utf-8")
+    prepare_state_dir(project / ".replikv/local")
+    assert (1, False) == (len(sdist_warnings(caplog)), Path(".gitignore").exists())
+
+
+@pytest.mark.parametrize(
+    "text",
+    [HATCH.replace("hatchling.build", "flit_core.buildapi") + "# not hatchling", "", HATCH + "[", "tool = 1\n" + HATCH],
+    ids=["flit", "empty", "invalid syntax", "invalid table"],
+)
+def test_a_project_that_hatchling_does_not_build_gets_no_warning(text, project, caplog):  # noqa: F811
+    Path("pyproject.toml").write_text(text, "utf-8")
+    prepare_state_dir(project / ".replikv/local")
+    assert [] == sdist_warnings(caplog)
+
+
+SDIST = "[tool.hatch.build.targets.sdist]\n"
+LAYOUTS = [  # the data's location, the repository's .gitignore, hatchling's options, and whether the data is packed
+    (".replikv", "", "", True),
+    (".replikv", "# .replikv\n\n*.py[cod]\n.replikv.bak\n", "", True),
+    (".replikv", ".env\r\n.replikv/ \r\n", "", False),
+    (".replikv", "/.replikv", "", False),
+    (".replikv", ".replikv/*", "", False),
+    (".replikv", "**/.replikv/**", "", False),
+    (".replikv", ".*\n!.gitignore", "", False),
+    (".replikv", "/service/.replikv", "", True),  # hatchling applies the rules to the project's root, unlike Git
+    ("shop/.replikv", ".replikv/", "", False),
+    ("shop/.replikv", "/shop/", "", False),
+    ("shop/.replikv", "/.replikv\n.replikv/*", "", True),
+    (".replikv", "", SDIST + 'exclude = [".replikv"]', False),
+    (".replikv", "", SDIST + 'exclude = ["docs"]', True),
+    (".replikv", "", SDIST + 'only-include = ["shop"]', False),
+    (".replikv", "", '[tool.hatch.build]\ninclude = ["/shop", "*.py"]', False),
+    (".replikv", "", '[tool.hatch.build.targets.wheel]\npackages = ["shop"]', True),
+    ("shop/.replikv", "", SDIST + 'packages = ["shop"]', True),
+]
+
+
+@pytest.fixture
+def packed(request, project):  # noqa: F811
+    """Create one of the layouts in ``service``, and return whether hatchling is expected to pack the data."""
+    state, rules, options, is_packed = request.param
+    Path(".git").mkdir()
+    Path(".gitignore").write_bytes(rules.encode())
+    Path("service/shop").mkdir(parents=True)
+    Path("service/pyproject.toml").write_text(HATCH + options, "utf-8")
+    prepare_state_dir(project / "service" / state / "local")
+    Path("service", state, "local/secret").touch()
+    return is_packed
+
+
+@pytest.mark.parametrize("packed", LAYOUTS, indirect=True)
+def test_the_warning_appears_only_if_the_data_would_be_packed(packed, caplog):
+    assert packed == any("not excluded from sdist" in record.getMessage() for record in caplog.get_records("setup"))
 
 
 @pytest.mark.slow
-def test_a_source_distribution_does_not_contain_the_data():
+@pytest.mark.parametrize("packed", LAYOUTS, indirect=True)
+def test_hatchling_packs_the_data_in_exactly_those_layouts(packed, monkeypatch):
     pytest.importorskip("hatchling")
-    Path("pyproject.toml").write_text(HATCH, "utf-8")
-    Path("shop.py").touch()
-    start_once()
+    monkeypatch.chdir("service")
     assert 0 == python("-m", "hatchling", "build", "-t", "sdist").returncode
     with tarfile.open("dist/shop-1.tar.gz") as archive:
-        assert {"shop.py", "pyproject.toml", ".gitignore", "PKG-INFO"} == {Path(n).name for n in archive.getnames()}
+        assert packed == any(name.endswith("/secret") for name in archive.getnames())

@@ -80,6 +80,7 @@ EVENTS = [
     "copy refused",
     "data directory added to .gitignore",
     "data directory has quotes in its name",
+    "data directory not excluded from sdist",
     "data directory of another project ignored",
     "disk full",
     "disk hangs",
@@ -157,6 +158,9 @@ EVENTS = [
     "waiting to recover the quorum",
 ]
 
+RETIRED = ["cannot update .gitignore", "data directory added to .gitignore"]
+"""Events about something that replikv does not do any more. Their names must not be reused."""
+
 
 def test_logger_names_never_change():
     sources = "".join(path.read_text("utf-8") for path in PACKAGE.rglob("*.py"))
@@ -164,4 +168,4 @@ def test_logger_names_never_change():
 
 
 def test_event_names_never_change():
-    assert EVENTS == sorted(logged_events())
+    assert EVENTS == sorted([*logged_events(), *RETIRED])
