@@ -1,7 +1,7 @@
 """Keeps a test run away from the project's development cluster.
 
-During a test run, a temporary directory replaces the project's ``.replikv``. The sandbox is described in an environment
-variable, so that the servers and CLI commands that a test starts use the same directory as the test itself.
+Under pytest, ``python -m unittest`` and ``manage.py test``, a temporary directory replaces the project's ``.replikv``.
+An environment variable describes it, so that the servers and CLI commands that a test starts use the same directory.
 
 pytest imports this module on every run, so it has no heavy imports.
 """
@@ -46,7 +46,7 @@ class Sandbox(NamedTuple):
 def current_sandbox() -> Sandbox | None:
     """Return the sandbox of the test run that this process belongs to, if any.
 
-    pytest opens one through replikv's plugin. Test runners without plugins get one on the first call.
+    pytest opens one through replikv's plugin. unittest and Django's runner get one on the first call.
     """
     if not _opened and (roots := _roots_of_test_runner()):
         open_sandbox(roots)
@@ -63,11 +63,17 @@ def _roots_of_test_runner() -> list[Path]:
     they started in at the front of ``sys.path``, ahead of the standard library's zip file.
     """
     main = getattr(getattr(sys.modules.get("__main__"), "__spec__", None), "name", None)
-    if main != "unittest.__main__" and not (sys.argv[1:2] == ["test"] and "django.core.management" in sys.modules):
+    if main != "unittest.__main__" and not (sys.argv[1:2] == ["test"] and _is_django_cli(main)):
         return []
     front = itertools.takewhile(lambda entry: not entry.endswith(".zip"), sys.path)
     # ``django-admin`` is a script in the virtual environment, so its working directory is not on the path.
     return [*map(Path, front), *([Path.cwd()] if "django-admin" in sys.argv[0] else [])] or [Path.cwd()]
+
+
+def _is_django_cli(main: str | None) -> bool:
+    """Return whether this is Django's CLI, which under a custom name is known only once it has loaded the command."""
+    is_standard = main == "django.__main__" or Path(sys.argv[0]).stem in {"manage", "django-admin"}
+    return ("django.core.management" if is_standard else "django.core.management.commands.test") in sys.modules
 
 
 def open_sandbox(roots: Iterable[Path], temporary: Iterable[Path] = ()) -> Callable[[], None]:

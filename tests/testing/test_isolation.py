@@ -352,6 +352,94 @@ def test_unittest_never_touches_the_development_cluster():
     assert 0 == done.returncode, done.stderr
 
 
+MANAGE = "from django.core.management import execute_from_command_line\nexecute_from_command_line()\n"
+
+DJANGO_TESTS = """
+import unittest, shop
+
+class ShopTest(unittest.TestCase):
+    def test_the_price_is_the_default(self):
+        self.assertEqual(shop.price(), 100)
+"""
+
+DJANGO_APP = """
+from django.apps import AppConfig
+
+class Config(AppConfig):
+    name = "billing"
+
+    def ready(self):
+        import shop
+"""
+
+DJANGO_SETTINGS = {"settings": "import shop", "ready": "INSTALLED_APPS = ['billing.Config']", "first use": ""}
+"""Django settings, by the point at which they cause the cluster to be created."""
+
+
+def run_django(created_in, *arguments):
+    pytest.importorskip("django")
+    Path("config.py").write_text(DJANGO_SETTINGS[created_in], "utf-8")
+    Path("billing.py").write_text(DJANGO_APP, "utf-8")
+    return python(*arguments, DJANGO_SETTINGS_MODULE="config", PYTHONPATH=str(Path.cwd()))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("server")
+@pytest.mark.parametrize(
+    ("command", "created_in"),
+    [
+        ("manage.py", "settings"),
+        ("manage.py", "ready"),
+        ("bin/django-admin", "settings"),
+        ("-m django", "ready"),
+        ("renamed.py", "first use"),
+    ],
+)
+def test_djangos_test_command_never_touches_the_development_cluster(command, created_in):
+    Path("bin").mkdir()
+    for name in ("manage.py", "renamed.py", "bin/django-admin"):
+        Path(name).write_text(MANAGE, "utf-8")
+    Path("test_shop.py").write_text(DJANGO_TESTS, "utf-8")
+    done = run_django(created_in, *command.split(), "test")
+    assert (0, True) == (done.returncode, "Ran 1 test" in done.stderr), done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("created_in", DJANGO_SETTINGS)
+def test_a_django_script_whose_argument_is_test_uses_the_projects_data(created_in):
+    Path("shop.py").write_text(APPLICATION, "utf-8")
+    Path("bill.py").write_text("import django\ndjango.setup()\nimport shop\nprint(shop.price())\n", "utf-8")
+    with blocking.Cluster.from_env(settings=SMALL) as cluster:
+        cluster.store["shop/discount"] = 15
+        done = run_django(created_in, "bill.py", "test")
+    assert (0, "85\n") == (done.returncode, done.stdout), done.stderr
+
+
+SCRIPT_TESTS = """
+import unittest, shop
+from replikv.testing import isolated
+
+class ShopTest(unittest.TestCase):
+    def setUp(self):
+        self.enterContext(isolated())
+
+    def test_a_discount(self):
+        self.assertEqual(shop.price(), 100)
+        shop.cluster.store["shop/discount"] = 50
+
+unittest.main()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("server")
+def test_isolated_protects_the_development_cluster_from_a_test_file_run_as_a_script():
+    Path("shop.py").write_text(APPLICATION.replace("cluster.start()", ""), "utf-8")
+    Path("test_shop.py").write_text(SCRIPT_TESTS, "utf-8")
+    done = python("test_shop.py")
+    assert (0, True) == (done.returncode, "Ran 1 test" in done.stderr), done.stderr
+
+
 def examples_from_the_manual():
     page = (ROOT / "docs" / "testing.md").read_text("utf-8")
     return dict(re.findall(r"^```python\n# ([\w/]+\.py)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL))
