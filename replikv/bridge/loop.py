@@ -30,6 +30,7 @@ from replikv.bridge.switching import LATE_S, SwitchIntervalTuner
 from replikv.cluster.lifecycle import Lifecycle
 from replikv.errors import ClusterClosedError, ConfigurationError, OutcomeUnknownError, ReplikvError, UnavailableError
 from replikv.peer.snapshots.continuous import ContinuousBackup
+from replikv.process.clock import RealClock
 from replikv.process.exits import call_at_exit, call_before_thread_pools_close
 from replikv.process.forked import forked_error
 from replikv.process.forks import register_at_fork
@@ -382,7 +383,7 @@ class PeerLoop:
 
     def _run(self) -> None:
         try:
-            trio.run(self._main)
+            trio.run(self._main, clock=RealClock())
         except Exception as exc:  # for example: too many open files
             if self._started.is_set():
                 raise

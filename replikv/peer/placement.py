@@ -23,6 +23,7 @@ import trio
 from replikv.peer.cluster_settings import versions_in
 from replikv.peer.membership.admission import Admission
 from replikv.peer.network.protocol import LoadReport, encode_load
+from replikv.process.clock import RealClock
 from replikv.process.logs import get_logger
 from replikv.raft.node import RawNode
 from replikv.settings import Settings
@@ -141,6 +142,7 @@ class LeaderPlacement:
 def processor_time_s() -> float:
     """Return this process's CPU time, or 0 under a virtual clock, whose time cannot be compared with CPU time."""
     try:
-        return time.process_time() if type(trio.lowlevel.current_clock()).__name__ == "SystemClock" else 0.0
+        clock = trio.lowlevel.current_clock()
     except RuntimeError:  # no event loop
         return 0.0
+    return time.process_time() if isinstance(clock, RealClock) or type(clock).__name__ == "SystemClock" else 0.0

@@ -456,7 +456,7 @@ def test_the_manuals_tests_pass_and_a_failure_on_trio_names_the_remedy():
     for name, code in examples.items():
         Path(name).write_text(code, "utf-8")
     done = python("-m", "pytest", "-p", "no:trio")
-    assert (0, "6 passed") == (done.returncode, re.findall(r"\d+ passed", done.stdout)[0]), done.stdout
+    assert (0, "7 passed") == (done.returncode, re.findall(r"\d+ passed", done.stdout)[0]), done.stdout
 
 
 @pytest.mark.slow
