@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import socket
 
 import trio
@@ -11,6 +12,12 @@ from replikv.process.sigpipe import NO_SIGNAL
 __all__ = ["NoSigpipeStream"]
 
 
+class _BorrowedSocket(socket.socket):
+    """A standard socket on a descriptor that belongs to a trio socket, and that it must therefore never close."""
+
+    __del__ = socket.socket.detach
+
+
 class NoSigpipeStream(trio.abc.Stream):
     """A ``trio.SocketStream`` wrapper whose writes never trigger SIGPIPE. It raises the same exceptions."""
 
@@ -18,6 +25,7 @@ class NoSigpipeStream(trio.abc.Stream):
         self._stream = stream
         self.socket = stream.socket
         self._sending = False
+        self._plain: _BorrowedSocket | None = None
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         """Send all the bytes."""
@@ -39,8 +47,12 @@ class NoSigpipeStream(trio.abc.Stream):
     def send_nowait(self, data: bytes) -> int:
         """Write as many bytes as the kernel accepts without blocking, and return the number written. Raises OSError."""
         # Trio has no public way to send without a checkpoint, and ``os.write`` does not accept flags.
-        plain: socket.socket = self.socket._sock  # type: ignore[attr-defined]
-        return plain.send(data, NO_SIGNAL)
+        if (descriptor := self.socket.fileno()) < 0:  # its former number may belong to another file by now
+            raise OSError(errno.EBADF, "this socket was already closed")
+        if self._plain is None:
+            self._plain = _BorrowedSocket(fileno=descriptor)
+            self._plain.setblocking(False)  # overrides socket.setdefaulttimeout
+        return self._plain.send(data, NO_SIGNAL)
 
     async def wait_send_all_might_not_block(self) -> None:
         """Wait until the kernel accepts more bytes."""
