@@ -34,7 +34,7 @@ from replikv.process.clock import RealClock
 from replikv.process.exits import call_at_exit, call_before_thread_pools_close
 from replikv.process.forked import forked_error
 from replikv.process.forks import register_at_fork
-from replikv.process.results import Result, Returned, capture, resume
+from replikv.process.results import Result, Returned, Sleeper, capture
 from replikv.process.servers import uwsgi
 from replikv.process.stalls import STALL_S, StallDetector, current_stall_detector
 from replikv.store.store import Store
@@ -140,7 +140,7 @@ class PeerLoop:
     def __init__(self) -> None:
         self._users: set[object] = set()
         self._calls: deque[Call] = deque()
-        self._idle: list[trio.lowlevel.Task] = []
+        self._idle: list[Sleeper[Call]] = []
         # The callbacks that wake the callers' event loops. ``_sleeper`` is the task that runs these callbacks, and is
         # None unless that task is asleep.
         self._pending_wakeups: list[Callable[[], object]] = []
@@ -448,7 +448,7 @@ class PeerLoop:
             if call.function is Store.put and not (call.cancelled or call.abandoned) and begin_put(call, end):
                 continue
             if idle:
-                resume(idle.pop(), Returned(call))
+                idle.pop().wake(Returned(call))
                 continue
             try:
                 self.nursery.start_soon(self._work, call)
@@ -499,15 +499,9 @@ class PeerLoop:
         self._answer(call, value, error)
 
     async def _next_call(self) -> Call:
-        task = trio.lowlevel.current_task()
-        self._idle.append(task)
-
-        def abort(_: object) -> trio.lowlevel.Abort:
-            self._idle.remove(task)
-            return trio.lowlevel.Abort.SUCCEEDED
-
-        call: Call = await trio.lowlevel.wait_task_rescheduled(abort)
-        return call
+        sleeper: Sleeper[Call] = Sleeper()
+        self._idle.append(sleeper)
+        return await sleeper.sleep(lambda: self._idle.remove(sleeper))
 
 
 def _check_select() -> None:

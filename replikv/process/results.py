@@ -1,17 +1,14 @@
-"""Captured call results that can be passed to another task or thread.
-
-``trio.lowlevel.reschedule`` accepts these objects and calls ``unwrap`` in the task that it wakes. Trio's own
-equivalents are in the ``outcome`` package, which is not a direct dependency of replikv.
-"""
+"""Captured call results that can be passed to another task or thread."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
-from typing import Any, Generic, NoReturn, TypeAlias, TypeVar
+from typing import Generic, NoReturn, TypeAlias, TypeVar
 
 import trio
 
-__all__ = ["Raised", "Result", "Returned", "capture", "resume"]
+__all__ = ["Raised", "Result", "Returned", "Sleeper", "capture"]
 
 T = TypeVar("T")
 
@@ -56,6 +53,33 @@ def capture(function: Callable[..., T], *args: object) -> Result[T]:
         return Raised(exc.with_traceback(exc.__traceback__ and exc.__traceback__.tb_next))
 
 
-def resume(task: trio.lowlevel.Task, result: Result[Any]) -> None:
-    """Wake a task that is blocked in ``trio.lowlevel.wait_task_rescheduled``, and deliver this result to it."""
-    trio.lowlevel.reschedule(task, result)  # type: ignore[arg-type]
+class Sleeper(Generic[T]):
+    """The current task's wait for one result.
+
+    The result is stored here because ``trio.lowlevel.reschedule`` can deliver only objects of the ``outcome`` package,
+    which is not a direct dependency of replikv.
+    """
+
+    __slots__ = ("_result", "deadline", "task")
+
+    def __init__(self, deadline: float = math.inf) -> None:
+        self.deadline = deadline  # enforced by the owner, which wakes the task with an error
+        # None once the task has been woken or cancelled.
+        self.task: trio.lowlevel.Task | None = trio.lowlevel.current_task()
+
+    async def sleep(self, on_cancel: Callable[[], object] = lambda: None) -> T:
+        """Wait for :meth:`wake`, then return or raise its result. Once woken, the task ignores cancellation."""
+
+        def abort(_: object) -> trio.lowlevel.Abort:
+            self.task = None
+            on_cancel()
+            return trio.lowlevel.Abort.SUCCEEDED
+
+        await trio.lowlevel.wait_task_rescheduled(abort)
+        return self._result.unwrap()
+
+    def wake(self, result: Result[T]) -> None:
+        """Wake the task with a result, unless it has already been woken or cancelled."""
+        if (task := self.task) is not None:
+            self.task, self._result = None, result
+            trio.lowlevel.reschedule(task)

@@ -15,7 +15,7 @@ from typing import Final
 import trio
 
 from replikv.peer.network.protocol import LeaseRequests, LeaseResponses
-from replikv.process.results import Raised, Result, Returned, resume
+from replikv.process.results import Raised, Returned, Sleeper
 
 __all__ = ["LeaseClient"]
 
@@ -24,17 +24,15 @@ DISCARD_AFTER_TIMEOUTS: Final = 4
 """How long to keep waiting for the response to a batch, as a multiple of ``timeout_ticks``."""
 
 
-class QueuedRequest:
+class QueuedRequest(Sleeper[tuple[float, int, int]]):
     """A request for one lease, and the task that is waiting for the response."""
 
-    __slots__ = ("deadline", "lease", "renew", "task")
+    __slots__ = ("lease", "renew")
 
-    def __init__(self, lease: int, renew: bool, task: trio.lowlevel.Task, deadline: float) -> None:
+    def __init__(self, lease: int, renew: bool, deadline: float) -> None:
+        super().__init__(deadline)
         self.lease = lease
         self.renew = renew
-        # None once the task has been cancelled, has been answered, or has timed out.
-        self.task: trio.lowlevel.Task | None = task
-        self.deadline = deadline
 
 
 class SentBatch:
@@ -72,15 +70,9 @@ class LeaseClient:
         Return three values: the time at which the request was sent; the granted TTL in milliseconds, counted from that
         time (0 if the lease does not exist); and the milliseconds remaining according to the leader's clock.
         """
-        request = QueuedRequest(lease, renew, trio.lowlevel.current_task(), deadline)
+        request = QueuedRequest(lease, renew, deadline)
         self._waiting.append(request)
-
-        def abort(_: object) -> trio.lowlevel.Abort:
-            request.task = None
-            return trio.lowlevel.Abort.SUCCEEDED
-
-        response: tuple[float, int, int] = await trio.lowlevel.wait_task_rescheduled(abort)
-        return response
+        return await request.sleep()
 
     # -- called by the driver ------------------------------------------------------------------------------------------
 
@@ -110,7 +102,7 @@ class LeaseClient:
         found = {lease: (ttl_ms, left_ms) for lease, ttl_ms, left_ms in responses.items}
         for request in sent.requests:
             if request.lease in found:
-                self._wake(request, Returned((sent.at, *found[request.lease])))
+                request.wake(Returned((sent.at, *found[request.lease])))
         sent.requests[:] = [request for request in sent.requests if request.task is not None]
         if not sent.requests:
             del self._sent[responses.number]
@@ -140,16 +132,10 @@ class LeaseClient:
         for group in groups:
             for request in group:
                 if request.deadline <= now and request.task is not None:
-                    self._wake(request, Raised(error()))
+                    request.wake(Raised(error()))
         while self._waiting and self._waiting[0].task is None:
             self._waiting.popleft()
 
     def fail_all(self, error: Callable[[], Exception]) -> None:
         """Raise ``error()`` in every waiting task because the peer is stopping."""
         self.expire(float("inf"), error)
-
-    @staticmethod
-    def _wake(request: QueuedRequest, result: Result[tuple[float, int, int]]) -> None:
-        task, request.task = request.task, None
-        if task is not None:
-            resume(task, result)

@@ -12,11 +12,9 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-import trio
-
 from replikv.errors import OutcomeUnknownError, UnavailableError
 from replikv.machine.envelope import HEADER, CommandKind, Envelope, ResultStatus
-from replikv.process.results import Raised, Returned, resume
+from replikv.process.results import Raised, Returned, Sleeper
 
 __all__ = ["Outcome", "Seals", "outcome_of"]
 
@@ -79,15 +77,14 @@ def outcome_of(token: tuple[int, int], answer: bytes) -> Outcome:
     return Outcome(False, reason=answer[1:].decode(errors="replace") or ResultStatus(status).name)
 
 
-class Seal:
+class Seal(Sleeper[bytes]):
     """A pending seal and the task that is waiting for the command's outcome."""
 
-    __slots__ = ("deadline", "sent_ticks", "task", "token")
+    __slots__ = ("sent_ticks", "token")
 
-    def __init__(self, token: tuple[int, int], task: trio.lowlevel.Task, deadline: float) -> None:
+    def __init__(self, token: tuple[int, int], deadline: float) -> None:
+        super().__init__(deadline)
         self.token = token
-        self.task = task
-        self.deadline = deadline
         # The tick at which the seal was last proposed, or None while it is waiting to be proposed.
         self.sent_ticks: int | None = None
 
@@ -105,16 +102,9 @@ class Seals:
 
         The caller must wake the driver first. The SEAL may take effect even if this call is cancelled.
         """
-        seal = Seal(token, trio.lowlevel.current_task(), deadline)
         nonce = NONCE_BIT | self._random.getrandbits(62)
-        self.pending[nonce] = seal
-
-        def abort(_: object) -> trio.lowlevel.Abort:
-            self.pending.pop(nonce, None)
-            return trio.lowlevel.Abort.SUCCEEDED
-
-        answer: bytes = await trio.lowlevel.wait_task_rescheduled(abort)
-        return answer
+        seal = self.pending[nonce] = Seal(token, deadline)
+        return await seal.sleep(lambda: self.pending.pop(nonce, None))
 
     @property
     def waiting(self) -> bool:
@@ -161,9 +151,9 @@ class Seals:
             if len(command) >= HEADER.size and command[1] == CommandKind.SEAL:
                 seal = self.pending.pop(HEADER.unpack_from(command)[4], None)
                 if seal is not None:
-                    resume(seal.task, Returned(result))
+                    seal.wake(Returned(result))
 
     def expire(self, now: float, error: Callable[[], Exception]) -> None:
         """Raise ``error()`` in every task whose deadline has passed."""
         for nonce in [nonce for nonce, seal in self.pending.items() if seal.deadline <= now]:
-            resume(self.pending.pop(nonce).task, Raised(error()))
+            self.pending.pop(nonce).wake(Raised(error()))

@@ -31,7 +31,7 @@ from replikv.machine.envelope import CommandKind, Envelope, ResultStatus, pack_c
 from replikv.machine.sessions import WINDOW, Sessions
 from replikv.peer.monitoring.histograms import Distribution
 from replikv.peer.requests.outcomes import Seals
-from replikv.process.results import Raised, resume
+from replikv.process.results import Raised
 
 __all__ = ["Proposal", "Proposals"]
 
@@ -43,11 +43,7 @@ UNSETTLED_MAX: Final = WINDOW // 2
 
 
 class Proposal:
-    """A command and the task that is waiting for its result.
-
-    The task is rescheduled with the proposal itself, which trio unwraps like a ``Returned``. This avoids the cost of
-    creating a separate object.
-    """
+    """A command and the task that is waiting for its result. For speed, it does the work of a ``Sleeper`` inline."""
 
     __slots__ = ("attempts", "deadline", "kind", "owner", "payload", "result", "sent_ticks", "sequence", "task")
 
@@ -65,20 +61,21 @@ class Proposal:
         self.sent_ticks = 0
 
     def unwrap(self) -> bytes:
-        """Return the result. Trio calls this when it resumes the task."""
-        return self.result
+        """Return the result or raise the error, once the task has been woken."""
+        return self.result.unwrap() if isinstance(self.result, Raised) else self.result
 
     def answer(self, result: bytes) -> None:
         """Wake the task with the result, unless it was cancelled."""
         self.payload = b""  # frees memory: a forwarded batch may refer to the proposal for a while
         if (task := self.task) is not None:
             self.task = None
-            self.result = result
-            trio.lowlevel.reschedule(task, self)  # type: ignore[arg-type]  # see the class docstring
+            self.result: bytes | Raised = result
+            trio.lowlevel.reschedule(task)
 
     def fail(self, task: trio.lowlevel.Task, error: Exception) -> None:
         """Wake ``task``, which has just been detached from this proposal, with an error."""
-        resume(task, Raised(error))
+        self.result = Raised(error)
+        trio.lowlevel.reschedule(task)
 
     def abandon(self, _: object) -> trio.lowlevel.Abort:
         """Handle cancellation of the waiting task."""
@@ -146,8 +143,8 @@ class Proposals:
         """
         proposal = Proposal(self, kind, payload, trio.lowlevel.current_task(), deadline)
         self._queue.append(proposal)
-        result: bytes = await trio.lowlevel.wait_task_rescheduled(proposal.abandon)
-        return result
+        await trio.lowlevel.wait_task_rescheduled(proposal.abandon)
+        return proposal.unwrap()
 
     @trio.lowlevel.enable_ki_protection
     async def submit_with_early_deadline(self, kind: int, payload: bytes, deadline: float) -> bytes:
@@ -156,8 +153,8 @@ class Proposals:
         self._early_deadlines[proposal] = trio.current_time()
         self._queue.append(proposal)
         try:
-            result: bytes = await trio.lowlevel.wait_task_rescheduled(proposal.abandon)
-            return result
+            await trio.lowlevel.wait_task_rescheduled(proposal.abandon)
+            return proposal.unwrap()
         finally:
             del self._early_deadlines[proposal]
 

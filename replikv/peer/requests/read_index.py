@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 import trio
 
-from replikv.process.results import Raised, resume
+from replikv.process.results import Raised, Returned, Sleeper
 
 __all__ = ["ReadBarriers"]
 
@@ -21,27 +21,16 @@ ROUNDS_MAX = 2
 tasks that arrived after it."""
 
 
-class Waiter:
-    """A task waiting on a read barrier."""
-
-    __slots__ = ("deadline", "task")
-
-    def __init__(self, task: trio.lowlevel.Task, deadline: float) -> None:
-        # None once the task was cancelled or woken.
-        self.task: trio.lowlevel.Task | None = task
-        self.deadline = deadline
-
-
 class ReadBarriers:
     """The reads in progress. Waiters are kept in deadline order, which is also call order."""
 
     def __init__(self, first_context: int) -> None:
         # Waiters that have not been assigned to a round yet.
-        self._waiting: deque[Waiter] = deque()
+        self._waiting: deque[Sleeper[None]] = deque()
         # The rounds in progress, keyed by their ReadIndex context. Each value is (start tick, waiters).
-        self._rounds: dict[int, tuple[int, list[Waiter]]] = {}
+        self._rounds: dict[int, tuple[int, list[Sleeper[None]]]] = {}
         # A heap of (index that must be applied, context as a tiebreaker, waiters).
-        self._confirmed: list[tuple[int, int, list[Waiter]]] = []
+        self._confirmed: list[tuple[int, int, list[Sleeper[None]]]] = []
         # A leader may still respond to a read from this peer's previous process, with an index that is too old for a
         # new read. Each process therefore starts numbering its contexts at a random value.
         self._context = first_context
@@ -49,25 +38,17 @@ class ReadBarriers:
     @trio.lowlevel.enable_ki_protection
     async def wait(self, deadline: float) -> None:
         """Wait until this replica has applied everything committed before the call. The caller must wake the driver."""
-        waiter = Waiter(trio.lowlevel.current_task(), deadline)
+        waiter: Sleeper[None] = Sleeper(deadline)
         self._waiting.append(waiter)
-        await self._sleep(waiter)
+        await waiter.sleep()
 
     @trio.lowlevel.enable_ki_protection
     async def wait_applied(self, index: int, deadline: float) -> None:
         """Wait until this replica has applied the entry at ``index``. The caller must wake the driver."""
-        waiter = Waiter(trio.lowlevel.current_task(), deadline)
+        waiter: Sleeper[None] = Sleeper(deadline)
         self._context += 1
         heapq.heappush(self._confirmed, (index, self._context, [waiter]))
-        await self._sleep(waiter)
-
-    @staticmethod
-    async def _sleep(waiter: Waiter) -> None:
-        def abort(_: object) -> trio.lowlevel.Abort:
-            waiter.task = None
-            return trio.lowlevel.Abort.SUCCEEDED
-
-        await trio.lowlevel.wait_task_rescheduled(abort)
+        await waiter.sleep()
 
     # -- called by the driver ------------------------------------------------------------------------------------------
 
@@ -109,9 +90,7 @@ class ReadBarriers:
         """Wake the waiters whose read index has been applied."""
         while self._confirmed and self._confirmed[0][0] <= applied:
             for waiter in heapq.heappop(self._confirmed)[2]:
-                if waiter.task is not None:
-                    trio.lowlevel.reschedule(waiter.task)
-                    waiter.task = None
+                waiter.wake(Returned(None))
 
     def expire(self, now: float, error: Callable[[], Exception]) -> None:
         """Raise ``error()`` in every waiter whose deadline has passed."""
@@ -121,8 +100,7 @@ class ReadBarriers:
                 if waiter.deadline > now:
                     break
                 if waiter.task is not None:
-                    resume(waiter.task, Raised(error()))
-                    waiter.task = None
+                    waiter.wake(Raised(error()))
         while self._waiting and self._waiting[0].task is None:
             self._waiting.popleft()
 

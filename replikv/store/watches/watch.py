@@ -29,7 +29,6 @@ from replikv.machine.record import Record, is_live, mod_revision_of
 from replikv.machine.reserved_keys import visible_parts
 from replikv.process.callers import check_may_wait
 from replikv.process.forks import ProcessLocal
-from replikv.process.results import Returned, resume
 from replikv.process.unentered import WarnsIfUnused
 from replikv.store.arguments import check_count
 from replikv.store.change import Change
@@ -108,6 +107,7 @@ class Watch(WarnsIfUnused, ProcessLocal, Generic[C_co]):
         "_check_thread",
         "_closed",
         "_delivered",
+        "_direct",
         "_error",
         "_has_lagged",
         "_hub",
@@ -165,6 +165,8 @@ class Watch(WarnsIfUnused, ProcessLocal, Generic[C_co]):
         self._error: Exception | None = None
         # The tasks waiting for a change, in FIFO order. Empty unless the watch is live.
         self._sleepers: list[trio.lowlevel.Task] = []
+        # The changes that bypassed the buffer, keyed by the task that was woken to receive each one.
+        self._direct: dict[trio.lowlevel.Task, mvcc.Change] = {}
         # The task that most recently waited for a change, and its trio abort function. Caching the function avoids
         # allocating a new object on every change, which would add work for the garbage collector.
         self._sleeper: trio.lowlevel.Task | None = None
@@ -221,7 +223,8 @@ class Watch(WarnsIfUnused, ProcessLocal, Generic[C_co]):
                 continue
             check_may_wait()
             timed = self._progress or self._progress_due
-            change = await (self._sleep_for(self._hub.progress_interval_s) if timed else self._sleep())
+            await (self._sleep_for(self._hub.progress_interval_s) if timed else self._sleep())
+            change = self._direct.pop(trio.lowlevel.current_task(), None)
             if change is not None and not self._closed:
                 return self._convert(*change)  # type: ignore[return-value]
         return self._convert(*self._ready.popleft())  # type: ignore[return-value]
@@ -255,21 +258,20 @@ class Watch(WarnsIfUnused, ProcessLocal, Generic[C_co]):
         await trio.lowlevel.checkpoint()
         self._pause_at = trio.current_time() + RUN_S
 
-    def _sleep(self) -> Awaitable[mvcc.Change | None]:
-        """Wait for a change and return it, or return None if the caller must recheck the watch's state."""
+    def _sleep(self) -> Awaitable[None]:
+        """Wait until ``_direct`` has a change for this task, or until the caller must recheck the watch's state."""
         task = trio.lowlevel.current_task()
         self._sleepers.append(task)
         if task is not self._sleeper:
             self._sleeper, self._abort = task, functools.partial(_wake, self._sleepers, task)
         return trio.lowlevel.wait_task_rescheduled(self._abort)  # noqa: ASYNC105  # the caller awaits it, which saves a frame
 
-    async def _sleep_for(self, seconds: float) -> mvcc.Change | None:
+    async def _sleep_for(self, seconds: float) -> None:
         """Like :meth:`_sleep`, but with a timeout, after which a progress notification may become due."""
         with trio.move_on_after(seconds) as waiting:
-            return await self._sleep()
+            await self._sleep()
         if waiting.cancelled_caught and self._live and self._hub.published > self._delivered:
             self._progress_due = True
-        return None
 
     def _convert(self, key: str, record: Record, replaced: Record | None) -> Change:
         key = key[self._scope_length :]
@@ -445,7 +447,8 @@ class Watch(WarnsIfUnused, ProcessLocal, Generic[C_co]):
             batch = [change for change in batch if kind_of(change[1]) in self._kinds]
         sleepers = self._sleepers
         if len(batch) == 1 and sleepers and not self._ready:
-            resume(sleepers.pop(0), Returned(batch[0]))
+            self._direct[sleepers[0]] = batch[0]
+            trio.lowlevel.reschedule(sleepers.pop(0))
             return
         ready = self._queue()
         if len(ready) + len(batch) <= self._capacity:
