@@ -7,7 +7,6 @@ import inspect
 import math
 import threading
 import time
-from _thread import allocate_lock
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from types import TracebackType
@@ -222,7 +221,7 @@ class _ThreadCall(Call):
     ) -> None:
         super().__init__(function, args, kwargs, stall_timeout_s)
         self.error: BaseException | None = None
-        self._running = allocate_lock()
+        self._running = threading.Lock()
         self._running.acquire()
         self.answered = False
         """Whether ``value`` and ``error`` hold the result."""

@@ -190,10 +190,11 @@ def _structlog_method(name: str, component: str, level: str) -> Callable[..., ob
     wrapper = structlog.get_config()["wrapper_class"]
     if inspect.iscoroutinefunction(getattr(wrapper, level, None)):
         wrapper = structlog.stdlib.BoundLogger  # the class behind AsyncBoundLogger, which needs an asyncio loop
-    logger = structlog.wrap_logger(None, wrapper_class=wrapper, logger_factory_args=(name,)).bind(component=component)
+    wrap = partial(structlog.wrap_logger, None, logger_factory_args=(name,))
+    logger = wrap(wrapper_class=wrapper).bind(component=component)
     # Twisted's wrapper has no per-level methods, and a custom wrapper may define arbitrary methods.
     method: Callable[..., object] | None = getattr(logger, level, None) or getattr(logger, "msg", None)
-    return method or partial(logger._proxy_to_logger, level)
+    return method or getattr(wrap(wrapper_class=structlog.BoundLogger).bind(**structlog.get_context(logger)), level)
 
 
 def describe(error: BaseException | None) -> str:

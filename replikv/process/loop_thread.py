@@ -7,8 +7,8 @@ import contextlib
 import queue
 import signal
 import threading
-from _thread import get_ident
 from collections.abc import Callable
+from threading import get_ident
 from typing import NoReturn, TypeVar
 
 import trio
