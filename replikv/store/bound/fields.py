@@ -16,6 +16,7 @@ import typing
 from collections.abc import Iterator
 from typing import Any, Final, Literal, NamedTuple
 
+from replikv.errors import ConfigurationError
 from replikv.store.bound.annotations import alternatives, evaluated, is_unresolved, substituted, type_arguments
 
 __all__ = [
@@ -27,6 +28,7 @@ __all__ = [
     "fields_of",
     "hints_of",
     "holds_text",
+    "internal",
     "is_secret",
     "library_of",
 ]
@@ -144,6 +146,16 @@ def library_of(kind: object) -> Literal["pydantic", "msgspec", "attrs", "datacla
     return "dataclasses" if dataclasses.is_dataclass(kind) else None
 
 
+def internal(kind: type, name: str) -> Any:
+    """Return a class attribute that has no public equivalent, or raise ConfigurationError if the library dropped it."""
+    if (value := getattr(kind, name, None)) is None:
+        raise ConfigurationError(
+            f"{kind.__name__} cannot be bound, because this version of {library_of(kind)} does not provide {name};"
+            " upgrade replikv, or use an earlier version of that library"
+        )
+    return value
+
+
 def hints_of(kind: Any) -> dict[str, Any]:
     """Return the annotations of a class and its bases. Those that cannot be resolved are left as they are."""
     origin, arguments = typing.get_origin(kind) or kind, type_arguments(kind)
@@ -172,8 +184,8 @@ def _fields(kind: Any) -> Iterator[tuple[str, Field]]:
     hints = hints_of(kind)
     if library == "msgspec":
         nothing, names = importlib.import_module("msgspec").NODEFAULT, origin.__struct_fields__
-        defaults = dict(zip(reversed(names), reversed(origin.__struct_defaults__), strict=False))
-        for name, argument in zip(names, origin.__struct_encode_fields__, strict=True):
+        defaults = dict(zip(reversed(names), reversed(internal(origin, "__struct_defaults__")), strict=False))
+        for name, argument in zip(names, internal(origin, "__struct_encode_fields__"), strict=True):
             yield name, _with_default(Field(hints[name], argument), defaults.get(name, nothing), nothing)
     elif library == "attrs":
         nothing = importlib.import_module("attr").NOTHING
@@ -199,7 +211,7 @@ def _pydantic_field(name: str, info: Any, annotation: Any) -> Field:
 
 
 def _private_attributes(kind: Any) -> Iterator[tuple[str, Field]]:
-    for name, one in kind.__private_attributes__.items():
+    for name, one in internal(kind, "__private_attributes__").items():
         yield name, _with_default(Field(Any, name, settable=False), one.default, _undefined(), one.default_factory)
 
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 import importlib
 import inspect
+import sys
 from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Any
 
 from replikv.store.bound.conversion import convert, first_accepted
-from replikv.store.bound.fields import MISSING, InvalidValueError, library_of
+from replikv.store.bound.fields import MISSING, InvalidValueError, internal, library_of
 from replikv.store.bound.models import Model
 from replikv.store.bound.objects import attributes_of, same
 from replikv.store.bound.templates import Live, Template, Version
@@ -25,7 +26,7 @@ def template_of(settings: object, kind: Any, live: Live) -> Template:
     """
     library = library_of(kind)
     assert library is not None
-    if "__pydantic_validator__" in vars(type(settings)):
+    if getattr(sys.modules.get("pydantic.dataclasses"), "is_pydantic_dataclass", lambda _: False)(type(settings)):
         library = "pydantic"
     make = {"pydantic": Model, "msgspec": _Struct, "attrs": _Attrs, "dataclasses": _Dataclass}[library]
     return make(settings, kind, live, template_of)
@@ -44,7 +45,8 @@ class _Dataclass(_Plain):
         init = self._class.__init__
         has_own_init = getattr(getattr(init, "__code__", None), "co_filename", "<string>") != "<string>"
         # Assignments that the class intercepts are made by ``__init__``, too.
-        intercepts = self._class.__setattr__ is not object.__setattr__ and not self._class.__dataclass_params__.frozen
+        has_setattr = self._class.__setattr__ is not object.__setattr__
+        intercepts = has_setattr and not internal(self._class, "__dataclass_params__").frozen
         descriptors = [inspect.getattr_static(self._class, name, None) for name in self._fields]
         self._runs_init = (
             has_own_init
@@ -57,7 +59,7 @@ class _Dataclass(_Plain):
             if one.name not in self._fields and one.kind not in (one.VAR_KEYWORD, one.VAR_POSITIONAL)
         }
         if not has_own_init:
-            names = self._class.__dataclass_fields__ if hasattr(self._class, "__post_init__") else ()
+            names = internal(self._class, "__dataclass_fields__") if hasattr(self._class, "__post_init__") else ()
             self._arguments = {name: self._arguments[name] for name in names if name in self._arguments}
 
     def _run_hooks(self, settings: Any, inputs: Mapping[str, Any]) -> None:  # noqa: ARG002

@@ -104,7 +104,7 @@ def _constraints(one: BoundField) -> Iterator[Any]:
         while validators:
             validator = validators.pop()
             if type(validator).__name__ == "_AndValidator":
-                validators += validator._validators
+                validators += getattr(validator, "_validators", ())
             elif type(validator).__name__ == "_OptionalValidator":
                 validators.append(validator.validator)
             else:

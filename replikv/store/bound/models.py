@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from replikv.store.bound.conversion import convert, first_accepted
-from replikv.store.bound.fields import MISSING, Field, InvalidValueError, library_of
+from replikv.store.bound.fields import MISSING, Field, InvalidValueError, internal, library_of
 from replikv.store.bound.objects import copied, lacks, same, update_in_place
 from replikv.store.bound.templates import Template, Version
 
@@ -44,7 +44,7 @@ class Model(Template):
         self._uses_copy: bool | None = None
         self._definitions: list[Any] = []
         self._config: Any = {}
-        schema = self._class.__pydantic_core_schema__
+        schema = internal(self._class, "__pydantic_core_schema__")
         self._converter, self._hooks = (self._validator(self._adapt(schema, hooks=hooks)) for hooks in (False, True))
 
     def _validator(self, schema: Any) -> Any:
