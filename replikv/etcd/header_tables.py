@@ -31,7 +31,7 @@ class Encoder(hpack.Encoder):
         """Encode name-value pairs as a header block."""
         headers = tuple(headers)
         block = self._blocks.get(headers)
-        if block is None or self.header_table.resized:
+        if block is None or getattr(getattr(self, "header_table", None), "resized", True):
             block = super().encode(headers, huffman)
             if len(block) == len(headers) and len(self._blocks) < BLOCKS_MAX:
                 self._blocks[headers] = block

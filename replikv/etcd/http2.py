@@ -607,11 +607,11 @@ class _H2State(h2.connection.H2Connection):
         h2 reads this property on every request, and its own implementation iterates over all streams to count them and
         discard the closed ones.
         """
-        return len(self.streams) if len(self.streams) < STREAMS_MAX else super().open_inbound_streams
+        return count if 0 < (count := len(getattr(self, "streams", ()))) < STREAMS_MAX else super().open_inbound_streams
 
     def sweep(self, calls: int) -> None:
         """Discard the state of closed streams once they outnumber the ``calls`` that are in progress."""
-        if len(self.streams) > 2 * calls + UNSWEPT_STREAMS_MAX:
+        if len(getattr(self, "streams", ())) > 2 * calls + UNSWEPT_STREAMS_MAX:
             _ = super().open_inbound_streams
 
 

@@ -80,8 +80,9 @@ class StallDetector(trio.abc.Instrument):
 
     def _stack_location(self) -> str:
         """Describe the code that the loop's thread is currently executing, if called from another thread."""
-        frame = None if threading.get_ident() == self._thread else sys._current_frames().get(self._thread)
-        if frame is None:
+        if threading.get_ident() == self._thread or not hasattr(sys, "_current_frames"):
+            return ""
+        if (frame := sys._current_frames().get(self._thread)) is None:
             return ""
         (last,) = traceback.StackSummary.extract(traceback.walk_stack(frame), limit=1, lookup_lines=False)
         return f", in {last.name}() at {last.filename}:{last.lineno}"

@@ -87,11 +87,12 @@ class RemoteFileSystem(FileSystem):
             options["loop"] = _event_loop(os.getpid())
         client, root = fsspec.url_to_fs(self._url, **options)
         if self._protocol in ("s3", "s3a"):
-            _close_only_when_collected(client)
+            if hasattr(client, "close_session"):
+                _close_only_when_collected(client)
             if "AWS_RETRY_MODE" not in os.environ:
                 # The default retry mode keeps trying for up to 15 s, so the caller would time out without seeing the
                 # underlying error.
-                client.config_kwargs = {"retries": {"mode": "standard"}, **client.config_kwargs}
+                client.config_kwargs = {"retries": {"mode": "standard"}, **getattr(client, "config_kwargs", {})}
         return _Connection(os.getpid(), time.monotonic(), client, root.rstrip("/"))
 
     def open(self, path: Path, *, create: bool = False) -> File:
