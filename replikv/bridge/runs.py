@@ -55,12 +55,12 @@ class SharedRun:
     @contextlib.contextmanager
     def _in_peer_loop(self, peer_loop: PeerLoop) -> Iterator[None]:
         """Surround one run of the peer."""
-        lifecycle, supervising = self._lifecycle, trio.CancelScope()
+        lifecycle, supervision = self._lifecycle, Supervision(self._lifecycle)
         peer_loop.retain(lifecycle)  # callers may stop waiting before the peer has shut down
         peer_loop.before_exit.add(lifecycle)
         _running.set((*_running.get(), lifecycle))
         try:
-            peer_loop.nursery.start_soon(Supervision(lifecycle).run, supervising)
+            peer_loop.nursery.start_soon(supervision.run)
             bindings = lifecycle.registrations.bindings
             with peer_loop.switch_tuner.for_cluster(lifecycle.settings.shorten_switch_interval, bindings):
                 yield
@@ -69,7 +69,7 @@ class SharedRun:
                 raise
             raise error from None
         finally:
-            supervising.cancel()
+            supervision.close()
             _running.set(tuple(other for other in _running.get() if other is not lifecycle))
             peer_loop.before_exit.remove(lifecycle)
             peer_loop.release(lifecycle)

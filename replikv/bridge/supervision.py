@@ -13,8 +13,9 @@ from replikv.cluster.lifecycle import Lifecycle
 from replikv.cluster.states import State
 from replikv.errors import ClusterClosedError
 from replikv.jobs.eligibility import ServerState
-from replikv.process.exits import hook_into_server, reraise_at_exit
-from replikv.process.servers import Role, current_role, is_stopping, may_become_supervisor
+from replikv.process.exits import hook_into_celery, reraise_at_exit, reraise_sigterm
+from replikv.process.forks import register_at_fork
+from replikv.process.servers import Role, current_role, is_stopping, may_become_supervisor, uvicorn
 
 __all__ = ["ServerStoppingError", "Supervision"]
 
@@ -42,12 +43,23 @@ class Supervision:
         # Workers that were forked before the cluster started have not inherited it.
         self._has_heirs = lifecycle.has_heirs and self._role is not Role.MASTER
         self._has_run_jobs = False
-        self._report()
+        self._began_in_uvicorn = uvicorn.handles_sigterm()
+        self._scope = trio.CancelScope()
+        register_at_fork(self)
+        self._adapt()
 
-    async def run(self, scope: trio.CancelScope) -> None:
-        """Poll until the scope is cancelled."""
+    def close(self) -> None:
+        """Stop polling, and undo any change to the server."""
+        self._scope.cancel()
+        uvicorn.stop_delaying_sigterm(self)
+
+    def _after_fork_in_child(self) -> None:
+        uvicorn.stop_delaying_sigterm(self)
+
+    async def run(self) -> None:
+        """Poll until closed."""
         lifecycle, (shortest_s, longest_s) = self._lifecycle, POLL_INTERVALS_S
-        with scope:
+        with self._scope:
             while (is_starting := lifecycle.state is State.STARTING) or self._role is not Role.RELOADER:
                 elapsed_s = trio.current_time() - self._started_at
                 if is_starting and elapsed_s >= STARTUP_GRACE_S and is_stopping():
@@ -57,15 +69,22 @@ class Supervision:
                     )
                     return
                 await trio.sleep(shortest_s if is_starting else min(max(shortest_s, elapsed_s / 10), longest_s))
-                hook_into_server()
+                if self._scope.cancel_called:  # closed after the sleep had already finished
+                    return
+                hook_into_celery()
                 if self._role is not Role.UNKNOWN or is_starting:
                     self._unknown_since = trio.current_time()
                 self._role = current_role()
-                self._report()
+                self._adapt()
             # The reloader's peer would keep validating settings against the old code. Its child runs its own.
             await lifecycle.shutdown()
 
-    def _report(self) -> None:
+    def _adapt(self) -> None:
+        # uvicorn exits a lifespan before it kills its process, unless the lifespan's block surrounds the server.
+        if self._lifecycle.ends_with_lifespan and (self._began_in_uvicorn or not uvicorn.handles_sigterm()):
+            uvicorn.stop_delaying_sigterm(self)
+        else:
+            uvicorn.delay_sigterm(self, reraise_sigterm)
         is_settling = trio.current_time() < self._unknown_since + SETTLE_S and may_become_supervisor()
         self._lifecycle.observe_server(
             ServerState(

@@ -170,7 +170,12 @@ class Lifecycle:
 
     # -- users ---------------------------------------------------------------------------------------------------------
 
-    def count(self, *uses: Use) -> int:
+    @property
+    def ends_with_lifespan(self) -> bool:
+        """Whether only ASGI lifespans are keeping the cluster running."""
+        return self._count(Use.LIFESPAN) >= max(1, self._count(Use.BLOCK, Use.SERVICE, Use.COMMAND))
+
+    def _count(self, *uses: Use) -> int:
         """Return the number of users of these kinds, not counting any that outlasted their run."""
         return sum(user.use in uses and user.run in (None, self._run) for user in self._users.copy())
 
@@ -409,7 +414,7 @@ class Lifecycle:
             with run.scope, current_stall_detector().watched():
                 await self.runner.run(started, self.finish_jobs)
         except Exception as exc:
-            if run.has_opened and self.count(Use.SERVICE, Use.COMMAND, Use.LIFESPAN):
+            if run.has_opened and self._count(Use.SERVICE, Use.COMMAND, Use.LIFESPAN):
                 get_logger("cluster").error("the peer has failed", reason=str(exc))
                 stop_server()  # so that it does not keep serving requests without the cluster
             raise
@@ -482,7 +487,7 @@ class Lifecycle:
                 self._run.situation,
                 is_stopping=self._run.is_finishing_jobs or self._state is State.STOPPING,
                 is_connection=self._mode is Mode.CONNECTION,
-                is_command=bool(self.count(Use.COMMAND)) and not self.count(Use.BLOCK, Use.SERVICE),
+                is_command=bool(self._count(Use.COMMAND)) and not self._count(Use.BLOCK, Use.SERVICE),
                 server=self._run.server,
             )
         )

@@ -21,9 +21,10 @@ from replikv.process.servers import celery, uvicorn
 __all__ = [
     "call_at_exit",
     "call_before_thread_pools_close",
-    "hook_into_server",
+    "hook_into_celery",
     "is_multiprocessing_child",
     "reraise_at_exit",
+    "reraise_sigterm",
 ]
 
 _functions: Final[dict[Callable[[], object], int]] = {}
@@ -56,7 +57,7 @@ def call_at_exit(function: Callable[[], object]) -> Callable[[], object]:
         from multiprocessing.util import Finalize  # noqa: PLC0415  # slow to import, but already loaded in such a child
 
         cancel = Finalize(None, run, exitpriority=0).cancel
-    hook_into_server()
+    hook_into_celery()
     return lambda: (_functions.pop(function, None), cancel())
 
 
@@ -105,16 +106,13 @@ def _run_all(**_: object) -> None:
         _run(function)
 
 
-def hook_into_server() -> None:
-    """Make the server run the functions registered with :func:`call_at_exit`. Idempotent.
-
-    Call this periodically, because the server may be imported after the cluster has started.
-    """
+def hook_into_celery() -> None:
+    """Have Celery's pool children run the exit functions. Call this periodically: Celery may be imported later."""
     celery.call_at_child_exit(_run_all)
-    uvicorn.delay_sigterm(_reraise)
 
 
-def _reraise() -> None:
+def reraise_sigterm() -> None:
+    """Raise SIGTERM on behalf of uvicorn. If that will kill the process, run the exit functions first."""
     if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         _run_all()
     signal.raise_signal(signal.SIGTERM)
@@ -126,4 +124,4 @@ def reraise_at_exit() -> None:
     Otherwise it would exit with the status for a boot error, which makes a supervisor stop all of its other workers.
     """
     if uvicorn.has_received_sigterm():
-        call_at_exit(_reraise)
+        call_at_exit(reraise_sigterm)

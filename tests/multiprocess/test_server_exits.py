@@ -31,6 +31,23 @@ from replikv.demo.ports import HOST, free_ports
 
 UVICORN_SCRIPT = """uvicorn.run(app, host="127.0.0.1", port=int(os.environ["PORT"]))"""
 
+UVICORN_IN_LIFESPAN = """
+    import asyncio, uvicorn
+
+    async def main():
+        async with cluster.lifespan():
+            await uvicorn.Server(uvicorn.Config(app, host="127.0.0.1", port=int(os.environ["PORT"]))).serve()
+
+    def note_patch(original):
+        while uvicorn.Server.shutdown is original:
+            time.sleep(0.05)
+        note("patched")
+
+    cluster.close()
+    threading.Thread(target=note_patch, args=(uvicorn.Server.shutdown,), daemon=True).start()
+    asyncio.run(main())
+"""
+
 AIO_CLUSTER = """
     from replikv.aio import Cluster
 
@@ -57,6 +74,7 @@ def assert_released(cluster, holders):
         slow((ASGI,), UVICORN, -signal.SIGTERM, id="uvicorn"),
         slow((ASGI,), f"{UVICORN} --workers 2", 0, id="uvicorn workers"),
         slow((ASGI, UVICORN_SCRIPT), "python shop.py", -signal.SIGTERM, id="uvicorn.run"),
+        slow((ASGI, UVICORN_IN_LIFESPAN), "python shop.py", -signal.SIGTERM, id="uvicorn inside a lifespan"),
         long((ASGI, "time.sleep(20)", UVICORN_SCRIPT), "python shop.py", -signal.SIGTERM, id="late uvicorn.run"),
         slow((ASGI,), f"{UVICORN} --reload", 0, id="uvicorn reload"),
         slow((ASGI,), f"{GUNICORN} {UVICORN_WORKER}", 0, id="uvicorn worker in gunicorn"),
@@ -75,6 +93,8 @@ def test_sigterm_releases_locks_and_the_server_exits_as_usual(project, parts, co
     server = project.start(command)
     project.get("/lock")
     holders = project.wait_for_notes("locked")
+    if UVICORN_IN_LIFESPAN in parts:  # the cluster notices the server when it next polls
+        project.wait_for_notes("patched")
     assert status == stop(server)
     assert_released(cluster, holders)
     assert "Traceback" not in project.log

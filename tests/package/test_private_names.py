@@ -29,6 +29,7 @@ from replikv import Cluster, ConfigurationError
 from replikv.blocking.waiting import exit_if_only_listeners_remain, listening
 from replikv.etcd.header_tables import Encoder
 from replikv.etcd.http2 import _H2State
+from replikv.process.main_thread import MainStack
 from replikv.process.stalls import current_stall_detector
 from replikv.recipes.jobs.threads import call_in_new_thread
 from replikv.storage.remote import RemoteFileSystem
@@ -102,12 +103,12 @@ NAMES = [
     Name(module("trio"), "_threads.PARENT_TASK_DATA", "in a job, trio.from_thread asks for trio_token="),
     # The standard library
     Name(module("argparse"), "_SubParsersAction", "only type checking fails"),
-    Name(module("sys"), "_current_frames", "a stall is reported without its location"),
+    Name(module("sys"), "_current_frames", "a stall has no location, and no process counts as a supervisor"),
     Name(module("sys"), "_getframe", "trio, which calls it too, fails before a peer has started"),
     Name(module("sys"), "_is_gil_enabled", "the GIL is assumed to be enabled", since=(3, 13)),
     Name(module("threading"), "_SHUTTING_DOWN", "the program counts as exiting once its main thread has stopped"),
-    Name(module("threading"), "_register_atexit", "exit handlers fall back to atexit"),
-    Name(module("concurrent.futures.thread"), "_worker", "see process/exits.py"),
+    Name(module("threading"), "_register_atexit", "jobs finish at atexit, when the thread pools have closed"),
+    Name(module("concurrent.futures.thread"), "_worker", "likewise"),
     Name(lambda: Plain, "__dataclass_fields__", BIND_ERROR),
     Name(lambda: Plain, "__dataclass_params__.frozen", BIND_ERROR),
     # Libraries of settings classes
@@ -126,7 +127,9 @@ NAMES = [
     Name(module("attr._make"), "_AndValidator", "the limits are enforced, but not listed"),
     Name(module("attr.validators"), "_OptionalValidator", "the limits are enforced, but not listed"),
     # Servers and clients
-    Name(uvicorn_server, "_captured_signals", "see process/exits.py"),
+    Name(uvicorn_server, "_captured_signals", "SIGTERM may kill the process before a cluster without a lifespan stops"),
+    Name(uvicorn_server, "shutdown", "likewise"),
+    Name(module("billiard.process"), "_children", "a Celery master runs jobs, like its workers"),
     Name(h2.connection.H2Connection, "streams", "h2 counts the open streams, which is slower"),
     Name(h2.connection.H2Connection, "encoder", "response headers are not cached"),
     Name(h2.connection.H2Connection, "decoder", "request headers are not cached, and h2's default size limit applies"),
@@ -252,6 +255,12 @@ async def test_a_stall_has_no_location_without_the_frames_of_other_threads(monke
         assert ", in " in call_in_new_thread("job", detector._stack_location).unwrap()
         monkeypatch.delattr(sys, "_current_frames")
         assert "" == call_in_new_thread("job", detector._stack_location).unwrap()
+
+
+def test_no_process_is_a_supervisor_without_the_frames_of_other_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert MainStack().runs("_pytest.", "execnet.", "__main__:")
+    monkeypatch.delattr(sys, "_current_frames")
+    assert not MainStack().runs("")
 
 
 def test_h2_counts_the_streams_if_it_hides_them(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,9 +15,13 @@ from typing import Any, Final
 from replikv.process.main_thread import MainStack
 from replikv.process.servers.adapter import Adapter, Role, sigterm_owner
 
-__all__ = ["ADAPTER", "delay_sigterm", "has_received_sigterm"]
+__all__ = ["ADAPTER", "delay_sigterm", "handles_sigterm", "has_received_sigterm", "stop_delaying_sigterm"]
 
-_patched_servers: Final[set[type]] = set()
+_holders: Final[set[object]] = set()
+"""The running clusters that need SIGTERM to be delayed."""
+
+_patches: Final[dict[Any, tuple[object, object]]] = {}
+"""Maps each patched server class to its original ``shutdown`` method and the replacement."""
 
 
 def _role(stack: MainStack) -> Role | None:
@@ -36,24 +40,38 @@ ADAPTER: Final = Adapter(
 )
 
 
+def handles_sigterm() -> bool:
+    """Return whether a server is running in the main thread."""
+    return sigterm_owner("uvicorn") is not None
+
+
 def has_received_sigterm(server: object = None) -> bool:
     """Return whether the running server, or the given one, will raise SIGTERM again. Older versions never do."""
     return signal.SIGTERM in getattr(server or sigterm_owner("uvicorn"), "_captured_signals", ())
 
 
-def delay_sigterm(reraise: Callable[[], None]) -> None:
-    """Have uvicorn leave its last step to ``reraise``, which is called one loop iteration later."""
+def delay_sigterm(holder: object, reraise: Callable[[], None]) -> None:
+    """Have uvicorn leave its last step to ``reraise``, which is called one loop iteration later. Idempotent."""
+    _holders.add(holder)
     # Patch the class, because the instance may be created and told to stop between two calls of this function.
-    server_class = getattr(sys.modules.get("uvicorn.server"), "Server", None)
-    if server_class is None or server_class in _patched_servers:
+    server_class: Any = getattr(sys.modules.get("uvicorn.server"), "Server", None)
+    if server_class in _patches or (original := getattr(server_class, "shutdown", None)) is None:
         return
-    _patched_servers.add(server_class)
-    shut_down = server_class.shutdown
 
     async def shutdown(server: Any, *args: Any, **kwargs: Any) -> None:
-        await shut_down(server, *args, **kwargs)
-        if has_received_sigterm(server):
+        await original(server, *args, **kwargs)
+        if _holders and has_received_sigterm(server):
             server._captured_signals.clear()
             asyncio.get_running_loop().call_soon(reraise)
 
+    _patches[server_class] = original, shutdown
     server_class.shutdown = shutdown
+
+
+def stop_delaying_sigterm(holder: object) -> None:
+    """Undo :func:`delay_sigterm`. If another package has since wrapped the replacement, it stays, but does nothing."""
+    _holders.discard(holder)
+    for server_class, (original, replacement) in list(_patches.items()):
+        if not _holders and server_class.shutdown is replacement:
+            server_class.shutdown = original
+            del _patches[server_class]
