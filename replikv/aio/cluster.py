@@ -161,7 +161,8 @@ class Cluster(ClusterBase):
         REPLIKV_ZONE (which applies if ``settings.zone`` is empty). Explicit arguments take precedence, and have the
         same meaning as for :class:`Cluster`. If no address is set, processes that share a data directory form a
         single-host cluster. The default directory is the project's ``.replikv``, which is also found from a
-        subdirectory; a test run uses a temporary one instead. For the variables, see docs/clustering.md.
+        subdirectory; pytest, ``python -m unittest`` and ``manage.py test`` use a temporary one instead. For the
+        variables, see docs/clustering.md.
 
         Raises:
             ConfigurationError: A variable has an invalid value. The message names the variable.
@@ -312,10 +313,10 @@ class Cluster(ClusterBase):
         """Return a message for each problem this peer has detected, most important first, or an empty list.
 
         The findings explain why there is no leader or quorum, and report lagging members, clock jumps, stuck snapshots,
-        disks that are full or nearly full, and jobs that have failed or are behind schedule. Transient conditions are
-        not reported: a startup or election that takes a few seconds, or a member that has been unreachable for less
-        than ``settings.voter_replace_after_s``, as during a restart. During a slow startup, the findings say what the
-        peer is waiting for.
+        disks that are full or nearly full, and jobs that have failed, are behind schedule or run in no process.
+        Transient conditions are not reported: a startup or election that takes a few seconds, or a member that has been
+        unreachable for less than ``settings.voter_replace_after_s``, as during a restart. During a slow startup, the
+        findings say what the peer is waiting for.
 
         Can be called from any thread as soon as startup has begun. Outside the peer's own thread, it also reports when
         the peer's event loop is blocked.

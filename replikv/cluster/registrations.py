@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 
 from replikv.cluster.background import BackgroundTasks
@@ -10,6 +11,7 @@ from replikv.cluster.callbacks import Callbacks
 from replikv.cluster.listeners import Listeners
 from replikv.cluster.unstarted import UnstartedWarning
 from replikv.jobs.host import JobHost
+from replikv.jobs.idle import IdleJobs
 from replikv.settings import Settings
 from replikv.store.bound.bindings import Bindings
 
@@ -19,7 +21,7 @@ __all__ = ["Registrations"]
 class Registrations:
     """The bound settings, callbacks, jobs and background tasks of one Cluster.
 
-    The peer that a host's workers share has none of its own, but validates writes against those of its ``worker``.
+    The peer that a host's workers share has none of its own, but uses the settings and findings of its ``worker``.
     """
 
     def __init__(self, settings: Settings, data_dir: Path | None, worker: Registrations | None = None) -> None:
@@ -27,7 +29,9 @@ class Registrations:
         self.tasks = BackgroundTasks()
         self.listeners = Listeners()
         self.unstarted_warning = UnstartedWarning(data_dir)
-        self.jobs = JobHost(self.tasks, self.bindings.redact, settings.shutdown_timeout_s)
+        on_add = partial(self.unstarted_warning.arm, for_jobs=True)
+        self.jobs = JobHost(self.tasks, on_add, self.bindings.redact, settings.shutdown_timeout_s)
+        self.idle_jobs: IdleJobs = IdleJobs(self.jobs) if worker is None else worker.idle_jobs
         self.callbacks = Callbacks(self.listeners, self.jobs)
 
     def bind(self, prefix: str, settings: object, fields: Iterable[str] | None) -> None:

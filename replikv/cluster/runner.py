@@ -301,6 +301,8 @@ class Runner:
                     await nursery.start(serve_control, self.served, peer.node_id, self.socket)
                 nursery.start_soon(self.registrations.tasks.run)
                 nursery.start_soon(log_stuck_jobs, self.store, peer.node_id, lambda: peer.monitor.is_leader)
+                if self._worker is None:
+                    nursery.start_soon(self.registrations.idle_jobs.watch, self.store, lambda: self.is_current)
                 await self.registrations.listeners.start(peer, self.store)
                 task_status.started()
         except BaseExceptionGroup as group:

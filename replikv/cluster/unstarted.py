@@ -1,4 +1,4 @@
-"""Warns about a process that has bound settings but never starts its cluster, and so silently uses the defaults."""
+"""Warns about a process that never starts its cluster, and so silently uses default settings or runs no jobs."""
 
 from __future__ import annotations
 
@@ -10,11 +10,14 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from replikv.cluster.environment import is_sandboxed
+from replikv.cluster.environment import is_sandboxed, jobs_variable
+from replikv.errors import ConfigurationError
 from replikv.process.exits import call_at_exit
 from replikv.process.logs import get_logger
 from replikv.process.main_thread import MainStack
 from replikv.process.servers import Role, current_role, uwsgi
+from replikv.process.servers.frameworks import is_command
+from replikv.project.sandbox import current_sandbox
 from replikv.storage.meta import META_NAME
 
 __all__ = ["UnstartedWarning", "has_data"]
@@ -39,26 +42,29 @@ def has_data(data_dir: Path | None) -> bool:
 
 
 class UnstartedWarning:
-    """Logs one warning, after a few seconds or at exit, unless it is disarmed first.
+    """Warns once about jobs after a few seconds, and once about settings then or at exit, unless disarmed first.
 
     Reading a bound object runs no replikv code, so the check needs a thread of its own.
     """
 
     def __init__(self, data_dir: Path | None) -> None:
         self._data_dir = data_dir
-        self._is_disarmed = data_dir is None or is_sandboxed(data_dir)
+        self._is_disarmed = current_sandbox() is not None and (data_dir is None or is_sandboxed(data_dir))
+        self._has_settings = self._has_jobs = False
         self._wakeup = threading.Event()
         self._unregister: Callable[[], object] | None = None
 
-    def arm(self) -> None:
-        """Start waiting for the cluster to start. Does nothing if it already has."""
-        if not self._is_disarmed and self not in _armed:
+    def arm(self, *, for_jobs: bool = False) -> None:
+        """Start waiting for the cluster to start, because of settings or jobs. Does nothing if it already has."""
+        self._has_jobs = self._has_jobs or for_jobs
+        self._has_settings = self._has_settings or (not for_jobs and self._data_dir is not None)
+        if (self._has_jobs or self._has_settings) and not self._is_disarmed and self not in _armed:
             _armed.add(self)
             self._start()
 
     def _start(self) -> None:
         self._wakeup = threading.Event()
-        self._unregister = call_at_exit(self._check)
+        self._unregister = call_at_exit(self._check_settings)
         if uwsgi.forks_without_hooks():
             uwsgi.call_after_fork(self._start)
         elif not self._is_disarmed:
@@ -81,10 +87,21 @@ class UnstartedWarning:
             is_loading = polls < GRACE_POLLS and (MainStack().is_importing or current_role() is Role.LOADING)
             polls = 0 if is_loading else polls + 1
             if polls >= GRACE_POLLS:
-                self._check()
+                self._check_jobs()
+                self._check_settings()
 
-    def _check(self) -> None:
-        if not self._is_disarmed and not _is_supervisor() and has_data(self._data_dir):
+    def _check_jobs(self) -> None:
+        has_jobs, self._has_jobs = self._has_jobs, False
+        with contextlib.suppress(ConfigurationError):  # an invalid REPLIKV_JOBS is reported at startup
+            if has_jobs and not self._is_disarmed and not is_command() and jobs_variable() is not False:
+                get_logger("jobs").warning(
+                    "jobs do not run in this process",
+                    reason="it declares jobs, but has not started its cluster; if it is a server, start the cluster in"
+                    " each worker, and note that Daphne and mounted applications never run a lifespan",
+                )
+
+    def _check_settings(self) -> None:
+        if self._has_settings and not self._is_disarmed and not _is_supervisor() and has_data(self._data_dir):
             self.disarm()
             get_logger("settings").warning(
                 "settings are not live",

@@ -382,6 +382,7 @@ class Operations:
         if jobs:
             with contextlib.suppress(ClusterClosedError):
                 found += await collect_job_findings(self._cluster.store, is_current=self._lifecycle.runner.is_current)
+            found += self._lifecycle.registrations.idle_jobs.findings
         return found
 
     async def add_member(self, node_id: str, address: str, learner: bool = False, force: bool = False) -> None:

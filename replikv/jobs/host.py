@@ -28,12 +28,17 @@ class Tasks(Protocol):
 class JobHost:
     """Runs one cluster's job tasks while its lifecycle allows it, and tracks the runs that a shutdown waits for."""
 
-    def __init__(self, tasks: Tasks, redact: Callable[[str], str], shutdown_timeout_s: float) -> None:
+    def __init__(
+        self, tasks: Tasks, on_add: Callable[[], None], redact: Callable[[str], str], shutdown_timeout_s: float
+    ) -> None:
         self._tasks = tasks
+        self._on_add = on_add
         self.redact = redact
         """Removes the values of secret settings from a text."""
         self.shutdown_timeout_s = shutdown_timeout_s
         self.has_jobs = False
+        self.declared: dict[str, Switch] = {}
+        """Maps the name of each scheduled job to the switch that starts and stops its schedule."""
         self.hold: Hold | None = None
         """Why jobs do not run in this process, or None if they do."""
         self.is_standby = False
@@ -51,6 +56,7 @@ class JobHost:
         """Run a function whenever this process runs jobs. Thread-safe."""
         self.has_jobs = True
         self._tasks.add(name, partial(self._switch.run_while_on, function))
+        self._on_add()
 
     def remove(self, name: str) -> None:
         """Do not start a function again. If it is running, it continues."""

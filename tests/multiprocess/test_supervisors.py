@@ -18,6 +18,7 @@ from serving import (
     SETTINGS,
     SHOP,
     START,
+    UVICORN,
     UVICORN_WORKER,
     UWSGI,
     VIEW,
@@ -288,6 +289,77 @@ def test_a_supervisor_does_not_warn_if_its_children_start_the_cluster(project, p
     wait_for(lambda: supervisor.pid in project.pids("exited"))
     stop(supervisor)
     assert NOT_LIVE not in project.log
+
+
+# -- jobs that do not run ----------------------------------------------------------------------------------------------
+
+NO_JOBS = "jobs do not run in this process"
+
+START_IN_MAIN = """
+    import uvicorn
+
+    if __name__ == "__main__":
+        cluster.start()
+        uvicorn.run("shop:app", host="127.0.0.1", port=int(os.environ["PORT"]), {})
+"""
+
+MOUNTED = """
+    inner, app = app, Starlette()
+    app.mount("", inner)
+"""
+
+QUICK_CHECKS = """
+    import replikv.cluster.unstarted, replikv.jobs.idle
+
+    replikv.cluster.unstarted.POLL_INTERVAL_S = replikv.jobs.idle.CHECK_INTERVAL_S = 0.1
+"""
+
+
+@pytest.mark.slow
+def test_uvicorns_master_and_workers_say_why_nobody_runs_the_jobs(project):
+    project.write(QUICK_CHECKS, LONGER_SETTLING, CLUSTER, JOB, ASGI, START_IN_MAIN.format("workers=2"))
+    project.start("python shop.py")
+    wait_for(lambda: project.log.count(NO_JOBS) >= 2 and "no process runs a job" in project.log)
+    assert "has not started its cluster" in project.log
+
+    def doctor_blames_the_master():
+        before = len(project.log)
+        project.start("python -m replikv doctor").wait(DEADLINE_S)
+        lines = [line for line in project.log[before:].splitlines() if "reason=" not in line]  # not the server's log
+        return "master, which leaves jobs" in " ".join(" ".join(lines).split())
+
+    wait_for(doctor_blames_the_master)
+    assert [] == project.notes("run")
+
+
+@pytest.mark.slow
+def test_uvicorns_reloader_and_its_child_say_why_they_run_no_jobs(project):
+    project.write(QUICK_CHECKS, LONGER_SETTLING, CLUSTER, JOB, ASGI, START_IN_MAIN.format("reload=True"))
+    project.start("python shop.py")
+    wait_for(lambda: "uvicorn's reloader" in project.log and "has not started its cluster" in project.log)
+
+
+@pytest.mark.slow
+def test_a_mounted_application_whose_lifespan_never_runs_says_so_once(project):
+    project.write(QUICK_CHECKS, CLUSTER, JOB, LIFESPAN, ASGI, MOUNTED)
+    server = project.start(UVICORN)
+    project.get()
+    wait_for(lambda: NO_JOBS in project.log)
+    stop(server)
+    assert 1 == project.log.count(NO_JOBS)
+
+
+@pytest.mark.parametrize(
+    ("command", "variables"),
+    [
+        slow("flask --app shop wait", {}, id="command"),
+        slow("python -c __import__('shop').time.sleep(2)", {"REPLIKV_JOBS": "false"}, id="disabled"),
+    ],
+)
+def test_a_process_that_is_not_meant_to_run_jobs_need_not_start_its_cluster(project, command, variables):
+    project.write(QUICK_CHECKS, CLUSTER, JOB, FLASK, "app.cli.command('wait')(lambda: time.sleep(2))")
+    assert 0 == project.start(command, **variables).wait(DEADLINE_S)
+    assert "" == project.log
 
 
 # -- uWSGI -------------------------------------------------------------------------------------------------------------

@@ -59,6 +59,7 @@ class Scheduler:
                 earlier.remove(name)
         is_first = not self._jobs
         schedules[name], self._jobs[name] = self, job
+        self.host.declared[name] = self.switch
         self._lifespans[name] = self.host.exits, running_loop()
         if is_first:
             self._task_name = f"schedule {next(_numbers)}"
