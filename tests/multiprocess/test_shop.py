@@ -53,8 +53,17 @@ def send(**kwargs):
 
 @signals.task_success.connect
 def show(result, **kwargs):
-    import os
-    os.write(1, f"quoted {result}\\n".encode())
+    os.write(1, f"quoted {result} {has_run.wait(60)}\\n".encode())
+
+import os, threading
+from replikv.blocking.recipes import Schedule
+
+has_run = threading.Event()
+Schedule(cluster).every(seconds=0.2, name="tick")(has_run.set)
+if "FORKED_BY_MULTIPROCESSING" in os.environ:
+    import billiard
+    billiard.set_start_method("spawn", force=True)
+app.conf.worker_proc_alive_timeout = 60  # for a busy host
 """
 
 
@@ -190,16 +199,18 @@ def test_the_django_files_add_a_setting_a_job_and_a_command_to_a_new_project(tmp
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pool", ["prefork", "threads"])
-def test_a_celery_task_sees_the_setting(tmp_path, pool):
+@pytest.mark.parametrize("pool", ["prefork", "threads", "spawn"])
+def test_a_celery_worker_sees_the_setting_and_runs_jobs(tmp_path, pool):
     pytest.importorskip("celery")
     tasks = project("Django", "Celery")
     tasks["shop/tasks.py"] += CELERY_PROBE
     tasks["seed.py"] = "from shop.cluster import cluster\ncluster.store['settings/discount'] = 15\n"
     write(tmp_path, tasks)
     run(tmp_path, "seed").check_returncode()
-    with running(tmp_path, tasks, f"celery -q -b memory:// -A shop.tasks worker -c 2 --pool {pool}") as worker:
-        assert b"quoted 85\n" == worker.stdout.readline()
+    command = f"celery -q -b memory:// -A shop.tasks worker -c 1 --pool {pool.replace('spawn', 'prefork')}"
+    variables = {"FORKED_BY_MULTIPROCESSING": "1"} if pool == "spawn" else {}
+    with running(tmp_path, tasks, command, **variables) as worker:
+        assert b"quoted 85 True\n" == worker.stdout.readline()
 
 
 @pytest.mark.slow
