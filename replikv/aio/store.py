@@ -28,13 +28,14 @@ from replikv.aio.base import LeaseBase, Wrapper, unwrap
 from replikv.aio.watches import Watch
 from replikv.bridge.blocks import in_context
 from replikv.process.unentered import must_enter
-from replikv.store.arguments import RAISE, Upgrade
+from replikv.store.arguments import RAISE
 from replikv.store.change import Kind
 from replikv.store.contenders import Rule
 from replikv.store.entry import Absent
 from replikv.store.hints import Hints
 from replikv.store.leases import HeldLease, Keep
 from replikv.store.reads import LocalMap
+from replikv.store.typed.schema import Upgrade
 from replikv.store.views import Items, Keys, Values
 
 __all__ = ["Claim", "Contenders", "Lease", "Store", "TypedStore"]

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import reprlib
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, TypeAlias
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
 
 from replikv.errors import (
     ConfigurationError,
@@ -17,17 +17,7 @@ from replikv.errors import (
 from replikv.machine.envelope import ResultStatus
 from replikv.machine.ranges import KeyRange
 
-__all__ = [
-    "RAISE",
-    "Upgrade",
-    "check_count",
-    "check_key",
-    "check_mapping",
-    "check_text",
-    "range_of",
-    "refusal",
-    "short_repr",
-]
+__all__ = ["RAISE", "check_count", "check_key", "check_mapping", "check_text", "range_of", "refusal", "short_repr"]
 
 RAISE: Final = object()
 """The sentinel default for ``pop``, meaning that a missing key raises KeyError."""
@@ -128,7 +118,3 @@ def refusal(result: bytes) -> ReplikvError:
             if phrase in stored:
                 return error(message.format(*(int(word) for word in stored.split() if word.isdecimal())))
     return error(stored)
-
-
-Upgrade: TypeAlias = Callable[[dict[str, Any]], dict[str, Any]]
-"""A function that converts the fields of one schema version to those of the next, as plain data."""

@@ -30,16 +30,7 @@ from replikv.machine.reserved_keys import RESERVED_PREFIX, hides_reserved
 from replikv.machine.txn import TransactResult, decode_transact_result, encode_transact
 from replikv.machine.values import decode_value, encode_value
 from replikv.process.unentered import must_enter
-from replikv.store.arguments import (
-    RAISE,
-    Upgrade,
-    check_count,
-    check_key,
-    check_mapping,
-    check_text,
-    refusal,
-    short_repr,
-)
+from replikv.store.arguments import RAISE, check_count, check_key, check_mapping, check_text, refusal, short_repr
 from replikv.store.change import Change, Kind
 from replikv.store.clearing import clear
 from replikv.store.entry import ABSENT, Absent
@@ -49,6 +40,7 @@ from replikv.store.reads import LocalReads
 from replikv.store.replicator import Propose, Replicator
 from replikv.store.transact import Transaction, run_transaction
 from replikv.store.txn import Compare, Delete, Lowering, Operation, Put, Txn, TxnResult, convert_result, nothing_to_keep
+from replikv.store.typed.schema import Schema, Upgrade
 from replikv.store.typed.typed import TypedStore
 from replikv.store.watches.hub import WatchHub
 from replikv.store.watches.selection import select
@@ -148,8 +140,6 @@ class Store(LocalReads):
         Raises:
             ConfigurationError: Instances of the class cannot be stored. The message explains why.
         """
-        from replikv.store.typed.schema import Schema  # noqa: PLC0415  # only needed by typed stores
-
         schema = Schema(record_class, version, upgrade or {}, ignore_unknown, self._value_bytes_max)
         return TypedStore(self.scoped(prefix), schema)
 

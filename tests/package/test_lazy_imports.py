@@ -1,4 +1,4 @@
-"""A process imports only the features that it uses, and never in the peer's thread."""
+"""A process does not import the tools and APIs that it does not use, and never imports in the peer's thread."""
 
 from __future__ import annotations
 
@@ -9,15 +9,6 @@ from pathlib import Path
 
 import pytest
 
-OPTIONAL = {
-    "replikv.store.bound.binding",
-    "replikv.store.bound.libraries",
-    "replikv.store.bound.templates",
-    "replikv.store.typed.schema",
-    "replikv.store.typed.shapes",
-}
-"""Modules that a peer does not need until the application uses their feature."""
-
 UNUSED = {
     "multiprocessing",
     "replikv.blocking",
@@ -25,7 +16,6 @@ UNUSED = {
     "replikv.etcd",
     "replikv.offline",
     "replikv.testing",
-    "zoneinfo",
 }
 
 PROGRAM = """
@@ -39,7 +29,6 @@ class Spy:
 report = {"in other threads": []}
 sys.meta_path.insert(0, Spy())
 import replikv.aio, replikv.aio.recipes
-report["imported"] = list(sys.modules)
 
 @dataclasses.dataclass
 class Shop:
@@ -49,7 +38,6 @@ async def main():
     async with replikv.aio.Cluster("a", data_dir="data") as cluster:
         await cluster.store.put("key", 1)
         await cluster.store.get("key")
-        report["running"] = list(sys.modules)
 
         from replikv.aio.recipes import Barrier, Election, Queue, Schedule, ServiceRegistry
         shop = cluster.bind("shop/", Shop())
@@ -73,10 +61,9 @@ with open("report.json", "w") as file:
 
 
 @pytest.mark.slow
-def test_optional_features_are_imported_by_the_caller_that_first_uses_them(tmp_path: Path) -> None:
+def test_nothing_is_imported_in_the_peers_thread(tmp_path: Path) -> None:
     """An import in the peer's thread would stall the peer, and could deadlock with an import in the application."""
     subprocess.run([sys.executable, "-c", PROGRAM], cwd=tmp_path, check=True, timeout=60)
     report = json.loads((tmp_path / "report.json").read_text("utf-8"))
-    assert (OPTIONAL | UNUSED) & {*report["imported"], *report["running"]} == set()
-    assert (OPTIONAL | UNUSED) & {*report["used"]} == OPTIONAL
+    assert UNUSED & {*report["used"]} == set()
     assert report["in other threads"] == []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import math
+import zoneinfo
 from typing import Final
 
 from replikv import ConfigurationError
@@ -64,8 +65,6 @@ class Cron:
             import cronsim  # noqa: PLC0415 - the dependency is optional
         except ModuleNotFoundError as exc:
             raise ConfigurationError("cron schedules require the cronsim package: pip install 'replikv[cron]'") from exc
-        import zoneinfo  # noqa: PLC0415  # slow to import, and only cron schedules need it
-
         try:
             self._zone = datetime.UTC if zone == "UTC" else zoneinfo.ZoneInfo(zone)
         except (LookupError, ValueError, TypeError, OSError) as exc:

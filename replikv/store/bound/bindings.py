@@ -12,7 +12,7 @@ import difflib
 import itertools
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from replikv.errors import ClusterClosedError, ConfigurationError, SchemaError
 from replikv.machine.commands import Operation
@@ -22,6 +22,7 @@ from replikv.machine.values import decode_value
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import LoopThread
 from replikv.store.bound.attribution import current_attribution
+from replikv.store.bound.binding import Binding, Values
 from replikv.store.bound.copies import LastValidCopies
 from replikv.store.bound.effective import LAST_VALID_PREFIX, EffectiveValues
 from replikv.store.bound.history import setting_of, with_values
@@ -29,9 +30,6 @@ from replikv.store.bound.recorder import Recorder
 from replikv.store.bound.secrets import redactor
 from replikv.store.bound.writes import writes_of
 from replikv.store.replicator import Propose, Replicator
-
-if TYPE_CHECKING:
-    from replikv.store.bound.binding import Binding, Values
 
 __all__ = ["Bindings"]
 
@@ -80,8 +78,6 @@ class Bindings:
         """Implement :meth:`Cluster.bind`."""
         bound = next((each for each in self._all if each.settings is settings), None)
         if bound is None:
-            from replikv.store.bound.binding import Binding  # noqa: PLC0415  # only needed once an object is bound
-
             self._all.append(binding := Binding(prefix, settings, fields))
             if reason := binding.limitations():
                 self._log.warning("a settings class is only partly live", reason=reason)

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from replikv.errors import EncodingError, SchemaError
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import unpack_record
 from replikv.machine.values import decode_value, encode_value
+from replikv.store.bound.binding import Binding, Values
 from replikv.store.bound.objects import same
-
-if TYPE_CHECKING:
-    from replikv.store.bound.binding import Binding, Values
-    from replikv.store.bound.templates import Version
+from replikv.store.bound.templates import Version
 
 __all__ = ["LAST_VALID_PREFIX", "EffectiveValues"]
 

@@ -7,15 +7,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Collection, Iterator
-from typing import TYPE_CHECKING
 
 from replikv.machine import commands, txn
 from replikv.machine.commands import Operation
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.values import decode_value, encode_value
-
-if TYPE_CHECKING:
-    from replikv.store.bound.binding import Values
+from replikv.store.bound.binding import Values
 
 __all__ = ["revision_made_by", "writes_of"]
 

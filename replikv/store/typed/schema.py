@@ -16,11 +16,10 @@ import sys
 import types
 import typing
 import uuid
-from collections.abc import Mapping
-from typing import Any, Final, Generic, TypeVar
+from collections.abc import Callable, Mapping
+from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from replikv.errors import ConfigurationError, SchemaError, ValueTooLargeError
-from replikv.store.arguments import Upgrade
 from replikv.store.bound.annotations import resolved
 from replikv.store.typed.models import ModelCodec, model_codec_of
 from replikv.store.typed.shapes import (
@@ -44,9 +43,12 @@ from replikv.store.typed.shapes import (
     describe,
 )
 
-__all__ = ["VERSION_ENTRY", "Schema"]
+__all__ = ["VERSION_ENTRY", "Schema", "Upgrade"]
 
 T = TypeVar("T")
+
+Upgrade: TypeAlias = Callable[[dict[str, Any]], dict[str, Any]]
+"""A function that converts the fields of one schema version to those of the next, as plain data."""
 
 VERSION_ENTRY: Final = "schema-version"
 

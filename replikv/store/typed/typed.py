@@ -19,6 +19,7 @@ from replikv.store.equality import same_values
 from replikv.store.leases import HeldLease, Keep
 from replikv.store.reads import LocalReads
 from replikv.store.scans import Scan
+from replikv.store.typed.schema import Schema
 from replikv.store.views import Items, Rows, Values
 from replikv.store.watches.hub import WatchHub
 from replikv.store.watches.selection import select
@@ -27,7 +28,6 @@ from replikv.store.watches.watch import Watch, WatchOptions
 
 if TYPE_CHECKING:
     from replikv.store.store import Store
-    from replikv.store.typed.schema import Schema
 
 __all__ = ["TypedChange", "TypedEntry", "TypedStore", "TypedWatch"]
 
