@@ -516,37 +516,21 @@ class _TcpLink(Link):
             self._connection = connection
             try:
                 self._up()
-                errors: list[PeerConnectionError] = []
                 async with trio.open_nursery() as nursery:
-                    for work in (self._write, self._watch):
-                        nursery.start_soon(self._until_error, work, connection, errors, nursery.cancel_scope)
+                    nursery.start_soon(self._write, connection)
+                    if await connection.receive():
+                        raise ConnectionLostError("the remote peer sent data on a send-only connection")
+                    raise ConnectionLostError("the remote peer closed the connection")
+            except* PeerConnectionError as group:
+                error = group.exceptions[0]
             finally:
                 self._connection = None
-            raise errors[0]
+            raise error
 
-    @staticmethod
     @trio.lowlevel.enable_ki_protection
-    async def _until_error(
-        work: Callable[[Connection], Awaitable[None]],
-        connection: Connection,
-        errors: list[PeerConnectionError],
-        both: trio.CancelScope,
-    ) -> None:
-        try:
-            await work(connection)
-        except PeerConnectionError as error:
-            errors.append(error)
-            both.cancel()
-
     async def _write(self, connection: Connection) -> None:
         while True:
             await connection.send(await self._outbox.take(connection.encode))
-
-    @staticmethod
-    async def _watch(connection: Connection) -> None:
-        if await connection.receive():
-            raise ConnectionLostError("the remote peer sent data on a send-only connection")
-        raise ConnectionLostError("the remote peer closed the connection")
 
 
 # -- sockets -----------------------------------------------------------------------------------------------------------
