@@ -8,8 +8,7 @@ import os
 import socket as stdlib_socket
 from collections import deque
 from collections.abc import Callable, Iterable
-from types import TracebackType
-from typing import Final, Self
+from typing import Final
 
 import trio
 
@@ -99,7 +98,7 @@ def set_tcp_options(stream: trio.SocketStream, dead_after_s: float) -> None:
         raise ConnectionLostError(str(exc)) from exc
 
 
-class Connection:
+class Connection(trio.abc.AsyncResource):
     """A stream of frames to another peer. Every failure is raised as a PeerConnectionError.
 
     :meth:`encode` also adds MACs and encrypts, where enabled, so everything that is encoded must be sent, and in the
@@ -114,14 +113,6 @@ class Connection:
         self._receive_key = b""
         self._encode: Callable[[Iterable[bytes]], bytes] = encode_frames
         register_at_fork(self)
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        await self.aclose()
 
     def encode(self, frames: Iterable[bytes]) -> bytes:
         """Encode frames for sending. The results of successive calls must be sent in order."""
