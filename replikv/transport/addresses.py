@@ -76,21 +76,10 @@ def is_ip_address(host: str) -> bool:
     return True
 
 
-def _is_ipv6(text: str) -> bool:
-    try:
-        ipaddress.IPv6Address(text)
-    except ValueError:
-        return False
-    return True
-
-
 def _name(text: str, host: str) -> str:
     if ":" in host:
-        what = (
-            "an IPv6 address without brackets"
-            if _is_ipv6(host) or _is_ipv6(text.strip("[]"))
-            else "more than one colon"
-        )
+        is_ipv6 = is_ip_address(host) or is_ip_address(text.strip("[]"))
+        what = "an IPv6 address without brackets" if is_ipv6 else "more than one colon"
         raise ConfigurationError(f"address {text!r} has {what}: {EXPECTED}")
     if not host.isprintable() or any(character in " /[]?#" for character in host):
         raise ConfigurationError(
