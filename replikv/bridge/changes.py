@@ -5,29 +5,18 @@ from __future__ import annotations
 import contextlib
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import trio
 
 from replikv.errors import SchemaError
 from replikv.process.callers import check_may_wait
+from replikv.store.watches.watch import Watch
 
-__all__ = ["BATCH_S", "Changes", "Inbox", "next_changes", "next_item"]
+__all__ = ["BATCH_S", "Inbox", "next_changes", "next_item"]
 
 BATCH_S: Final = 0.001
 """The maximum time that the peer loop spends converting changes without yielding."""
-
-
-class Changes(Protocol):
-    """The interface of a trio watch."""
-
-    async def __anext__(self) -> Any:
-        """Wait for the next change and return it."""
-        ...
-
-    def take_nowait(self) -> Any:
-        """Return the next buffered change, or raise trio.WouldBlock if there is none."""
-        ...
 
 
 class Inbox:
@@ -61,7 +50,7 @@ async def next_item(step: Callable[[], Awaitable[Any]]) -> list[Any]:
     return [await step()]
 
 
-async def next_changes(watch: Changes) -> list[Any]:
+async def next_changes(watch: Watch[Any]) -> list[Any]:
     """Wait for the next change, and return it along with the changes buffered behind it.
 
     If a change's value does not match the class of a typed map, the list holds the SchemaError in place of the change.
