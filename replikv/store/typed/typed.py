@@ -200,9 +200,7 @@ class TypedStore(LocalReads, Generic[T]):
         return self._schema.decode(key, decode_value(value_of(record)))
 
     def _typed_entry(self, entry: Entry) -> TypedEntry[T]:
-        fields = _fields(entry)
-        fields["value"] = self._schema.decode(entry.key, entry.value)
-        return TypedEntry(**fields)
+        return _with_value(entry, self._schema.decode(entry.key, entry.value))
 
     # -- writes --------------------------------------------------------------------------------------------------------
 
@@ -394,14 +392,13 @@ class TypedStore(LocalReads, Generic[T]):
             previous = None if change.previous is None else decode(change.key, change.previous)
         except SchemaError:
             previous = None
-        fields = _fields(change)
-        fields.update(
-            value=value,
-            previous=previous,
-            entry=_with_value(change.entry, value),
-            previous_entry=_with_value(change.previous_entry, previous),
+        new = None if change.entry is None or value is None else _with_value(change.entry, value)
+        old = (
+            None if change.previous_entry is None or previous is None else _with_value(change.previous_entry, previous)
         )
-        return TypedChange(**fields)
+        return TypedChange(
+            change.key, value, previous, change.revision, change.kind, change.created, change.last, new, old
+        )
 
 
 class TypedWatch(Watch[TypedChange[T]], Generic[T]):
@@ -461,15 +458,6 @@ def _check_on_error(on_error: object) -> None:
         )
 
 
-def _with_value(entry: Entry | None, value: T | None) -> TypedEntry[T] | None:
-    """Return a typed copy of the entry with the given value, or None if either argument is None."""
-    if entry is None or value is None:
-        return None
-    fields = _fields(entry)
-    fields["value"] = value
-    return TypedEntry(**fields)
-
-
-def _fields(record: Entry | Change) -> dict[str, Any]:
-    """Return a dataclass's fields as a dict, without copying their values."""
-    return {field.name: getattr(record, field.name) for field in dataclasses.fields(record)}
+def _with_value(entry: Entry, value: T) -> TypedEntry[T]:
+    """Return a typed copy of the entry with the given value."""
+    return TypedEntry(entry.key, value, entry.create_revision, entry.mod_revision, entry.version, entry.lease)
