@@ -6,7 +6,6 @@ import contextlib
 import math
 import struct
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
-from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, TypeVar, TypeVarTuple
 
 import trio
@@ -603,7 +602,9 @@ class Store(LocalReads):
     # -- leases --------------------------------------------------------------------------------------------------------
 
     @must_enter
-    def lease(self, ttl_s: float = 10.0) -> AbstractAsyncContextManager[Lease]:
+    @contextlib.asynccontextmanager
+    @trio.lowlevel.enable_ki_protection
+    async def lease(self, ttl_s: float = 10.0) -> AsyncGenerator[Lease]:
         """Return a context manager that holds a lease. Its keys are deleted when the block exits or the process dies.
 
         ::
@@ -634,11 +635,6 @@ class Store(LocalReads):
                 intervals. If it is less than three times ``settings.election_timeout_s``, the lease may be lost during
                 a leader change.
         """
-        return self._leased(ttl_s)
-
-    @contextlib.asynccontextmanager
-    @trio.lowlevel.enable_ki_protection
-    async def _leased(self, ttl_s: float) -> AsyncGenerator[Lease]:
         self.check_thread()
         sent = trio.current_time()
         lease = Lease(self._replicator, self.revoke_lease, await self.grant_lease(ttl_s), ttl_s, sent)
