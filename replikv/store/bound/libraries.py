@@ -32,15 +32,7 @@ def template_of(settings: object, kind: Any, live: Live) -> Template:
     return make(settings, kind, live, template_of)
 
 
-class _Plain(Template):
-    """The template for a class whose values are converted according to their annotations."""
-
-    def _run_hooks(self, settings: Any, inputs: Mapping[str, Any]) -> None:  # noqa: ARG002
-        if hasattr(self._class, "__post_init__"):
-            self._class.__post_init__(settings)
-
-
-class _Dataclass(_Plain):
+class _Dataclass(Template):
     def _prepare(self) -> None:
         init = self._class.__init__
         has_own_init = getattr(getattr(init, "__code__", None), "co_filename", "<string>") != "<string>"
@@ -70,7 +62,7 @@ class _Dataclass(_Plain):
             self._class.__post_init__(settings, *self._arguments.values())
 
 
-class _Struct(_Plain):
+class _Struct(Template):
     def _convert(self, name: str, value: Any) -> Any:
         annotation = self._fields[name].type_with(self._values[name])
         if annotation is bool:  # msgspec does not accept "yes" or "on"
@@ -78,8 +70,12 @@ class _Struct(_Plain):
         msgspec = importlib.import_module("msgspec")
         return first_accepted(partial(msgspec.convert, type=annotation, strict=False, dec_hook=convert), value)
 
+    def _run_hooks(self, settings: Any, inputs: Mapping[str, Any]) -> None:  # noqa: ARG002
+        if hasattr(self._class, "__post_init__"):
+            self._class.__post_init__(settings)
 
-class _Attrs(_Plain):
+
+class _Attrs(Template):
     def _prepare(self) -> None:
         if hasattr(self._class, "__attrs_init__"):
             self._note_init(self._class.__init__)
