@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final, Generic, Self, TypeVar
 
 import trio
 
-from replikv.errors import ClusterClosedError, CompactedError, ConfigurationError, InternalError, LaggedError
+from replikv.errors import ClusterClosedError, CompactedError, ConfigurationError, LaggedError
 from replikv.machine import keyspace as mvcc
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import Record, is_live, mod_revision_of
@@ -170,7 +170,7 @@ class Watch(WarnsIfUnused, ProcessLocal, Generic[C_co]):
         # The task that most recently waited for a change, and its trio abort function. Caching the function avoids
         # allocating a new object on every change, which would add work for the garbage collector.
         self._sleeper: trio.lowlevel.Task | None = None
-        self._abort: Callable[[object], trio.lowlevel.Abort] = _unused
+        self._abort: Callable[[object], trio.lowlevel.Abort]
         # The time at which the reader must yield to other tasks, even if changes are buffered.
         self._pause_at = 0.0
         # In order: the revision of the last change or progress notification delivered, the revision of the last
@@ -527,7 +527,3 @@ def _wake(sleepers: list[trio.lowlevel.Task], task: trio.lowlevel.Task, _: objec
 def closed_error() -> trio.ClosedResourceError:
     """Return the error for using a closed watch."""
     return trio.ClosedResourceError("the watch was closed, by close() or because its with block has exited")
-
-
-def _unused(_: object) -> trio.lowlevel.Abort:
-    raise InternalError("no task has slept yet")
