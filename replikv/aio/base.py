@@ -162,9 +162,7 @@ class GatewayBase(Wrapper["etcd.EtcdGateway"]):
 
     __slots__ = ("_entered",)
 
-    def __init__(self, caller: Caller, wrapped: etcd.EtcdGateway) -> None:
-        super().__init__(caller, wrapped)
-        self._entered: AbstractAsyncContextManager[etcd.EtcdGateway]
+    _entered: AbstractAsyncContextManager[etcd.EtcdGateway]
 
     async def __aenter__(self) -> Self:
         self._entered = self._block(lambda: self._wrapped)

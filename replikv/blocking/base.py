@@ -263,9 +263,7 @@ class GatewayBase(Wrapper["etcd.EtcdGateway"]):
 
     __slots__ = ("_entered",)
 
-    def __init__(self, caller: Caller, wrapped: etcd.EtcdGateway) -> None:
-        super().__init__(caller, wrapped)
-        self._entered: ThreadBlock[etcd.EtcdGateway]
+    _entered: ThreadBlock[etcd.EtcdGateway]
 
     def __enter__(self) -> Self:
         entered = self._entered = self._block(None, lambda: self._wrapped)
