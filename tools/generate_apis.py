@@ -86,6 +86,16 @@ BASES: Final = {
 }
 """Maps a class to its base class, where the base cannot be inferred from the class's methods."""
 
+SHARED_BASES: Final = {
+    "Store": "LocalReads",
+    "TypedStore": "LocalReads",
+    "Lock": "Acquirable",
+    "Semaphore": "Acquirable",
+}
+"""Maps a class to the base that it shares with another. As on trio, their identical members are written once."""
+
+SHARED_MODULES: Final = {"LocalReads": "replikv.store.reads", "Acquirable": "replikv.recipes.acquiring"}
+
 BASE_MODULES: Final = {"ClusterBase": "lifecycle", "ScheduleBase": "scheduling"}
 
 HELD: Final = {"Leadership", "Claim", "Elected", "Delivery", "Registration"}
@@ -197,7 +207,9 @@ class Writer:
 
     def write(self) -> str:
         """Return the module's source code."""
-        classes = "\n\n".join(self.write_class(name) for name in MODULES[self.module])
+        members = {name: self.members(name) for name in MODULES[self.module]}
+        base = self.write_shared_base(members)
+        classes = "\n\n".join([*base, *(self.write_class(name, lines) for name, lines in members.items())])
         if self.variables:
             self.imports.setdefault("typing", set()).update(
                 "TypeVarTuple" if name == "Ts" else "TypeVar" for name in self.variables
@@ -271,17 +283,37 @@ class Writer:
 
     # -- classes -------------------------------------------------------------------------------------------------------
 
-    def write_class(self, name: str) -> str:
-        source = trio_class(name)
-        generic = name == "TypedStore"
-        wrapped = self.trio_name(name) + ("[T]" if generic else "")
-        lines = [
-            f"class {name}({self.bases(name, source, wrapped)}):",
-            self.docstring(name, source.__doc__, self.class_timeout(name, source)),
-            "    __slots__ = ()",
+    def write_shared_base(self, members: dict[str, list[str]]) -> list[str]:
+        """Move the identical members of two classes into a base class, and return its source code, if there is one."""
+        if not (pair := [name for name in members if name in SHARED_BASES]):
+            return []
+        first, second = pair
+        shared = [member for member in members[first] if member in members[second]]
+        for name in pair:
+            members[name] = [member for member in members[name] if member not in shared]
+        base, package = SHARED_BASES[first], f"replikv.{self.api.name}"
+        parent, module = SHARED_MODULES[base].rsplit(".", 1)
+        if base == "Acquirable":
+            bases = f"{self.use(f'{package}.base', 'ContextManagerRecipe')}[WrappedT, Claim]"
+        elif self.api.is_blocking:
+            bases = f"{self.use(f'{package}.mapping', 'Map')}[WrappedT, T]"
+        else:
+            bases = f"{self.use(f'{package}.base', 'Wrapper')}[WrappedT], {self.use('replikv.store.hints', 'Hints')}"
+        return [
+            f'WrappedT = {self.use("typing", "TypeVar")}("WrappedT", bound={self.use(parent, module)}.{base})',
+            _class_source(f"{base}({bases})", f'    """The members that {first} and {second} share."""', shared),
         ]
-        if name in CONSTRUCTED:
-            lines.append(self.constructor(name, source))
+
+    def write_class(self, name: str, members: list[str]) -> str:
+        source = trio_class(name)
+        wrapped = self.trio_name(name) + ("[T]" if name == "TypedStore" else "")
+        docstring = self.docstring(name, source.__doc__, self.class_timeout(name, source))
+        return _class_source(f"{name}({self.bases(name, source, wrapped)})", docstring, members)
+
+    def members(self, name: str) -> list[str]:
+        """Return the source code of each member of a class."""
+        source = trio_class(name)
+        lines = [self.constructor(name, source)] if name in CONSTRUCTED else []
         lines += [self.field(name, *field) for field in fields_of(name, source)]
         for member in [*SPECIAL, *sorted_members(source)]:
             if member in SKIPPED_MEMBERS.get(name, ()) or not hasattr(source, member) or not is_defined(source, member):
@@ -303,20 +335,23 @@ class Writer:
                 f"{self.docstring(f'{name}.__anext__', source.__anext__.__doc__)}\n"
                 f"    return {self.api.await_prefix}self._next(self._wrapped.__anext__)"
             )
-        return "\n\n".join(_indent(line) if not line.startswith(("class ", "    ")) else line for line in lines)
+        return lines
 
     def bases(self, name: str, source: type, wrapped: str) -> str:
         base = BASES.get(name)
         package = f"replikv.{self.api.name}"
         if base is not None:
             return self.use(f"{package}.{BASE_MODULES.get(base, 'base')}", base)
+        if self.api.is_blocking and name in ("Store", "TypedStore"):
+            return f"LocalReads[{wrapped}, {'T' if name == 'TypedStore' else 'Any'}]"
+        if name in SHARED_BASES:
+            generic = f", {self.use('typing', 'Generic')}[T]" if name == "TypedStore" else ""
+            return f"{SHARED_BASES[name]}[{wrapped}]{generic}"
         if hasattr(source, "__aenter__"):
             value = self.value_of_block(inspect.unwrap(source.__aenter__))
             return f"{self.use(f'{package}.base', 'ContextManagerRecipe')}[{wrapped}, {value}]"
         if hasattr(source, "__anext__"):
             return f"{self.use(f'{package}.base', 'IteratorWrapper')}[{wrapped}]"
-        if self.api.is_blocking and name in ("Store", "TypedStore"):
-            return f"{self.use(f'{package}.mapping', 'Map')}[{wrapped}, {'T' if name == 'TypedStore' else 'Any'}]"
         kind = (
             "HeldWrapper"
             if self.api.is_blocking and name in HELD
@@ -324,9 +359,7 @@ class Writer:
             if self.module.startswith("recipes.")
             else "Wrapper"
         )
-        base = self.use(f"{package}.base", kind)
-        hints = f", {self.use('replikv.store.hints', 'Hints')}" if name in ("Store", "TypedStore") else ""
-        return f"{base}[{wrapped}]{hints}" + (f", {self.use('typing', 'Generic')}[T]" if name == "TypedStore" else "")
+        return f"{self.use(f'{package}.base', kind)}[{wrapped}]"
 
     def value_of_block(self, function: Any) -> str:
         return self.annotation(inspect.signature(function).return_annotation, function)
@@ -526,6 +559,10 @@ class Writer:
                 value = f"*{name}"
             written.append(value)
         return ", ".join(written)
+
+
+def _class_source(header: str, docstring: str, members: list[str]) -> str:
+    return "\n\n".join([f"class {header}:", docstring, *map(_indent, ["__slots__ = ()", *members])])
 
 
 def is_watch(annotation: str) -> bool:

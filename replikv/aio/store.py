@@ -28,6 +28,7 @@ from replikv.aio.base import LeaseBase, Wrapper, unwrap
 from replikv.aio.watches import Watch
 from replikv.bridge.blocks import in_context
 from replikv.process.unentered import must_enter
+from replikv.store import reads
 from replikv.store.arguments import RAISE
 from replikv.store.change import Kind
 from replikv.store.contenders import Rule
@@ -42,42 +43,13 @@ __all__ = ["Claim", "Contenders", "Lease", "Store", "TypedStore"]
 D = TypeVar("D")
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
+WrappedT = TypeVar("WrappedT", bound=reads.LocalReads)
 
 
-class Store(Wrapper[replikv.Store], Hints):
-    """The replicated map, sorted by key and identical on every peer. Available as ``cluster.store``.
-
-    Keys are strings, including the empty string. A member of a string enum can be used wherever a key is expected.
-    Values are plain data: None, bool, int, float, str, bytes, list, dict, tuple (read back as a list), set, datetime,
-    date, Decimal and UUID. Values are encoded on write and decoded for each reader, so mutating an object after writing
-    or reading it never affects a replica. The map's *revision* increases by one with each command that changes
-    something.
-
-    Local reads, such as ``store[key]`` and :meth:`items`, are served from this process's replica. They may lag behind
-    the latest committed state, but they always reflect the operations that this process has completed.
-
-    All other operations work on any peer. Unless documented otherwise, a write returns once a majority has it on disk
-    and this replica has applied it. It takes effect only once, however often the network fails, and it can raise these
-    errors:
-
-    - EncodingError or ValueTooLargeError: the key or value cannot be stored. Nothing was proposed.
-    - LeaseExpiredError: the given lease has expired or was revoked. Nothing was changed.
-    - QuotaExceededError: the map would exceed one of the cluster's limits. Nothing was changed.
-    - UnavailableError: the write was definitely not applied within ``settings.request_timeout_s``.
-    - OutcomeUnknownError: the write may have been applied, or may be applied later. Call
-      ``cluster.outcome(error.token)`` to find out.
-    - ClusterClosedError: the cluster is not running.
-
-    If a write is cancelled, it may have been applied, or may be applied later.
-    """
+class LocalReads(Wrapper[WrappedT], Hints):
+    """The members that Store and TypedStore share."""
 
     __slots__ = ()
-
-    def __getitem__(self, key: str) -> Any:
-        """Return a copy of a key's value from the local replica, in O(1) time. Raise KeyError if the key is missing."""
-        if monotonic() < self._caller.stall_detector.due:
-            return self._wrapped[key]
-        return self._for_read()[key]
 
     def __contains__(self, key: object) -> bool:
         """Return whether the key exists in the local replica, in O(1) time."""
@@ -94,16 +66,6 @@ class Store(Wrapper[replikv.Store], Hints):
     def __reversed__(self) -> Iterator[str]:
         """Iterate over the local replica's keys in descending order."""
         return reversed(self._for_read())
-
-    def entry(self, key: str) -> Entry:
-        """Return a key's value and revision metadata from the local replica, in O(1) time.
-
-        Raises KeyError if the key is missing.
-
-        >>> store.entry("feature/dark-mode")
-        Entry(key='feature/dark-mode', value=True, create_revision=1, mod_revision=1, version=1, lease=None)
-        """
-        return self._for_read().entry(key)
 
     def count(
         self, prefix: str = "", *, start: str | None = None, stop: str | None = None, revision: int | None = None
@@ -164,6 +126,68 @@ class Store(Wrapper[replikv.Store], Hints):
         """
         return self._for_read().keys(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
 
+    @property
+    def revision(self) -> int:
+        """The latest revision that this replica has applied, initially 0. A scope reports the whole map's revision."""
+        return self._for_read().revision
+
+    @property
+    def local(self) -> LocalMap:
+        """The local replica as a read-only :class:`collections.abc.Mapping`, for code that expects one.
+
+        Unlike the store's own ``get``, this mapping's ``get`` is a synchronous local read.
+
+        >>> store.local.get("feature/none", "off")
+        'off'
+        """
+        return self._for_read().local
+
+
+class Store(LocalReads[replikv.Store]):
+    """The replicated map, sorted by key and identical on every peer. Available as ``cluster.store``.
+
+    Keys are strings, including the empty string. A member of a string enum can be used wherever a key is expected.
+    Values are plain data: None, bool, int, float, str, bytes, list, dict, tuple (read back as a list), set, datetime,
+    date, Decimal and UUID. Values are encoded on write and decoded for each reader, so mutating an object after writing
+    or reading it never affects a replica. The map's *revision* increases by one with each command that changes
+    something.
+
+    Local reads, such as ``store[key]`` and :meth:`items`, are served from this process's replica. They may lag behind
+    the latest committed state, but they always reflect the operations that this process has completed.
+
+    All other operations work on any peer. Unless documented otherwise, a write returns once a majority has it on disk
+    and this replica has applied it. It takes effect only once, however often the network fails, and it can raise these
+    errors:
+
+    - EncodingError or ValueTooLargeError: the key or value cannot be stored. Nothing was proposed.
+    - LeaseExpiredError: the given lease has expired or was revoked. Nothing was changed.
+    - QuotaExceededError: the map would exceed one of the cluster's limits. Nothing was changed.
+    - UnavailableError: the write was definitely not applied within ``settings.request_timeout_s``.
+    - OutcomeUnknownError: the write may have been applied, or may be applied later. Call
+      ``cluster.outcome(error.token)`` to find out.
+    - ClusterClosedError: the cluster is not running.
+
+    If a write is cancelled, it may have been applied, or may be applied later.
+    """
+
+    __slots__ = ()
+
+    def __getitem__(self, key: str) -> Any:
+        """Return a copy of a key's value from the local replica, in O(1) time. Raise KeyError if the key is missing."""
+        if monotonic() < self._caller.stall_detector.due:
+            return self._wrapped[key]
+        return self._for_read()[key]
+
+    def entry(self, key: str) -> Entry:
+        """Return a key's value and revision metadata from the local replica, in O(1) time.
+
+        Raises KeyError if the key is missing.
+
+        >>> store.entry("feature/dark-mode")
+        Entry(key='feature/dark-mode', value=True, create_revision=1, mod_revision=1, version=1, lease=None)
+        """
+        return self._for_read().entry(key)
+
     def items(
         self,
         prefix: str = "",
@@ -220,22 +244,6 @@ class Store(Wrapper[replikv.Store], Hints):
         [1, 1]
         """
         return self._for_read().entries(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
-
-    @property
-    def revision(self) -> int:
-        """The latest revision that this replica has applied, initially 0. A scope reports the whole map's revision."""
-        return self._for_read().revision
-
-    @property
-    def local(self) -> LocalMap:
-        """The local replica as a read-only :class:`collections.abc.Mapping`, for code that expects one.
-
-        Unlike the store's own ``get``, this mapping's ``get`` is a synchronous local read.
-
-        >>> store.local.get("feature/none", "off")
-        'off'
-        """
-        return self._for_read().local
 
     def scoped(self, prefix: str) -> Store:
         """Return a view of the keys under a prefix, with the same interface and with keys relative to the prefix.
@@ -753,7 +761,7 @@ class Store(Wrapper[replikv.Store], Hints):
         return await self._call(self._wrapped.detach, key)
 
 
-class TypedStore(Wrapper[replikv.TypedStore[T]], Hints, Generic[T]):
+class TypedStore(LocalReads[replikv.TypedStore[T]], Generic[T]):
     """A view of the keys under a prefix, in which all values have the same class. Created by :meth:`Store.typed`.
 
     It behaves like a :class:`Store` with keys relative to the prefix. Any operation that takes or returns a value
@@ -807,87 +815,12 @@ class TypedStore(Wrapper[replikv.TypedStore[T]], Hints, Generic[T]):
             return self._wrapped[key]
         return self._for_read()[key]
 
-    def __contains__(self, key: object) -> bool:
-        """Return whether the key exists in the local replica, in O(1) time."""
-        return key in self._for_read()
-
-    def __len__(self) -> int:
-        """Return the number of keys in the local replica. Takes O(1) time, or O(log n) in a scope."""
-        return len(self._for_read())
-
-    def __iter__(self) -> Iterator[str]:
-        """Iterate over the local replica's keys in ascending order."""
-        return iter(self._for_read())
-
-    def __reversed__(self) -> Iterator[str]:
-        """Iterate over the local replica's keys in descending order."""
-        return reversed(self._for_read())
-
     def entry(self, key: str) -> TypedEntry[T]:
         """Return a key's value and revision metadata.
 
         Raises KeyError if the key is missing, and SchemaError if its value does not match the schema.
         """
         return self._for_read().entry(key)
-
-    def count(
-        self, prefix: str = "", *, start: str | None = None, stop: str | None = None, revision: int | None = None
-    ) -> int:
-        """Return the number of keys that :meth:`keys` would yield, in O(log n) time.
-
-        With ``revision``, count the keys as of that revision. This takes O(min(n, c)) time, where c is the number of
-        changes since that revision.
-
-        >>> store.count("feature/")
-        2
-        """
-        return self._for_read().count(prefix, start=start, stop=stop, revision=revision)
-
-    def keys(
-        self,
-        prefix: str = "",
-        *,
-        start: str | None = None,
-        stop: str | None = None,
-        reverse: bool = False,
-        limit: int | None = None,
-        revision: int | None = None,
-    ) -> Keys:
-        """Return a view of the local replica's keys, in sorted order.
-
-        Like a dict's view, it supports ``len``, ``in``, truth tests and set operations. It also supports ``next``,
-        after which a loop continues with the remaining keys. Internal keys are left out, unless ``prefix``, ``start``
-        or the scope begins with ``_replikv/``.
-
-        The view shows the map as of this call, so later changes do not affect it. It is an iterator: a second loop
-        continues where the first one stopped, and emits a RuntimeWarning. If you first call ``len``, ``list`` or
-        ``sorted`` on it, each loop starts over instead, for as long as the history has the view's revision.
-
-        Starting a scan and fetching each batch take O(log n) time, and each key takes O(1). A scan pins its revision in
-        memory until it finishes, even if the history is compacted, and raises CompactedError if that would take more
-        than 64 MiB.
-
-        A scan does not yield to an event loop, so iterating over a very large range in one go blocks that loop. So does
-        a long-lived scan that has to skip over a very large number of keys added since it started.
-
-        >>> list(store.keys("feature/", limit=2))
-        ['feature/dark-mode', 'feature/search']
-        >>> list(store.keys(start="a", stop="g", reverse=True))
-        ['feature/search', 'feature/dark-mode']
-
-        Args:
-            prefix: Include only keys with this prefix.
-            start: The inclusive lower bound, regardless of direction.
-            stop: The exclusive upper bound, regardless of direction.
-            reverse: Iterate in descending order.
-            limit: The maximum number of keys, counted in the direction of iteration.
-            revision: Read the keys as of this revision instead of the latest one.
-
-        Raises:
-            CompactedError: ``revision`` is older than the retained history.
-            FutureRevisionError: This replica has not reached ``revision`` yet.
-        """
-        return self._for_read().keys(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
 
     def items(
         self,
@@ -940,22 +873,6 @@ class TypedStore(Wrapper[replikv.TypedStore[T]], Hints, Generic[T]):
         return self._for_read().entries(
             prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision, on_error=on_error
         )
-
-    @property
-    def revision(self) -> int:
-        """The latest revision that this replica has applied, initially 0. A scope reports the whole map's revision."""
-        return self._for_read().revision
-
-    @property
-    def local(self) -> LocalMap:
-        """The local replica as a read-only :class:`collections.abc.Mapping`, for code that expects one.
-
-        Unlike the store's own ``get``, this mapping's ``get`` is a synchronous local read.
-
-        >>> store.local.get("feature/none", "off")
-        'off'
-        """
-        return self._for_read().local
 
     @property
     def untyped(self) -> Store:

@@ -5,18 +5,50 @@
 from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager
-from typing import Any
+from typing import Any, TypeVar
 
 import replikv
 from replikv import recipes
 from replikv.aio.base import ContextManagerRecipe, RecipeWrapper, unwrap
 from replikv.aio.store import Claim, Store
 from replikv.process.unentered import must_enter
+from replikv.recipes import acquiring
 
 __all__ = ["Lock", "ReadWriteLock", "Semaphore"]
+WrappedT = TypeVar("WrappedT", bound=acquiring.Acquirable)
 
 
-class Lock(ContextManagerRecipe[recipes.Lock, Claim]):
+class Acquirable(ContextManagerRecipe[WrappedT, Claim]):
+    """The members that Lock and Semaphore share."""
+
+    __slots__ = ()
+
+    @must_enter
+    def acquire_nowait(self) -> AbstractAsyncContextManager[Claim]:
+        """Return a context manager that acquires the lock or semaphore, or raises trio.WouldBlock if it is taken.
+
+        ::
+
+            try:
+                async with lock.acquire_nowait() as held:
+                    ...
+            except trio.WouldBlock:
+                ...
+
+        This does not wait for other holders, but it does wait for the cluster to respond. A failed attempt may briefly
+        join the queue, which can cause a concurrent attempt to fail too.
+        """
+        return self._block(self._wrapped.acquire_nowait, Claim)
+
+    def owners(self) -> list[Any]:
+        """Return the ``owner`` value of each current holder in order of arrival, according to the local replica."""
+        return self._for_read().owners()
+
+    def _enter(self) -> AbstractAsyncContextManager[Claim]:
+        return self._block(lambda: self._wrapped, Claim)
+
+
+class Lock(Acquirable[recipes.Lock]):
     """A fair distributed lock with fencing tokens.
 
     ::
@@ -61,27 +93,6 @@ class Lock(ContextManagerRecipe[recipes.Lock, Claim]):
         made = recipes.Lock(unwrap(store, replikv.Store), name, ttl_s=ttl_s, owner=owner)
         super().__init__(store._caller, made)
 
-    @must_enter
-    def acquire_nowait(self) -> AbstractAsyncContextManager[Claim]:
-        """Return a context manager that acquires the lock or semaphore, or raises trio.WouldBlock if it is taken.
-
-        ::
-
-            try:
-                async with lock.acquire_nowait() as held:
-                    ...
-            except trio.WouldBlock:
-                ...
-
-        This does not wait for other holders, but it does wait for the cluster to respond. A failed attempt may briefly
-        join the queue, which can cause a concurrent attempt to fail too.
-        """
-        return self._block(self._wrapped.acquire_nowait, Claim)
-
-    def owners(self) -> list[Any]:
-        """Return the ``owner`` value of each current holder in order of arrival, according to the local replica."""
-        return self._for_read().owners()
-
     def locked(self) -> bool:
         """Return whether the lock is held, according to the local replica. The answer can change at any moment."""
         return self._for_read().locked()
@@ -94,11 +105,8 @@ class Lock(ContextManagerRecipe[recipes.Lock, Claim]):
         """
         return await self._wait(self._wrapped.wait_released)
 
-    def _enter(self) -> AbstractAsyncContextManager[Claim]:
-        return self._block(lambda: self._wrapped, Claim)
 
-
-class Semaphore(ContextManagerRecipe[recipes.Semaphore, Claim]):
+class Semaphore(Acquirable[recipes.Semaphore]):
     """A distributed semaphore that at most ``limit`` tasks, across all processes, can hold at a time.
 
     Use it to share a fixed number of licenses, or to limit the load on a slow service::
@@ -124,34 +132,10 @@ class Semaphore(ContextManagerRecipe[recipes.Semaphore, Claim]):
         made = recipes.Semaphore(unwrap(store, replikv.Store), name, limit, ttl_s=ttl_s, owner=owner)
         super().__init__(store._caller, made)
 
-    @must_enter
-    def acquire_nowait(self) -> AbstractAsyncContextManager[Claim]:
-        """Return a context manager that acquires the lock or semaphore, or raises trio.WouldBlock if it is taken.
-
-        ::
-
-            try:
-                async with lock.acquire_nowait() as held:
-                    ...
-            except trio.WouldBlock:
-                ...
-
-        This does not wait for other holders, but it does wait for the cluster to respond. A failed attempt may briefly
-        join the queue, which can cause a concurrent attempt to fail too.
-        """
-        return self._block(self._wrapped.acquire_nowait, Claim)
-
-    def owners(self) -> list[Any]:
-        """Return the ``owner`` value of each current holder in order of arrival, according to the local replica."""
-        return self._for_read().owners()
-
     @property
     def limit(self) -> int:
         """The maximum number of concurrent holders."""
         return self._for_read().limit
-
-    def _enter(self) -> AbstractAsyncContextManager[Claim]:
-        return self._block(lambda: self._wrapped, Claim)
 
 
 class ReadWriteLock(RecipeWrapper[recipes.ReadWriteLock]):

@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
-from typing import Any
+from typing import Any, TypeVar
 
 import replikv
 from replikv import recipes
@@ -13,11 +13,46 @@ from replikv.blocking.base import ContextManagerRecipe, RecipeWrapper, unwrap
 from replikv.blocking.calls import ThreadBlock
 from replikv.blocking.store import Claim, Store
 from replikv.process.unentered import must_enter
+from replikv.recipes import acquiring
 
 __all__ = ["Lock", "ReadWriteLock", "Semaphore"]
+WrappedT = TypeVar("WrappedT", bound=acquiring.Acquirable)
 
 
-class Lock(ContextManagerRecipe[recipes.Lock, Claim]):
+class Acquirable(ContextManagerRecipe[WrappedT, Claim]):
+    """The members that Lock and Semaphore share."""
+
+    __slots__ = ()
+
+    @must_enter
+    def acquire_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Claim]:
+        """Return a context manager that acquires the lock or semaphore, or raises trio.WouldBlock if it is taken.
+
+        ::
+
+            try:
+                with lock.acquire_nowait() as held:
+                    ...
+            except trio.WouldBlock:
+                ...
+
+        This does not wait for other holders, but it does wait for the cluster to respond. A failed attempt may briefly
+        join the queue, which can cause a concurrent attempt to fail too.
+
+        ``timeout_s`` is the maximum number of seconds to wait when entering the ``with`` block before raising
+        TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to respond.
+        """
+        return self._block(timeout_s, self._wrapped.acquire_nowait, Claim)
+
+    def owners(self) -> list[Any]:
+        """Return the ``owner`` value of each current holder in order of arrival, according to the local replica."""
+        return self._for_read().owners()
+
+    def _enter(self) -> ThreadBlock[Claim]:
+        return self._block(self._timeout_s, lambda: self._wrapped, Claim)
+
+
+class Lock(Acquirable[recipes.Lock]):
     """A fair distributed lock with fencing tokens.
 
     ::
@@ -68,30 +103,6 @@ class Lock(ContextManagerRecipe[recipes.Lock, Claim]):
         made = recipes.Lock(unwrap(store, replikv.Store), name, ttl_s=ttl_s, owner=owner)
         super().__init__(store._caller, made, timeout_s)
 
-    @must_enter
-    def acquire_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Claim]:
-        """Return a context manager that acquires the lock or semaphore, or raises trio.WouldBlock if it is taken.
-
-        ::
-
-            try:
-                with lock.acquire_nowait() as held:
-                    ...
-            except trio.WouldBlock:
-                ...
-
-        This does not wait for other holders, but it does wait for the cluster to respond. A failed attempt may briefly
-        join the queue, which can cause a concurrent attempt to fail too.
-
-        ``timeout_s`` is the maximum number of seconds to wait when entering the ``with`` block before raising
-        TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to respond.
-        """
-        return self._block(timeout_s, self._wrapped.acquire_nowait, Claim)
-
-    def owners(self) -> list[Any]:
-        """Return the ``owner`` value of each current holder in order of arrival, according to the local replica."""
-        return self._for_read().owners()
-
     def locked(self) -> bool:
         """Return whether the lock is held, according to the local replica. The answer can change at any moment."""
         return self._for_read().locked()
@@ -106,11 +117,8 @@ class Lock(ContextManagerRecipe[recipes.Lock, Claim]):
         """
         return self._wait(timeout_s, self._wrapped.wait_released)
 
-    def _enter(self) -> ThreadBlock[Claim]:
-        return self._block(self._timeout_s, lambda: self._wrapped, Claim)
 
-
-class Semaphore(ContextManagerRecipe[recipes.Semaphore, Claim]):
+class Semaphore(Acquirable[recipes.Semaphore]):
     """A distributed semaphore that at most ``limit`` threads, across all processes, can hold at a time.
 
     Use it to share a fixed number of licenses, or to limit the load on a slow service::
@@ -147,37 +155,10 @@ class Semaphore(ContextManagerRecipe[recipes.Semaphore, Claim]):
         made = recipes.Semaphore(unwrap(store, replikv.Store), name, limit, ttl_s=ttl_s, owner=owner)
         super().__init__(store._caller, made, timeout_s)
 
-    @must_enter
-    def acquire_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Claim]:
-        """Return a context manager that acquires the lock or semaphore, or raises trio.WouldBlock if it is taken.
-
-        ::
-
-            try:
-                with lock.acquire_nowait() as held:
-                    ...
-            except trio.WouldBlock:
-                ...
-
-        This does not wait for other holders, but it does wait for the cluster to respond. A failed attempt may briefly
-        join the queue, which can cause a concurrent attempt to fail too.
-
-        ``timeout_s`` is the maximum number of seconds to wait when entering the ``with`` block before raising
-        TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to respond.
-        """
-        return self._block(timeout_s, self._wrapped.acquire_nowait, Claim)
-
-    def owners(self) -> list[Any]:
-        """Return the ``owner`` value of each current holder in order of arrival, according to the local replica."""
-        return self._for_read().owners()
-
     @property
     def limit(self) -> int:
         """The maximum number of concurrent holders."""
         return self._for_read().limit
-
-    def _enter(self) -> ThreadBlock[Claim]:
-        return self._block(self._timeout_s, lambda: self._wrapped, Claim)
 
 
 class ReadWriteLock(RecipeWrapper[recipes.ReadWriteLock]):
