@@ -5,24 +5,16 @@ from __future__ import annotations
 import argparse
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from replikv.cli.restore import leased_keys_note
 from replikv.offline.restore import export_map
 
-if TYPE_CHECKING:
-    from replikv.cli.recover import Commands
-
 __all__ = ["add_export"]
 
 
-def add_export(commands: Commands) -> None:
-    """Register the ``export`` subcommand."""
-    parser = commands.add_parser(
-        "export",
-        help="write the map as JSON Lines",
-        description="Read the map from a backup or a stopped peer's data directory, and write it as JSON Lines.",
-    )
+def add_export(parser: argparse.ArgumentParser) -> None:
+    """Add the description, arguments and handler of the ``export`` subcommand to its parser."""
+    parser.description = "Read the map from a backup or a stopped peer's data directory, and write it as JSON Lines."
     parser.add_argument("source", type=Path, metavar="BACKUP|DATA_DIR", help="the backup or directory to read")
     parser.set_defaults(run=run_export)
 

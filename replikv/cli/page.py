@@ -9,13 +9,10 @@ import secrets
 import signal
 import socket
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from replikv.errors import AddressError, ConfigurationError
 from replikv.project.directory import default_data_dir
-
-if TYPE_CHECKING:
-    from replikv.cli.recover import Commands
 
 __all__ = ["add_page"]
 
@@ -40,14 +37,9 @@ To view the dashboard of another host, forward the port: ssh -L 7080:127.0.0.1:7
 """
 
 
-def add_page(commands: Commands) -> None:
-    """Register the ``page`` subcommand."""
-    parser = commands.add_parser(
-        "page",
-        help="show settings, jobs and the cluster in a browser",
-        description=DESCRIPTION,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+def add_page(parser: argparse.ArgumentParser) -> None:
+    """Add the description, arguments and handler of the ``page`` subcommand to its parser."""
+    parser.description = DESCRIPTION
     parser.add_argument(
         "--data-dir",
         type=Path,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import functools
 import sys
 from collections.abc import Sequence
 
@@ -32,13 +33,14 @@ def run_command(args: Sequence[str]) -> int:
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     demo = commands.add_parser("demo", help="start three processes that replicate a map, and kill one of them")
     demo.set_defaults(run=lambda _: run_demo())
-    add_run(commands)
-    add_page(commands)
-    add_recover(commands)
-    add_restore(commands)
-    add_export(commands)
-    add_import(commands)
-    add_verify(commands)
+    add_command = functools.partial(commands.add_parser, formatter_class=argparse.RawDescriptionHelpFormatter)
+    add_run(add_command("run", help="run a standalone peer that can serve etcd clients"))
+    add_page(add_command("page", help="show settings, jobs and the cluster in a browser"))
+    add_recover(add_command("recover", help="create a new cluster from one survivor after permanent loss of quorum"))
+    add_restore(add_command("restore", help="create a new cluster from a backup"))
+    add_export(commands.add_parser("export", help="write the map as JSON Lines"))
+    add_import(add_command("import", help="import keys from a file into a new or running cluster"))
+    add_verify(add_command("verify", help="check a data directory and explain any damage"))
     for name, what in CLIENT_COMMANDS.items():
         commands.add_parser(name, help=what)
     if args and not args[0].startswith("-"):

@@ -7,7 +7,7 @@ import sys
 import textwrap
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from replikv.cli.arguments import split_members
 from replikv.errors import ConfigurationError
@@ -15,10 +15,7 @@ from replikv.offline.recover import Recovered, Recovery, Survivor
 from replikv.raft.membership import Membership
 from replikv.transport.addresses import parse_address
 
-if TYPE_CHECKING:
-    Commands = argparse._SubParsersAction[argparse.ArgumentParser]
-
-__all__ = ["Commands", "add_recover", "bullet_list", "parse_members", "start_steps"]
+__all__ = ["add_recover", "bullet_list", "parse_members", "start_steps"]
 
 WIDTH: Final = 100
 _NO_ADDRESS: Final = "no address"
@@ -33,14 +30,9 @@ without --yes and without a terminal (</dev/null).
 """
 
 
-def add_recover(commands: Commands) -> None:
-    """Register the ``recover`` subcommand."""
-    parser = commands.add_parser(
-        "recover",
-        help="create a new cluster from one survivor after permanent loss of quorum",
-        description=DESCRIPTION,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+def add_recover(parser: argparse.ArgumentParser) -> None:
+    """Add the description, arguments and handler of the ``recover`` subcommand to its parser."""
+    parser.description = DESCRIPTION
     parser.add_argument("directory", type=Path, metavar="DIR", help="the data_dir of the survivor")
     parser.add_argument(
         "--members",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from replikv.cli.recover import bullet_list, parse_members, start_steps
 from replikv.cluster.config import check_node_id
@@ -16,10 +16,7 @@ from replikv.storage.backups import Backup
 from replikv.storage.system_calls import user_id
 from replikv.transport.addresses import parse_address
 
-if TYPE_CHECKING:
-    from replikv.cli.recover import Commands
-
-__all__ = ["add_directory", "add_restore", "checked_address", "leased_keys_note", "report"]
+__all__ = ["add_restore", "checked_address", "leased_keys_note", "report"]
 
 DESCRIPTION: Final = """\
 Create a new cluster from the state in a backup. The cluster that wrote the backup may still be running.
@@ -32,21 +29,21 @@ location. With BACKUP, it makes that backup the newest one, which the peers rest
 """
 
 
-def add_restore(commands: Commands) -> None:
-    """Register the ``restore`` subcommand."""
-    parser = commands.add_parser(
-        "restore",
-        help="create a new cluster from a backup",
-        description=DESCRIPTION,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+def add_restore(parser: argparse.ArgumentParser) -> None:
+    """Add the description, arguments and handler of the ``restore`` subcommand to its parser."""
+    parser.description = DESCRIPTION
     parser.add_argument(
         "backup", type=Path, nargs="?", metavar="BACKUP", help="a backup file, or a name that --location lists"
     )
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--check", action="store_true", help="verify and describe the backup without restoring it")
     mode.add_argument("--location", metavar="LOCATION", help="the cluster's backup location, as in REPLIKV_BACKUP")
-    add_directory(parser, required=False)
+    parser.add_argument(
+        "--data-dir", type=Path, metavar="DIR", help="the new data directory, which must be missing or empty"
+    )
+    parser.add_argument("--node-id", metavar="ID", help="the node id of the peer")
+    parser.add_argument("--address", metavar="HOST:PORT", help="the address that other members dial")
+    parser.add_argument("--listen", metavar="HOST:PORT", help="the address to bind, if different from --address")
     parser.add_argument(
         "--members",
         nargs="+",
@@ -62,20 +59,6 @@ def add_restore(commands: Commands) -> None:
         " --location, the cluster's own name, if the location has several",
     )
     parser.set_defaults(run=run_restore)
-
-
-def add_directory(parser: argparse.ArgumentParser, *, required: bool) -> None:
-    """Add the arguments that describe the new data directory and its peer."""
-    parser.add_argument(
-        "--data-dir",
-        type=Path,
-        required=required,
-        metavar="DIR",
-        help="the new data directory, which must be missing or empty",
-    )
-    parser.add_argument("--node-id", required=required, metavar="ID", help="the node id of the peer")
-    parser.add_argument("--address", metavar="HOST:PORT", help="the address that other members dial")
-    parser.add_argument("--listen", metavar="HOST:PORT", help="the address to bind, if different from --address")
 
 
 def run_restore(options: argparse.Namespace) -> int:

@@ -25,7 +25,6 @@ from replikv.storage.meta import META_NAME
 from replikv.store.bound.secrets import SHORT_CHARACTERS_MAX
 
 if TYPE_CHECKING:
-    from replikv.cli.recover import Commands
     from replikv.etcd import EtcdGateway
 
 __all__ = ["add_run"]
@@ -59,14 +58,9 @@ Users can only be defined in the file. If there are any, etcd clients must log i
 """
 
 
-def add_run(commands: Commands) -> None:
-    """Register the ``run`` subcommand."""
-    parser = commands.add_parser(
-        "run",
-        help="run a standalone peer that can serve etcd clients",
-        description=DESCRIPTION,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+def add_run(parser: argparse.ArgumentParser) -> None:
+    """Add the description, arguments and handler of the ``run`` subcommand to its parser."""
+    parser.description = DESCRIPTION
     parser.add_argument("--data-dir", metavar="DIR", help="the peer's data directory (required)")
     parser.add_argument("--config", metavar="FILE", help="read arguments from this TOML file")
     parser.add_argument("--etcd", metavar="HOST:PORT", help="serve etcd clients at this address")

@@ -5,14 +5,11 @@ from __future__ import annotations
 import argparse
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from replikv.cli.recover import bullet_list
 from replikv.errors import CorruptionError, ReplikvError
 from replikv.storage.verification import SegmentReport, SnapshotReport, Verification, verify
-
-if TYPE_CHECKING:
-    from replikv.cli.recover import Commands
 
 __all__ = ["add_verify"]
 
@@ -52,14 +49,9 @@ If a majority is permanently lost, run `replikv recover` on an intact survivor, 
 """.splitlines()
 
 
-def add_verify(commands: Commands) -> None:
-    """Register the ``verify`` subcommand."""
-    parser = commands.add_parser(
-        "verify",
-        help="check a data directory and explain any damage",
-        description=DESCRIPTION,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+def add_verify(parser: argparse.ArgumentParser) -> None:
+    """Add the description, arguments and handler of the ``verify`` subcommand to its parser."""
+    parser.description = DESCRIPTION
     parser.add_argument("directory", type=Path, metavar="DIR", help="the data_dir of a peer that is not running")
     parser.set_defaults(run=run_verify)
 

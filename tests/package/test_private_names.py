@@ -102,7 +102,6 @@ NAMES = [
     Name(trio_token, "_reentry_queue", "trio.from_thread hangs in a forked child, as it does without replikv"),
     Name(module("trio"), "_threads.PARENT_TASK_DATA", "in a job, trio.from_thread asks for trio_token="),
     # The standard library
-    Name(module("argparse"), "_SubParsersAction", "only type checking fails"),
     Name(module("sys"), "_current_frames", "a stall has no location, and no process counts as a supervisor"),
     Name(module("sys"), "_getframe", "trio, which calls it too, fails before a peer has started"),
     Name(module("sys"), "_is_gil_enabled", "the GIL is assumed to be enabled", since=(3, 13)),
@@ -131,6 +130,7 @@ NAMES = [
     Name(uvicorn_server, "shutdown", "likewise"),
     Name(module("billiard.process"), "_children", "a Celery master runs jobs, like its workers"),
     Name(h2.connection.H2Connection, "streams", "h2 counts the open streams, which is slower"),
+    Name(h2.connection.H2Connection, "MAX_CLOSED_STREAMS", "h2 remembers more closed streams, which takes memory"),
     Name(h2.connection.H2Connection, "encoder", "response headers are not cached"),
     Name(h2.connection.H2Connection, "decoder", "request headers are not cached, and h2's default size limit applies"),
     Name(hpack.Encoder, "header_table.resized", "response headers are not cached"),

@@ -9,7 +9,7 @@ import functools
 import json
 import sys
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, BinaryIO, Final
+from typing import Any, BinaryIO, Final
 
 from replikv.cli.arguments import hiding_passwords, read_address, read_path
 from replikv.cli.comments import attach_comment
@@ -26,9 +26,6 @@ from replikv.machine.values import decode_value
 from replikv.offline.restore import MapItems, check_new, import_items
 from replikv.project.directory import default_data_dir
 from replikv.settings import Settings
-
-if TYPE_CHECKING:
-    from replikv.cli.recover import Commands
 
 __all__ = ["add_import"]
 
@@ -51,14 +48,9 @@ INTERRUPTED: Final = 130
 """The exit code after Ctrl-C, following shell convention."""
 
 
-def add_import(commands: Commands) -> None:
-    """Register the ``import`` subcommand."""
-    parser = commands.add_parser(
-        "import",
-        help="import keys from a file into a new or running cluster",
-        description=DESCRIPTION,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+def add_import(parser: argparse.ArgumentParser) -> None:
+    """Add the description, arguments and handler of the ``import`` subcommand to its parser."""
+    parser.description = DESCRIPTION
     parser.add_argument("file", metavar="FILE", help="the file to import, or - for standard input")
     parser.add_argument(
         "--data-dir",
