@@ -20,7 +20,7 @@ from replikv.cli.restore import checked_address, leased_keys_note, report
 from replikv.cluster.config import check_node_id
 from replikv.control.client import ControlClient, socket_of
 from replikv.control.lookalikes import ineffective_writes
-from replikv.errors import ConfigurationError, EncodingError, ReplikvError, StorageError, UnavailableError
+from replikv.errors import ConfigurationError, EncodingError, StorageError, UnavailableError
 from replikv.machine.json_values import to_json
 from replikv.machine.values import decode_value
 from replikv.offline.restore import MapItems, check_new, import_items
@@ -147,23 +147,10 @@ def _import_running(options: argparse.Namespace) -> None:
         if options.dry_run:
             _print_dry_run(difference, found, leased, bindings)
         else:
-            _write(peer, {key: value for key, value in found.items() if key not in difference.same}, limits)
+            write(peer, {key: value for key, value in found.items() if key not in difference.same}, limits)
             print(f"imported: {_format_counts(difference, leased)}", flush=True)
         for warning in ineffective_writes(peer.call, found):
             print(f"replikv import: warning: {printable(warning)}", file=sys.stderr)
-
-
-def _write(peer: ControlClient, changes: dict[str, bytes], limits: dict[str, int]) -> None:
-    """Write the changes. If writing is interrupted, the error reports how many keys were written."""
-    written = 0
-    try:
-        for written in write(peer, changes, limits):  # noqa: B007 - used in the error message
-            pass
-    except (ReplikvError, KeyboardInterrupt) as exc:
-        reason = "interrupted" if isinstance(exc, KeyboardInterrupt) else exc
-        raise ReplikvError(
-            f"{reason}; at least {written} of {len(changes)} keys were written: import the file again to write the rest"
-        ) from exc
 
 
 @contextlib.contextmanager

@@ -47,10 +47,14 @@ class Document:
 
 
 class DocumentItems:
-    """A document's validated entries, in the form that ``replikv.offline.restore.import_items`` expects."""
+    """A document's validated entries, in the form that ``replikv.offline.restore.import_items`` expects.
 
-    def __init__(self, document: Document, *, key_bytes_max: int, value_bytes_max: int) -> None:
+    ``prefix`` is prepended to each key after validation, so errors and ``key_bytes_max`` refer to the key in the file.
+    """
+
+    def __init__(self, document: Document, prefix: str, *, key_bytes_max: int, value_bytes_max: int) -> None:
         self._document = document
+        self._prefix = prefix
         self._key_bytes_max = key_bytes_max
         self._value_bytes_max = value_bytes_max
         self.revision = document.revision
@@ -68,11 +72,11 @@ class DocumentItems:
             except EncodingError as exc:
                 raise type(exc)(at_line(self._document.line_of(location), f"the key {key!r:.100}: {exc}")) from exc
             seen.add(key)
-            yield key, data
+            yield self._prefix + key, data
 
     def literals(self) -> dict[str, Any]:
         """Return the values again, with the file's text in place of literals such as 1.10. Call ``items`` first."""
-        return {key: value for key, value, _ in self._document.literals()}
+        return {self._prefix + key: value for key, value, _ in self._document.literals()}
 
 
 def at_line(line: int | None, what: str) -> str:

@@ -72,10 +72,9 @@ def read_file(file: BinaryIO, name: str, options: ReadOptions) -> tuple[MapItems
 
     Raise EncodingError if the file is invalid, and ConfigurationError if an option is invalid or missing.
     """
+    key_bytes_max = options.key_bytes_max
     if options.prefix:
-        left = options.key_bytes_max - len(encode_key(options.prefix, options.key_bytes_max))
-        items, notes = read_file(file, name, dataclasses.replace(options, prefix="", key_bytes_max=left))
-        return _Prefixed(items, options.prefix), notes
+        key_bytes_max -= len(encode_key(options.prefix, key_bytes_max))
     head = file.read(_HEAD_BYTES)
     kind = options.format or _detect_format(head, name, options.encoding)
     if kind == NATIVE:
@@ -83,7 +82,7 @@ def read_file(file: BinaryIO, name: str, options: ReadOptions) -> tuple[MapItems
         if options.encoding:
             lines = iter(io.BytesIO(decode(b"".join(lines), options.encoding).encode()))
         reader = RedactingExportReader(
-            lines, key_bytes_max=options.key_bytes_max, value_bytes_max=options.value_bytes_max
+            lines, options.prefix, key_bytes_max=key_bytes_max, value_bytes_max=options.value_bytes_max
         )
         return reader, []
     bytes_max = _BYTES_MAX.get(kind, _JSON_BYTES_MAX)
@@ -91,35 +90,15 @@ def read_file(file: BinaryIO, name: str, options: ReadOptions) -> tuple[MapItems
     if len(data) > bytes_max:
         raise EncodingError(f"the file is larger than {bytes_max // MIB} MiB, the limit for this format; split it")
     document = _read(kind, decode(data, options.encoding), options)
-    items = DocumentItems(document, key_bytes_max=options.key_bytes_max, value_bytes_max=options.value_bytes_max)
+    items = DocumentItems(
+        document, options.prefix, key_bytes_max=key_bytes_max, value_bytes_max=options.value_bytes_max
+    )
     return items, document.notes
 
 
 def literals_of(items: MapItems) -> dict[str, Any]:
     """Return the values of a handwritten file again, with its own text in place of literals such as 1.10."""
-    return items.literals() if isinstance(items, DocumentItems | _Prefixed) else {}
-
-
-class _Prefixed:
-    """A wrapper that prepends a prefix to each item's key."""
-
-    def __init__(self, items: MapItems, prefix: str) -> None:
-        self._items = items
-        self._prefix = prefix
-
-    @property
-    def revision(self) -> int:
-        return self._items.revision
-
-    @property
-    def leased(self) -> int:
-        return self._items.leased
-
-    def items(self) -> Iterator[tuple[str, bytes]]:
-        return ((self._prefix + key, value) for key, value in self._items.items())
-
-    def literals(self) -> dict[str, Any]:
-        return {self._prefix + key: value for key, value in literals_of(self._items).items()}
+    return items.literals() if isinstance(items, DocumentItems) else {}
 
 
 def _read(kind: str, text: str, options: ReadOptions) -> Document:

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from replikv.control.client import ControlClient
 from replikv.control.protocol import LINE_BYTES_MAX
-from replikv.errors import ConfigurationError, EncodingError, ValueTooLargeError
+from replikv.errors import ConfigurationError, EncodingError, ReplikvError, ValueTooLargeError
 from replikv.machine.commands import ITEM, UPDATE
 from replikv.machine.json_values import from_json, to_json
 from replikv.machine.reserved_keys import HISTORY_PREFIX, RESERVED_PREFIX
@@ -117,17 +117,22 @@ def _identical(left: Any, right: Any) -> bool:
     return bool(left == right) or repr(left) == repr(right) == "nan"
 
 
-def write(peer: ControlClient, items: dict[str, bytes], limits: dict[str, int]) -> Iterator[int]:
-    """Write the items in batches, and yield the running total after each batch.
+def write(peer: ControlClient, items: dict[str, bytes], limits: dict[str, int]) -> None:
+    """Write the items in batches. If writing is interrupted, the error reports how many keys were written.
 
     Each batch is atomic and as large as the limits allow. All batches are built before the first one is written, so an
-    oversized item raises ValueTooLargeError before anything changes.
+    oversized item raises ReplikvError before anything changes.
     """
     written = 0
-    for batch in list(_batches(items, limits)):
-        peer.call("update", values={key: to_json(decode_value(items[key])) for key in batch})
-        written += len(batch)
-        yield written
+    try:
+        for batch in list(_batches(items, limits)):
+            peer.call("update", values={key: to_json(decode_value(items[key])) for key in batch})
+            written += len(batch)
+    except (ReplikvError, KeyboardInterrupt) as exc:
+        reason = "interrupted" if isinstance(exc, KeyboardInterrupt) else exc
+        raise ReplikvError(
+            f"{reason}; at least {written} of {len(items)} keys were written: import the file again to write the rest"
+        ) from exc
 
 
 def _batches(items: dict[str, bytes], limits: dict[str, int]) -> Iterator[list[str]]:
