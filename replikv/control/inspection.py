@@ -5,9 +5,10 @@ Large values are omitted from these results and must be fetched with ``get``.
 
 from __future__ import annotations
 
+import itertools
 import time
 from collections.abc import Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import trio
 
@@ -22,8 +23,6 @@ from replikv.store.leadership import PREFIX as LEADING
 from replikv.store.store import Store
 
 __all__ = ["describe_record", "holders", "search"]
-
-T = TypeVar("T")
 
 INLINE_VALUE_BYTES: Final = 1_000
 """The size of the largest encoded value that is included in a listing."""
@@ -107,15 +106,11 @@ async def holders(store: Store) -> list[dict[str, Any]]:
 def _contenders(store: Store, prefix: str) -> Iterator[tuple[str, Record]]:
     """Iterate over the first keys under a prefix, without the candidates for scheduled jobs, which hold nothing."""
     key = ""
-    for key, record in _first(records(store, prefix), CONTENDERS_MAX):
+    for key, record in itertools.islice(records(store, prefix), CONTENDERS_MAX):
         if not (key.startswith(CANDIDATES) and "." in key.rpartition("/")[2]):
             yield key, record
     if key.startswith(CANDIDATES):  # there may be thousands, which must not crowd out the keys that follow them
-        yield from _first(records(store, prefix, start=f"{CANDIDATES}\U0010ffff"), CONTENDERS_MAX)
-
-
-def _first(items: Iterator[T], count: int) -> Iterator[T]:
-    return (item for _, item in zip(range(count), items, strict=False))
+        yield from itertools.islice(records(store, prefix, start=f"{CANDIDATES}\U0010ffff"), CONTENDERS_MAX)
 
 
 def _count_holders(kind: str, contenders: list[str]) -> int:

@@ -7,13 +7,11 @@ it uses only the public API.
 
 from __future__ import annotations
 
-import contextlib
 import os
-import shutil
 import signal
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -44,8 +42,12 @@ def run_demo() -> int:
 async def _run() -> int:
     signals: list[int] = []
     failures: list[BaseException] = []
-    with _temporary_directory() as root, trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as arriving:
-        story = Story(root, Narrator())
+    with (
+        # The member processes also remove the directory, in case this process is killed.
+        tempfile.TemporaryDirectory(prefix="replikv-demo-", ignore_cleanup_errors=True) as root,
+        trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as arriving,
+    ):
+        story = Story(Path(root), Narrator())
 
         async def end_by_signal(scope: trio.CancelScope) -> None:
             async for number in arriving:
@@ -75,19 +77,6 @@ def _fail(reason: str, failures: Sequence[BaseException] = ()) -> int:
         # The pipe's reader has exited (``replikv demo | head -3``). Redirect stdout so that the final flush succeeds.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     return 1
-
-
-@contextlib.contextmanager
-def _temporary_directory() -> Iterator[Path]:
-    """Create a temporary directory and remove it on exit.
-
-    The member processes also remove it, in case this process is killed.
-    """
-    root = tempfile.mkdtemp(prefix="replikv-demo-")
-    try:
-        yield Path(root)
-    finally:
-        shutil.rmtree(root, ignore_errors=True)
 
 
 def _leaves(error: BaseException) -> list[BaseException]:
