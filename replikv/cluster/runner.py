@@ -33,7 +33,6 @@ from replikv.cluster.workers.slots import (
 )
 from replikv.cluster.workers.waiting import start_worker
 from replikv.control.protocol import control_path, startup_path
-from replikv.control.served import ServedCluster
 from replikv.control.server import serve_control
 from replikv.errors import (
     AddressError,
@@ -56,6 +55,7 @@ from replikv.store.watches.hub import WatchHub
 from replikv.transport.memory import MemoryTransport
 
 if TYPE_CHECKING:
+    from replikv.cluster.cluster import Cluster
     from replikv.cluster.lifecycle import Lifecycle
 
 __all__ = ["Runner"]
@@ -71,7 +71,7 @@ class Runner:
     def __init__(
         self,
         config: ClusterConfig,
-        served: ServedCluster,
+        served: Cluster,
         new_host: Callable[[ClusterConfig, Runner], Lifecycle],
         worker: Runner | None = None,
     ) -> None:

@@ -6,16 +6,18 @@ import contextlib
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import trio
 
 from replikv.control.client import ANSWER_TIMEOUT_S, NoPeerError
 from replikv.control.operations import Operations, call
-from replikv.control.served import ServedCluster
 from replikv.errors import ClusterClosedError, ReplikvError
 from replikv.process.logs import get_logger
 from replikv.store.bound.attribution import Attribution, attributed
+
+if TYPE_CHECKING:
+    from replikv.cluster.cluster import Cluster
 
 __all__ = ["LocalClient"]
 
@@ -26,7 +28,7 @@ class LocalClient:
     Calls block, so they must be made from a thread other than the peer's. ``answer_s`` is the response timeout.
     """
 
-    def __init__(self, cluster: ServedCluster, *, answer_s: float = ANSWER_TIMEOUT_S) -> None:
+    def __init__(self, cluster: Cluster, *, answer_s: float = ANSWER_TIMEOUT_S) -> None:
         self._cluster = cluster
         self._lifecycle = cluster._lifecycle
         self._answer_s = answer_s

@@ -19,13 +19,12 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
 from replikv.control.inspection import describe_record, holders, search
 from replikv.control.jobs import describe_job, describe_jobs, steer_job
-from replikv.control.served import ServedCluster
 from replikv.control.settings import LiveSettings
 from replikv.errors import (
     ClusterClosedError,
@@ -47,6 +46,9 @@ from replikv.store.entry import Entry
 from replikv.store.inspection import newest_changes, versions
 from replikv.store.leadership import candidates
 
+if TYPE_CHECKING:
+    from replikv.cluster.cluster import Cluster
+
 __all__ = ["Operations", "call"]
 
 PAGE_S: Final = 0.001
@@ -59,7 +61,7 @@ PROGRESS_INTERVAL_S: Final = 0.2
 class Operations:
     """The operations that a control socket client can call. Streaming calls use ``send`` to emit each item."""
 
-    def __init__(self, cluster: ServedCluster, send: Callable[[object], Awaitable[None]]) -> None:
+    def __init__(self, cluster: Cluster, send: Callable[[object], Awaitable[None]]) -> None:
         self._cluster = cluster
         self._lifecycle = cluster._lifecycle
         self._bindings = self._lifecycle.registrations.bindings

@@ -11,13 +11,12 @@ import json
 import os
 import socket
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
 from replikv.control.operations import Operations, call
 from replikv.control.protocol import LINE_BYTES_MAX, VERSION, short_path
-from replikv.control.served import ServedCluster
 from replikv.errors import ConfigurationError, ReplikvError, cli_message
 from replikv.process.forks import register_at_fork
 from replikv.process.logs import get_logger
@@ -27,6 +26,9 @@ from replikv.storage.ownership import give_to_parent_owner
 from replikv.store.bound.attribution import Attribution, attributed
 from replikv.transport.connection import close_inherited
 from replikv.transport.sending import NoSigpipeStream
+
+if TYPE_CHECKING:
+    from replikv.cluster.cluster import Cluster
 
 __all__ = ["serve_control"]
 
@@ -52,7 +54,7 @@ DISCONNECT_ERRORS: Final = (trio.BrokenResourceError, trio.ClosedResourceError, 
 
 @trio.lowlevel.enable_ki_protection
 async def serve_control(
-    cluster: ServedCluster, node_id: str, path: Path, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    cluster: Cluster, node_id: str, path: Path, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
     """Serve clients until cancelled. ``task_status.started()`` is called once clients can connect.
 
@@ -160,7 +162,7 @@ class _LineReader:
 class ClientConnection:
     """A client connection that reads requests and runs each one in its own task."""
 
-    def __init__(self, cluster: ServedCluster, node_id: str, stream: trio.SocketStream) -> None:
+    def __init__(self, cluster: Cluster, node_id: str, stream: trio.SocketStream) -> None:
         self._cluster = cluster
         self._node_id = node_id
         self._stream = NoSigpipeStream(stream)
