@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
 import trio
@@ -33,8 +32,6 @@ _OVERDUE_TICKS_MAX: Final = 3
 """The number of ticks by which a response may be late, since a process that was paused needs time to catch up."""
 Answer: TypeAlias = tuple[Any, int | None]
 """An operation's result and revision."""
-Decode: TypeAlias = Callable[[bytes], Answer]
-"""A function that decodes a command's result."""
 
 
 class _RefusedError(Exception):
@@ -65,7 +62,6 @@ class Client(Actor):
         self._seen: dict[str, Any] = {}
         self._number = 0
         self._operation: dict[str, Any] = {}
-        self._decode: Decode = _nothing
         # While the client queries an operation's outcome: the token that identifies it, and the query count so far.
         self._token: tuple[int, int] | None = None
         self._outcome_queries = 0
@@ -77,8 +73,9 @@ class Client(Actor):
     async def work(self, process: Process) -> None:
         """See :meth:`Actor.work`."""
         random, options = self.random, self.world.options
+        answer: Answer
         while not self.oracle.closed:
-            status, answer = "unknown", _nothing(b"")
+            status, answer = "unknown", (None, None)
             timeout_s = 2 * random.random() if random.random() < options.give_up else math.inf
             try:
                 with trio.move_on_after(timeout_s) as scope:
@@ -111,7 +108,7 @@ class Client(Actor):
 
     async def _call(self, process: Process) -> Answer:
         random, options, machine_factory = self.random, self.world.options, self.site.machine_factory
-        kind, payload, self._decode = CommandKind.MAP, b"", _nothing
+        kind, payload = CommandKind.MAP, b""
         operation: dict[str, Any]
         if (
             machine_factory
@@ -123,7 +120,7 @@ class Client(Actor):
             key = f"n{random.randrange(2)}" if random.random() < 0.3 else f"r{random.randrange(options.keys)}"
             operation = {"op": "get", "key": key}
         else:
-            operation, payload, self._decode = self._draw_command(process)
+            operation, payload = self._draw_command(process)
         self._operation = operation | {"called": next(self.oracle.moments)}
         self.world.log(f"{self.name} at {process.name}: {operation['op']} {operation.get('key', '')}")
         self.world.after(options.request_timeout_s, self._check_time, process, self._number, trio.current_time())
@@ -132,7 +129,7 @@ class Client(Actor):
         result = await process.cluster.store._replicator.propose(kind, payload)
         if result[0] != ResultStatus.OK:
             raise _RefusedError
-        return self._decode(result[1:])
+        return _decode_answer(operation, result[1:])
 
     async def _query_outcome(self, process: Process, token: tuple[int, int]) -> Answer:
         self._outcome_queries += 1
@@ -140,7 +137,7 @@ class Client(Actor):
         self.world.counts[f"outcomes settled as {'applied' if found else 'not applied'}"] += 1
         if not found:
             raise _RefusedError
-        return self._decode(found.result)
+        return _decode_answer(self._operation, found.result)
 
     def _check_time(self, process: Process, number: int, began: float, overdue_ticks: int = 0) -> None:
         """Check once per tick that a pending operation has not overrun its deadline."""
@@ -182,46 +179,37 @@ class Client(Actor):
             return None
         return Operation(client=self._history_name, **self._operation)
 
-    def _draw_command(self, process: Process) -> tuple[dict[str, Any], bytes, Decode]:
+    def _draw_command(self, process: Process) -> tuple[dict[str, Any], bytes]:
         random, options = self.random, self.world.options
         key = f"r{random.randrange(options.keys)}"
         name = key.encode()
         value = f"{self.name}-{self._number}"
         if options.compactions and random.random() < options.compactions:
             floor = max(process.node.replica.keyspace.revision - random.choice((0, 5, 20)), 0)
-            return {"op": "compact"}, commands.encode_compact(floor), _nothing
+            return {"op": "compact"}, commands.encode_compact(floor)
         kind = random.random()
         if kind < 0.45:
-            return {"op": "put", "key": key, "value": value}, commands.encode_put(name, _encode(value)), _revision
+            return {"op": "put", "key": key, "value": value}, commands.encode_put(name, _encode(value))
         if kind < 0.75:
             key = f"n{random.randrange(2)}"
-            return (
-                {"op": "increment", "key": key, "value": 1},
-                commands.encode_increment(key.encode(), _encode(1)),
-                _sum,
-            )
+            return {"op": "increment", "key": key, "value": 1}, commands.encode_increment(key.encode(), _encode(1))
         if kind < 0.87:
             expected = self._seen.get(key, ABSENT)
             wanted = None if expected is ABSENT else _encode(expected)
             return (
                 {"op": "cas", "key": key, "expect": expected, "value": value},
                 commands.encode_compare_and_set(name, wanted, _encode(value)),
-                _done,
             )
         if kind < 0.9:
-            return {"op": "delete", "key": key}, commands.encode_delete(name), _done
+            return {"op": "delete", "key": key}, commands.encode_delete(name)
         if kind < 0.92:
-            return {"op": "pop", "key": key}, commands.encode_pop(name), _old_value
+            return {"op": "pop", "key": key}, commands.encode_pop(name)
         if kind < 0.94:
-            return (
-                {"op": "setdefault", "key": key, "value": value},
-                commands.encode_setdefault(name, _encode(value)),
-                _existing_or(value),
-            )
+            return {"op": "setdefault", "key": key, "value": value}, commands.encode_setdefault(name, _encode(value))
         if kind < 0.95:
             items = {f"r{number}": value + f"+{number}" for number in range(options.keys)}
             encoded = {key.encode(): _encode(value) for key, value in items.items()}
-            return {"op": "update", "value": items}, commands.encode_update(encoded), _revision
+            return {"op": "update", "value": items}, commands.encode_update(encoded)
         other = f"r{random.randrange(options.keys)}"
         expected = self._seen.get(key, ABSENT)
         writes = {other: value + "+", key: value}
@@ -230,48 +218,32 @@ class Client(Actor):
         compare = txn.Comparison(txn.Target.VALUE, key, txn.Relation.EQUAL, operand)
         puts = [txn.Put(written, _encode(value), 0) for written, value in writes.items()]
         choice = txn.RawTxn([compare], [txn.Get(key), *puts], [txn.Get(key)])
-        return {"op": "txn", "value": asked}, txn.encode_transact(choice), _choice(key)
+        return {"op": "txn", "value": asked}, txn.encode_transact(choice)
 
 
-def _nothing(_: bytes) -> Answer:
+def _decode_answer(operation: dict[str, Any], data: bytes) -> Answer:
+    """Decode the result of an operation's command."""
+    match operation["op"]:
+        case "put" | "update":
+            return None, commands.decode_put_result(data)
+        case "increment":
+            total = commands.decode_increment_result(data)
+            return _decode(total.value), total.revision
+        case "cas" | "delete":
+            outcome = commands.decode_outcome_result(data)
+            return outcome.done, outcome.revision if outcome.done else None
+        case "pop":
+            old = commands.decode_old_value_result(data)
+            return _decode(old.value), old.revision if old.value is not None else None
+        case "setdefault":
+            old = commands.decode_old_value_result(data)
+            return (operation["value"], old.revision) if old.value is None else (_decode(old.value), None)
+        case "txn":
+            revision, result = txn.decode_transact_result(data)
+            (key,) = operation["value"]["reads"]
+            found = result.results[0]
+            assert isinstance(found, list)
+            read = _decode(found[0].value) if found else ABSENT
+            answer = {"succeeded": result.succeeded, "reads": {key: read}}
+            return answer, revision if result.succeeded else None
     return None, None
-
-
-def _revision(data: bytes) -> Answer:
-    return None, commands.decode_put_result(data)
-
-
-def _sum(data: bytes) -> Answer:
-    result = commands.decode_increment_result(data)
-    return _decode(result.value), result.revision
-
-
-def _done(data: bytes) -> Answer:
-    result = commands.decode_outcome_result(data)
-    return result.done, result.revision if result.done else None
-
-
-def _old_value(data: bytes) -> Answer:
-    result = commands.decode_old_value_result(data)
-    return _decode(result.value), result.revision if result.value is not None else None
-
-
-def _existing_or(value: str) -> Decode:
-    def decode(data: bytes) -> Answer:
-        result = commands.decode_old_value_result(data)
-        made = result.value is None
-        return value if made else _decode(result.value), result.revision if made else None
-
-    return decode
-
-
-def _choice(key: str) -> Decode:
-    def decode(data: bytes) -> Answer:
-        revision, result = txn.decode_transact_result(data)
-        found = result.results[0]
-        assert isinstance(found, list)
-        read = _decode(found[0].value) if found else ABSENT
-        answer = {"succeeded": result.succeeded, "reads": {key: read}}
-        return answer, revision if result.succeeded else None
-
-    return decode
