@@ -56,15 +56,15 @@ def deterministic_trio(world: World) -> Iterator[None]:
                 f"the simulator needs trio._core._run.{name}, which is missing from trio {trio.__version__}; use trio"
                 " 0.29 to 0.35"
             )
-    with Patch() as patch, contextlib.ExitStack() as stack:
+    with Patch() as patch:
         patch.set(_TRIO, "_ALLOW_DETERMINISTIC_SCHEDULING", True)
         patch.set(_TRIO, "_r", world.random("tasks"))
-        stack.callback(sys.set_asyncgen_hooks, *sys.get_asyncgen_hooks())
+        patch.callback(sys.set_asyncgen_hooks, *sys.get_asyncgen_hooks())
         is_main_thread = threading.current_thread() is threading.main_thread()
         if is_main_thread and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
             # Without this handler, Ctrl-C would be delivered to the first simulated process.
             signal.signal(signal.SIGINT, lambda *_: world.fail(KeyboardInterrupt()))
-            stack.callback(signal.signal, signal.SIGINT, signal.default_int_handler)
+            patch.callback(signal.signal, signal.SIGINT, signal.default_int_handler)
         yield
 
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
-from typing import Any, Self
+from typing import Any
 
 from replikv.errors import ConfigurationError
 
@@ -19,11 +20,8 @@ def compiled_module(owner: Any) -> str | None:
     return module if module.startswith("replikv.") and not str(sys.modules[module].__file__).endswith(".py") else None
 
 
-class Patch:
+class Patch(contextlib.ExitStack[None]):
     """A context manager that sets class and module attributes, and restores them on exit."""
-
-    def __init__(self) -> None:
-        self._before: list[tuple[Any, str, Any]] = []
 
     def set(self, owner: Any, name: str, value: Any) -> Any:
         """Set ``owner.name`` and return its previous value. Raises AttributeError if the attribute does not exist.
@@ -35,13 +33,6 @@ class Patch:
                 f"{module} is compiled and cannot be patched; use the pure Python build of replikv"
             )
         before = vars(owner)[name] if name in vars(owner) else getattr(owner, name)
-        self._before.append((owner, name, before))
+        self.callback(setattr, owner, name, before)
         setattr(owner, name, value)
         return before
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        while self._before:
-            setattr(*self._before.pop())
