@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from replikv.peer.driver import Driver
 from replikv.peer.snapshots.coordinator import SnapshotCoordinator
@@ -24,16 +24,6 @@ from replikv.storage.wal import Wal
 from replikv.testing.simulated_disk import SimulatedDisk
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.planted.catalogue import LAGGING, SMALL, Original, bug, replaces
-
-LONG_WRITES: Final[dict[str, object]] = {
-    "clients": 20,
-    "think_s": 0.02,
-    "write_s": 0.05,
-    "keys": 6,
-    "reads": 0.1,
-    "entry_bytes_max": 1 << 20,
-}
-"""Options that produce large write batches, whose frames span several sectors and can be torn by a power failure."""
 
 
 @bug()
