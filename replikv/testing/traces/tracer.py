@@ -48,7 +48,6 @@ from typing import Any, Final, TextIO
 from replikv.raft import changer, elections, reconfiguration, replication
 from replikv.raft.core import Config, Raft
 from replikv.raft.entries import NO_NODE, Entry, EntryKind
-from replikv.raft.log import SCAN_PAGE_BYTES
 from replikv.raft.membership import Membership, MembershipChange
 from replikv.raft.messages import (
     AppendEntries,
@@ -312,20 +311,11 @@ class Tracer:
 
 def _changes_between(raft: Raft, low: int, high: int) -> int:
     """Return how many entries from ``low`` to ``high`` change the voters or learners."""
-    count = 0
-
-    def look(entries: list[Entry]) -> bool:
-        nonlocal count
-        count += sum(
-            entry.kind == EntryKind.MEMBERSHIP and not MembershipChange.decode(entry.data).only_updates
-            for entry in entries
-        )
-        return True
-
     low = max(low, raft.log.applied + 1, raft.log.first_index())
-    if low <= high:
-        raft.log.scan(low, high + 1, SCAN_PAGE_BYTES, look)
-    return count
+    entries = raft.log.slice(low, high + 1) if low <= high else []
+    return sum(
+        entry.kind == EntryKind.MEMBERSHIP and not MembershipChange.decode(entry.data).only_updates for entry in entries
+    )
 
 
 def _known_leader_decides(raft: Raft, message: RequestVote) -> bool:
