@@ -36,7 +36,6 @@ class Network:
             for other, address in listening.items()
             if one != other
         }
-        self._faults: dict[tuple[str, str], Faults] = {}
 
     def routes(self, node_id: str) -> dict[str, str]:
         """Return the routes for ``node_id``, which map the other nodes' addresses to proxy addresses."""
@@ -85,8 +84,10 @@ class Network:
     def inject(self, pairs: Iterable[tuple[str, str]], faults: Faults) -> None:
         """For each (sender, receiver) pair, apply faults to the messages sent in that direction."""
         for one, other in pairs:
-            self._faults[one, other] = faults
-        self._apply()
+            for proxy in self._proxies[one, other]:
+                proxy.forward = faults
+            for proxy in self._proxies[other, one]:
+                proxy.backward = faults
 
     def partition(self, one: Iterable[str], other: Iterable[str]) -> None:
         """Drop all messages between these groups."""
@@ -108,19 +109,9 @@ class Network:
 
     def heal(self) -> None:
         """Remove all faults."""
-        self._faults.clear()
-        self._apply()
+        for proxy in self._all():
+            proxy.forward = proxy.backward = Faults()
         self._serve_current_addresses()
-
-    def _apply(self) -> None:
-        good = Faults()
-        for (one, other), proxies in self._proxies.items():
-            forward, backward = self._faults.get((one, other), good), self._faults.get((other, one), good)
-            for proxy in proxies:
-                if proxy.forward != forward:
-                    proxy.forward = forward
-                if proxy.backward != backward:
-                    proxy.backward = backward
 
     # -- statistics ----------------------------------------------------------------------------------------------------
 
