@@ -113,7 +113,7 @@ class _Direction:
         self.faults = Faults()
         self.passed_bytes = 0
         self.dropped_bytes = 0
-        self._changed = trio.Event()
+        self._changed = trio.lowlevel.ParkingLot()
         self._free_at = -math.inf
         """The time by which all bytes received so far will have been forwarded at the current bandwidth limit."""
 
@@ -121,8 +121,7 @@ class _Direction:
         """Apply these faults from now on, including to bytes that are already in transit."""
         self.faults = faults
         self._free_at = -math.inf
-        changed, self._changed = self._changed, trio.Event()
-        changed.set()
+        self._changed.unpark_all()
 
     async def wait_to_forward(self, count: int, read_at: float) -> bool:
         """Wait until ``count`` bytes read at ``read_at`` may be forwarded. Return False if they are to be dropped."""
@@ -138,7 +137,7 @@ class _Direction:
 
     async def _wait_changed(self, until: float) -> None:
         with trio.move_on_at(until):
-            await self._changed.wait()
+            await self._changed.park()
 
 
 class _ConnectionPair:
@@ -186,7 +185,7 @@ class TcpProxy:
         self._address = Address(host, port)
         self._directions = (_Direction(), _Direction())
         self._welcome: Welcome = "serve"
-        self._welcome_changed = trio.Event()
+        self._welcome_changed = trio.lowlevel.ParkingLot()
         self._listener: trio.SocketListener | None = None
         self._pairs: collections.OrderedDict[_ConnectionPair, None] = collections.OrderedDict()
         self._counts: collections.Counter[str] = collections.Counter()
@@ -249,8 +248,7 @@ class TcpProxy:
                 self._listener.socket.close()
         elif before == "refuse" and self._listener is not None:
             self._listener = self._listen()
-        changed, self._welcome_changed = self._welcome_changed, trio.Event()
-        changed.set()
+        self._welcome_changed.unpark_all()
         self._reset_gaps()
 
     def heal(self) -> None:
@@ -318,12 +316,11 @@ class TcpProxy:
                     self._listener.socket.close()
                 task_status.started(self.address)
                 while True:
-                    changed = self._welcome_changed
                     try:
                         dialer = await self._listener.accept()
                     except trio.ClosedResourceError:  # the listener was closed to refuse connections
                         if self._welcome == "refuse":
-                            await changed.wait()
+                            await self._welcome_changed.park()
                         continue
                     self._accept(dialer, nursery)
         finally:

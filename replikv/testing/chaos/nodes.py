@@ -97,7 +97,8 @@ class Node:
         self.process: subprocess.Popen[bytes] | None = None
         self.ended = trio.Event()
         self._answers: dict[int, dict[str, Any]] = {}
-        self._wakeup = trio.Event()
+        self.callers = trio.lowlevel.ParkingLot()
+        """The tasks that are waiting for a response."""
         self._commands = 0
 
     @property
@@ -118,7 +119,7 @@ class Node:
         while number not in self._answers:
             if ended.is_set():
                 raise CommandError("ended", f"{self.node_id} has exited")
-            await self._wakeup.wait()
+            await self.callers.park()
         answer = self._answers.pop(number)
         if "error" in answer:
             raise CommandError(answer["error"], answer["text"])
@@ -133,12 +134,7 @@ class Node:
     def on_response(self, message: dict[str, Any]) -> None:
         """Store a response from the process."""
         self._answers[message["id"]] = message
-        self.wake()
-
-    def wake(self) -> None:
-        """Wake up the tasks that are waiting for a response."""
-        wakeup, self._wakeup = self._wakeup, trio.Event()
-        wakeup.set()
+        self.callers.unpark_all()
 
 
 class Nodes:
@@ -161,7 +157,7 @@ class Nodes:
         self.ends: list[dict[str, str]] = []
         """The exit reasons that processes have reported, with one entry per exit."""
         self._nursery: trio.Nursery | None = None
-        self._changed = trio.Event()
+        self._changed = trio.lowlevel.ParkingLot()
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
         """Run the network until cancelled, then kill all processes and remove all disks."""
@@ -186,12 +182,11 @@ class Nodes:
 
     async def changed(self) -> None:
         """Wait until any node changes state."""
-        await self._changed.wait()
+        await self._changed.park()
 
     def _set(self, node: Node, state: State) -> None:
         node.state = state
-        changed, self._changed = self._changed, trio.Event()
-        changed.set()
+        self._changed.unpark_all()
 
     # -- processes -----------------------------------------------------------------------------------------------------
 
@@ -306,7 +301,7 @@ class Nodes:
         code = process.wait()  # stdout is closed only when the process exits
         _close(process)
         ended.set()
-        node.wake()
+        node.callers.unpark_all()
         if process is node.process:
             self._check_exit(node, code, last_message)
 

@@ -46,7 +46,7 @@ class Watchers:
         self._store = store
         self._rng = rng
         self._deletions = JsonLinesFile(directory / f"{node_id}.{start}.gone")
-        self._progress = trio.Event()
+        self._progress = trio.lowlevel.ParkingLot()
         self.revision = 0
         """The revision up to which the all-keys watcher has received every change."""
 
@@ -62,7 +62,7 @@ class Watchers:
     async def wait_revision(self, revision: int) -> None:
         """Wait until the all-keys watcher has received every change up to this revision."""
         while self.revision < revision:
-            await self._progress.wait()
+            await self._progress.park()
 
     def _bookmark(self) -> int:
         """Return the last revision that was fully received before this node's latest restart."""
@@ -115,8 +115,7 @@ class Watchers:
             self.revision = change.revision - 1
             if change.kind != "put" and change.key.startswith(HELD):
                 self._deletions.write({"key": change.key, "rev": change.revision, "at": at})
-        previous_event, self._progress = self._progress, trio.Event()
-        previous_event.set()
+        self._progress.unpark_all()
 
 
 def _ignore(_: Change) -> None:
