@@ -20,7 +20,7 @@ import itertools
 import random
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import trio
 
@@ -56,8 +56,6 @@ _COMMAND_TIMEOUT_S: Final = 5.0
 _JOIN_TIMEOUT_S: Final = 15.0
 """How long to wait for a joining node to become a member before starting the next membership change."""
 
-Pair: TypeAlias = tuple[str, str]
-
 
 class Nemesis:
     """Injects faults. If it is cancelled while a fault is active, the caller must clear that fault."""
@@ -67,8 +65,7 @@ class Nemesis:
         self._peers = options.peers
         self._pause_factor = options.rest
         self._lines = lines
-        self._rngs = {category: random.Random(f"{options.seed}/{category}") for category in FAULTS}  # noqa: S311
-        self._order: dict[str, list[str]] = {category: [] for category in FAULTS}
+        self._seed = options.seed
         self.counts: collections.Counter[str] = collections.Counter()
         """Maps each fault to the number of times it was injected."""
 
@@ -83,17 +80,16 @@ class Nemesis:
     async def _run_category(
         self, category: str, inject_fault: Callable[[str, random.Random], Awaitable[None]], min_s: float, max_s: float
     ) -> None:
-        rng = self._rngs[category]
+        rng = random.Random(f"{self._seed}/{category}")  # noqa: S311
         drawn = rng.choice((1.0, 2.0, 3.0))
         rest = drawn if self._pause_factor is None else self._pause_factor
+        order: list[str] = []
         while True:
             await trio.sleep(rng.uniform(min_s, max_s) * rest)
-            if not self._order[
-                category
-            ]:  # use every fault once before repeating any, so that even a short run covers most of them
-                self._order[category] = rng.sample(FAULTS[category], len(FAULTS[category]))
+            if not order:  # use every fault once before repeating any, so that even a short run covers most of them
+                order = rng.sample(FAULTS[category], len(FAULTS[category]))
             # Give each fault its own generator, so that its random choices do not affect later faults.
-            await inject_fault(self._order[category].pop(), random.Random(rng.random()))  # noqa: S311
+            await inject_fault(order.pop(), random.Random(rng.random()))  # noqa: S311
 
     def _record(self, fault: str, **fields: Any) -> None:
         self.counts[fault] += 1

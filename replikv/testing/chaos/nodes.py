@@ -235,16 +235,15 @@ class Nodes:
         assert self._nursery is not None
         self._nursery.start_soon(self._listen, node, process)
 
-    async def move(self, node: Node) -> bool:
+    async def move(self, node: Node) -> None:
         """Kill a member and restart it with a new address and copies of its files, as if on another host."""
         await self.kill(node)
         if node.state != "down":
-            return False  # the process already exited for another reason
+            return  # the process already exited for another reason
         if node.disk.change():
             node.moved = True
             self.network.move(node.node_id)
         await self.start(node)
-        return node.moved
 
     async def kill(self, node: Node) -> None:
         """Kill the process with SIGKILL and wait for it to exit."""
