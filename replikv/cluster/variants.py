@@ -50,7 +50,9 @@ def for_host(config: ClusterConfig, data_dir: Path | None) -> ClusterConfig:
             f"workers=True needs a second {type(config.machine).__name__} for the host's peer, but copy.deepcopy"
             f" failed: {exc}; give the class a __deepcopy__ method"
         ) from exc
-    return replace(config, data_dir=data_dir, workers=False, single_host=False, transport=transport, machine=machine)
+    # The worker has already applied everything that these three flags stand for.
+    explicit = replace(config, workers=False, from_env=False, single_host=False)
+    return replace(explicit, data_dir=data_dir, transport=transport, machine=machine)
 
 
 def for_learner(

@@ -26,6 +26,7 @@ MEMBER = FutureConfig(
     ephemeral=True,
     backup=BackupLocation("backups"),
     workers=True,
+    from_env=True,
     secret="a secret that is long enough",
     new_argument=7,
 )
@@ -43,6 +44,12 @@ VARIANTS = {
 def test_a_new_argument_reaches_every_variant(name):
     config = VARIANTS[name]()
     assert (config.new_argument, config.settings.zone) == (7, "east")
+
+
+def test_the_hosts_peer_keeps_its_addresses_and_is_not_reconfigured_by_a_test_run():
+    config = VARIANTS["host"]()
+    assert (config.address, config.backup, config.expect) == (MEMBER.address, MEMBER.backup, 3)
+    assert (config.workers, config.from_env, config.single_host) == (False, False, False)
 
 
 def test_a_learner_shares_the_secret_but_not_the_members_data_or_vote():
