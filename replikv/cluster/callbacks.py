@@ -7,7 +7,7 @@ import inspect
 import traceback
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 import trio
 
@@ -17,12 +17,10 @@ from replikv.errors import ClusterClosedError, ConfigurationError
 from replikv.jobs.host import JobHost
 from replikv.process.exception_groups import is_cancellation
 from replikv.process.logs import Logger, get_logger
+from replikv.store.bound.binding import Binding
 from replikv.store.change import Change
 from replikv.store.store import Store
 from replikv.store.watches.subscriptions import log_exit
-
-if TYPE_CHECKING:
-    from replikv.store.bound.binding import Binding
 
 __all__ = ["CallbackFunction", "Callbacks", "Invoker", "invoke_in_task"]
 

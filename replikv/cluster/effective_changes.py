@@ -12,18 +12,16 @@ import difflib
 from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
 from replikv.errors import CompactedError
 from replikv.machine.reserved_keys import RESERVED_PREFIX
+from replikv.store.bound.binding import Binding
 from replikv.store.change import Change
 from replikv.store.store import Store
 from replikv.store.watches.subscriptions import Subscription
-
-if TYPE_CHECKING:
-    from replikv.store.bound.binding import Binding
 
 __all__ = ["EffectiveChanges", "Target"]
 

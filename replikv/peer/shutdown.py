@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
 
 import trio
 
 from replikv.peer.membership.admission import is_durable
+from replikv.peer.runtime import Runtime
+from replikv.peer.snapshots.continuous import ContinuousBackup
 from replikv.process.logs import get_logger
 from replikv.raft.entries import NO_NODE
-
-if TYPE_CHECKING:
-    from replikv.peer.runtime import Runtime
-    from replikv.peer.snapshots.continuous import ContinuousBackup
 
 __all__ = ["Departure", "ShutdownDeadline"]
 
