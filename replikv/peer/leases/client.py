@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from typing import Final
 
 import trio
@@ -35,17 +36,15 @@ class QueuedRequest(Sleeper[tuple[float, int, int]]):
         self.renew = renew
 
 
+@dataclass(slots=True, eq=False)
 class SentBatch:
     """The lease requests sent in one frame, kept until all of them have been answered."""
 
-    __slots__ = ("at", "requests", "retried", "ticks")
-
-    def __init__(self, ticks: int, at: float, requests: list[QueuedRequest]) -> None:
-        self.ticks = ticks
-        self.at = at
-        self.requests = requests
-        # Whether these requests have been resent under a new number.
-        self.retried = False
+    ticks: int
+    at: float
+    requests: list[QueuedRequest]
+    retried: bool = False
+    """Whether these requests have been resent under a new number."""
 
 
 class LeaseClient:
