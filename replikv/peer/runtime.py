@@ -142,7 +142,7 @@ class Runtime:
             )
             self.driver.bootstrapping = True
             self.driver.accepts = partial(self.bootstrap.accepts, admitted_by=self.address_book.connected)
-        self.admission.is_empty = self._is_empty
+        self.admission.is_empty = lambda: self.unused
         # Whether this peer is the one that starts the new cluster's first election.
         self._campaigns_first = False
         self.decisions: Decisions = Decisions(self, config, transport, randomness, joins=joins)
@@ -256,14 +256,11 @@ class Runtime:
             reason = f"{Refused.INCARNATION}: {node_id!r} had data, but has restarted without it"
         self._declined[node_id] = trio.current_time(), reason
 
-    def _is_empty(self) -> bool:
-        raft = self.driver.node.raft
-        return raft.term == 0 and raft.log.last_index() == 0
-
     @property
     def unused(self) -> bool:
         """Whether this peer has an empty log and has never voted, which means that the cluster does not need it."""
-        return self._is_empty()
+        raft = self.driver.node.raft
+        return raft.term == 0 and raft.log.last_index() == 0
 
     @property
     def awaits_restore(self) -> bool:
