@@ -130,7 +130,7 @@ class Runtime:
         snapshots = self.driver.snapshots
         serialize = None if storage.keeps_snapshots else snapshots.serialize
         self.sender = SnapshotSender(
-            storage, transport, settings, self._snapshot_sent, self.driver.sizes.frame_bytes_of, serialize
+            storage, transport, settings, self.driver.snapshot_sent, self.driver.sizes.frame_bytes_of, serialize
         )
         self.bootstrap: StaticBootstrap | None = None
         """The state of the static bootstrap, or None if this peer did not start as an empty initial member."""
@@ -398,9 +398,6 @@ class Runtime:
     def _send_snapshot(self, node_id: str, term: int, index: int) -> None:
         if self._nursery is not None:
             self._nursery.start_soon(self.sender.send, node_id, term, index)
-
-    def _snapshot_sent(self, node_id: str, failed: bool) -> None:
-        self.driver.snapshot_sent(node_id, failed)
 
     async def send_first_snapshot(self, channel: Channel, node_id: str, index: int) -> None:
         """Send a snapshot to a new member, first taking one if there is none at ``index`` or later.
