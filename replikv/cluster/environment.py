@@ -10,6 +10,7 @@ import os
 import re
 import socket
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
@@ -40,15 +41,9 @@ def _unbracketed(text: str) -> str:
     return re.sub(r"^\[([0-9]+(?:\.[0-9]+){3})\]:", r"\1:", text)
 
 
-def _address(text: str, transport: Transport | None) -> str:
+def _address(text: str, transport: Transport | None, *, listening: bool = False) -> str:
     text = _unbracketed(text)
-    host_and_port(text, transport)
-    return text
-
-
-def _listen(text: str, transport: Transport | None) -> str:
-    text = _unbracketed(text)
-    host_and_port(text, transport, listening=True)
+    host_and_port(text, transport, listening=listening)
     return text
 
 
@@ -114,7 +109,7 @@ VARIABLES: Final[Mapping[str, tuple[str, Callable[..., object]]]] = {
     "JOIN": ("join", _join),
     "EXPECT": ("expect", _expect),
     "ADDRESS": ("address", _address),
-    "LISTEN": ("listen", _listen),
+    "LISTEN": ("listen", partial(_address, listening=True)),
     "DATA_DIR": ("data_dir", _directory),
     "EPHEMERAL": ("ephemeral", _boolean),
     "BACKUP": ("backup", BackupLocation),
