@@ -87,7 +87,9 @@ class SizeLimits:
         self._admission = admission
         self._node_id = node_id
         self._smallest = node_id
-        self._accepted = entry_bytes_max(settings)
+        self.accepted_bytes_max = entry_bytes_max(settings)
+        """The largest entry size that every member accepts. If all members have the same settings, this is at least
+        ``Settings.entry_bytes_max``."""
         self._as_of = -1
         self.find_smallest()
 
@@ -96,42 +98,34 @@ class SizeLimits:
         if self._as_of == self._admission.changes:
             return
         self._as_of = self._admission.changes
-        self._smallest, self._accepted = self._node_id, entry_bytes_max(self._settings)
+        self._smallest, self.accepted_bytes_max = self._node_id, entry_bytes_max(self._settings)
         for node_id in self._admission.membership.members:
             attributes = self._admission.attributes_of(node_id)
             if node_id == self._node_id or not attributes.keys() - GRANTED:
                 continue  # a member that has never sent attributes could be running any release
             accepted = _number_in(attributes, ENTRY, SMALLEST_ENTRY_BYTES) or LEGACY_ENTRY_BYTES
-            if accepted < self._accepted:
-                self._smallest, self._accepted = node_id, accepted
-
-    @property
-    def accepted_bytes_max(self) -> int:
-        """The largest entry size that every member accepts.
-
-        If all members have the same settings, this is at least ``Settings.entry_bytes_max``.
-        """
-        return self._accepted
+            if accepted < self.accepted_bytes_max:
+                self._smallest, self.accepted_bytes_max = node_id, accepted
 
     @property
     def entry_bytes_max(self) -> int:
         """The size up to which commands are packed into one entry."""
-        return min(self._settings.entry_bytes_max, self._accepted)
+        return min(self._settings.entry_bytes_max, self.accepted_bytes_max)
 
     @property
     def batch_bytes_max(self) -> int:
         """The target size of a batch of local commands, chosen so that one more command still fits in the entry."""
         settings = self._settings
         room = (settings.entry_bytes_max - settings.command_bytes_max) // 2
-        return room if self._accepted >= settings.entry_bytes_max else min(room, self._accepted // 8)
+        return room if self.accepted_bytes_max >= settings.entry_bytes_max else min(room, self.accepted_bytes_max // 8)
 
     @property
     def command_bytes_max(self) -> int:
         """The size of the largest command that may be proposed."""
         settings = self._settings
-        if self._accepted >= settings.entry_bytes_max:
+        if self.accepted_bytes_max >= settings.entry_bytes_max:
             return settings.command_bytes_max
-        return min(settings.command_bytes_max, self._accepted - self._accepted // 4)
+        return min(settings.command_bytes_max, self.accepted_bytes_max - self.accepted_bytes_max // 4)
 
     def check(self, size: int) -> None:
         """Raise ValueTooLargeError if a command of this size exceeds another member's limit.
