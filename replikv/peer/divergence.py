@@ -22,7 +22,7 @@ from replikv.machine.digests import FORMAT, StateDigest
 from replikv.machine.replica import Replica
 from replikv.peer.cluster_settings import versions_in
 from replikv.peer.membership.admission import Admission
-from replikv.peer.monitoring.doctor import Divergence
+from replikv.peer.monitoring.observations import Divergence
 from replikv.peer.network.protocol import Digest, encode_digest
 from replikv.process.logs import get_logger
 from replikv.transport.base import Transport

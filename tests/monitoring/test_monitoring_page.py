@@ -15,7 +15,8 @@ import yaml
 from log_events import logged_events
 
 from replikv import Cluster
-from replikv.peer.monitoring.doctor import Observations, diagnose
+from replikv.peer.monitoring.doctor import diagnose
+from replikv.peer.monitoring.observations import Observations
 from replikv.prometheus import ClusterCollector
 from replikv.transport.refusals import Cause, Rejection
 

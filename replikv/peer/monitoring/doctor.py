@@ -11,22 +11,12 @@ import math
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final
 
-from replikv.peer.monitoring.observations import Contact, Divergence, FollowerLag, Observations, SnapshotSending
+from replikv.peer.monitoring.observations import Contact, Observations
 from replikv.raft.reads import CLOCK_DRIFT_MAX
 from replikv.raft.roles import Role
 from replikv.transport.refusals import Cause, Rejection
 
-__all__ = [
-    "ELECTION_TIMEOUTS",
-    "RECENT_S",
-    "RECOVERY_NOTICE",
-    "Contact",
-    "Divergence",
-    "FollowerLag",
-    "Observations",
-    "SnapshotSending",
-    "diagnose",
-]
+__all__ = ["ELECTION_TIMEOUTS", "RECENT_S", "RECOVERY_NOTICE", "diagnose"]
 
 ANSWER_TIMEOUTS: Final = 1
 """The number of election timeouts within which a heartbeat should be delivered and acknowledged. CheckQuorum treats a

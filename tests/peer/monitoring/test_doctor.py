@@ -8,15 +8,8 @@ from typing import Any
 
 import pytest
 
-from replikv.peer.monitoring.doctor import (
-    BEHIND_ENTRIES,
-    Contact,
-    Divergence,
-    FollowerLag,
-    Observations,
-    SnapshotSending,
-    diagnose,
-)
+from replikv.peer.monitoring.doctor import BEHIND_ENTRIES, diagnose
+from replikv.peer.monitoring.observations import Contact, Divergence, FollowerLag, Observations, SnapshotSending
 from replikv.settings import Settings
 from replikv.transport.refusals import Rejection
 
