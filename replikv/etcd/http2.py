@@ -32,8 +32,6 @@ try:
     import h2.events
     import h2.exceptions
     import h2.settings
-
-    from replikv.etcd.header_tables import Decoder, Encoder
 except ImportError as exc:
     raise ImportError("replikv.etcd needs the package h2: pip install 'replikv[etcd]'") from exc
 
@@ -579,6 +577,7 @@ class _H2State(h2.connection.H2Connection):
     """An h2 connection state machine that enforces this server's limits from the first frame."""
 
     MAX_CLOSED_STREAMS = CLOSED_STREAMS_MAX
+    DEFAULT_MAX_HEADER_LIST_SIZE = HEADERS_BYTES_MAX  # update_settings() would only apply once the client acknowledges
 
     def __init__(self) -> None:
         super().__init__(
@@ -598,7 +597,6 @@ class _H2State(h2.connection.H2Connection):
                 h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: STREAM_WINDOW_BYTES,
             },
         )
-        self.encoder, self.decoder = Encoder(), Decoder(HEADERS_BYTES_MAX)
 
     @property
     def open_inbound_streams(self) -> int:

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import random
 import ssl
 
 import h2.errors
-import hpack
 import pytest
 import trio
 import trio.testing
@@ -17,7 +15,7 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from support.tiers import examples
 
-from replikv.etcd import header_tables, http2
+from replikv.etcd import http2
 from replikv.etcd.grpc import serve_grpc, unary
 from replikv.etcd.rpc import KeyValue, RangeRequest, RangeResponse
 
@@ -223,6 +221,16 @@ async def test_an_oversized_frame_or_header_ends_the_connection(data, autojump_c
         assert client.terminated == CALM
 
 
+async def test_the_header_size_limit_applies_after_decompression(autojump_clock):
+    """Huffman coding fits both requests in one frame. The second is over the limit once it is decoded."""
+    async with connected() as client:
+        assert 1 == (await client.unary(RANGE, RangeRequest(), RangeResponse, padding="a" * 15_000)).count
+        await client.start(RANGE, padding="a" * http2.HEADERS_BYTES_MAX)
+        with trio.fail_after(1):
+            await client.closed.wait()
+        assert CALM == client.terminated
+
+
 @pytest.mark.parametrize(
     ("data", "reason"),
     [(b"GET / HTTP/1.1\r\n\r\n", "invalid HTTP/2"), (b"\x16\x03\x01\x02\0\x01", "the client uses TLS")],
@@ -310,15 +318,3 @@ async def test_a_client_without_certificate_is_refused(caplog):
         with contextlib.suppress(trio.BrokenResourceError):
             assert await stream.receive_some() == b""
     assert "PEER_DID_NOT_RETURN_A_CERTIFICATE" in caplog.text
-
-
-def test_remembered_headers_are_those_of_hpack():
-    """Also after other headers, or another size, have changed the table."""
-    chance = random.Random(1)
-    ours, theirs, decoder = header_tables.Encoder(), hpack.Encoder(), header_tables.Decoder(1000)
-    for _ in range(2000):
-        headers = [("name", str(int(chance.expovariate(1))))]
-        if chance.random() < 0.05:
-            ours.header_table_size = theirs.header_table_size = chance.choice([0, 80, 200])
-        block = theirs.encode(headers)
-        assert (block, headers) == (ours.encode(headers), decoder.decode(block))

@@ -18,7 +18,6 @@ from typing import NamedTuple
 
 import attrs
 import h2.connection
-import hpack
 import msgspec
 import pydantic
 import pytest
@@ -27,7 +26,6 @@ import trio
 import replikv
 from replikv import Cluster, ConfigurationError
 from replikv.blocking.waiting import exit_if_only_listeners_remain, listening
-from replikv.etcd.header_tables import Encoder
 from replikv.etcd.http2 import _H2State
 from replikv.process.main_thread import MainStack
 from replikv.process.stalls import current_stall_detector
@@ -130,10 +128,8 @@ NAMES = [
     Name(uvicorn_server, "shutdown", "likewise"),
     Name(module("billiard.process"), "_children", "a Celery master runs jobs, like its workers"),
     Name(h2.connection.H2Connection, "streams", "h2 counts the open streams, which is slower"),
+    Name(h2.connection.H2Connection, "DEFAULT_MAX_HEADER_LIST_SIZE", "h2's own limit on decoded headers applies"),
     Name(h2.connection.H2Connection, "MAX_CLOSED_STREAMS", "h2 remembers more closed streams, which takes memory"),
-    Name(h2.connection.H2Connection, "encoder", "response headers are not cached"),
-    Name(h2.connection.H2Connection, "decoder", "request headers are not cached, and h2's default size limit applies"),
-    Name(hpack.Encoder, "header_table.resized", "response headers are not cached"),
     Name(s3_client, "close_session", "s3fs decides when to close its session"),
     Name(s3_client, "config_kwargs", "botocore's default retry mode applies"),
 ]
@@ -269,14 +265,6 @@ def test_h2_counts_the_streams_if_it_hides_them(monkeypatch: pytest.MonkeyPatch)
     del state.streams
     state.sweep(0)
     assert 3 == state.open_inbound_streams
-
-
-def test_headers_are_not_cached_if_hpack_hides_its_table(monkeypatch: pytest.MonkeyPatch) -> None:
-    blocks = iter([b"1", b"2"])
-    monkeypatch.setattr(hpack.Encoder, "encode", lambda *_: next(blocks))
-    encoder = Encoder()
-    del encoder.header_table
-    assert [b"1", b"2"] == [encoder.encode([(":status", "200")]) for _ in range(2)]
 
 
 def test_an_s3_client_is_created_without_its_finalizer_hook(monkeypatch: pytest.MonkeyPatch) -> None:
