@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import threading
 import time
 
 import pytest
@@ -17,6 +18,16 @@ def original(monkeypatch):
     """Uvicorn's own shutdown method, which is restored after the test."""
     monkeypatch.setattr(uvicorn.Server, "shutdown", uvicorn.Server.shutdown)
     return uvicorn.Server.shutdown
+
+
+def test_a_cluster_starts_and_writes_nothing_until_it_runs_and_then_only_its_data_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    threads = set(threading.enumerate())
+    cluster = blocking.Cluster.from_env()
+    assert (set(threading.enumerate()) - threads, os.listdir()) == (set(), [])
+    with cluster:
+        assert [thread.daemon for thread in threading.enumerate() if thread.name == "replikv peers"][-1]
+    assert os.listdir() == [".replikv"]
 
 
 def test_uvicorn_is_patched_only_while_a_cluster_needs_it(original):
