@@ -15,8 +15,6 @@ from replikv.errors import ClusterClosedError
 from replikv.jobs.eligibility import ServerState
 from replikv.process.exits import hook_into_celery, reraise_at_exit, reraise_sigterm
 from replikv.process.forks import register_at_fork
-from replikv.process.logs import get_logger
-from replikv.process.main_thread import MainStack
 from replikv.process.servers import Role, current_role, is_stopping, may_become_supervisor, uvicorn
 
 __all__ = ["ServerStoppingError", "Supervision"]
@@ -78,13 +76,8 @@ class Supervision:
                     self._unknown_since = trio.current_time()
                 self._role = current_role()
                 self._adapt()
-            if lifecycle.jobs.has_jobs and uvicorn.ADAPTER.role(MainStack()) is Role.RELOADER:
-                # Other reloaders run the whole script again, including its main block.
-                reason = (
-                    "this process is uvicorn's reloader; jobs run only if the application that it loads declares them"
-                    " and starts the cluster, for example with lifespan=cluster.lifespan"
-                )
-                get_logger("jobs").warning("jobs do not run in this process", reason=reason)
+            if lifecycle.jobs.has_jobs:
+                uvicorn.warn_about_jobs_in_reloader()
             # The reloader's peer would keep validating settings against the old code. Its child runs its own.
             await lifecycle.shutdown()
 

@@ -12,10 +12,18 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final
 
+from replikv.process.logs import get_logger
 from replikv.process.main_thread import MainStack
 from replikv.process.servers.adapter import Adapter, Role, sigterm_owner
 
-__all__ = ["ADAPTER", "delay_sigterm", "handles_sigterm", "has_received_sigterm", "stop_delaying_sigterm"]
+__all__ = [
+    "ADAPTER",
+    "delay_sigterm",
+    "handles_sigterm",
+    "has_received_sigterm",
+    "stop_delaying_sigterm",
+    "warn_about_jobs_in_reloader",
+]
 
 _holders: Final[set[object]] = set()
 """The running clusters that need SIGTERM to be delayed."""
@@ -38,6 +46,16 @@ ADAPTER: Final = Adapter(
     launchers=("fastapi_cli", "uvicorn.main"),
     is_stopping=lambda: getattr(sigterm_owner("uvicorn"), "should_exit", False),
 )
+
+
+def warn_about_jobs_in_reloader() -> None:
+    """Warn if this is uvicorn's reloader, whose child does not run the script's main block as other reloaders' do."""
+    if _role(MainStack()) is Role.RELOADER:
+        reason = (
+            "this process is uvicorn's reloader; jobs run only if the application that it loads declares them and"
+            " starts the cluster, for example with lifespan=cluster.lifespan"
+        )
+        get_logger("jobs").warning("jobs do not run in this process", reason=reason)
 
 
 def handles_sigterm() -> bool:
