@@ -12,8 +12,7 @@ import trio
 from replikv.errors import ClusterClosedError
 from replikv.jobs.eligibility import Hold
 from replikv.jobs.host import JobHost
-from replikv.jobs.state import JobKeys
-from replikv.jobs.status import CHECK_INTERVAL_S, SLICE_JOBS
+from replikv.jobs.status import CHECK_INTERVAL_S, SLICE_JOBS, JobStatus
 from replikv.process.logs import get_logger
 from replikv.store.store import Store
 
@@ -55,8 +54,11 @@ class IdleJobs:
         """Describe the first job that this process does not run, and for which there is no other candidate."""
         hold = self._host.hold
         for number, (name, schedule) in enumerate(() if hold in EXPECTED else self._host.declared.copy().items(), 1):
-            if (hold or not schedule.is_on) and not store.count(JobKeys(name).candidates):
-                reason = hold.value if hold else "its schedule is not started"
+            # Stopping a schedule is deliberate, and its jobs are reported once they are overdue.
+            if (hold or not schedule.has_been_on) and not (
+                (job := JobStatus(store, name)).processes or job.state.paused
+            ):
+                reason = hold.value if hold else "its schedule was never started"
                 return (
                     f"job {name!r} runs in no process; pid {os.getpid()} declares it but does not run it, because"
                     f" {reason}. Start the cluster and the schedule in a process that runs jobs (docs/jobs.md)"

@@ -28,7 +28,7 @@ class Switch:
     """An on/off state that outlives any one event loop."""
 
     def __init__(self, *, on: bool) -> None:
-        self._is_on = on
+        self._is_on = self.has_been_on = on
         self._followers: set[_Follower] = set()
 
     @property
@@ -39,7 +39,7 @@ class Switch:
     def turn(self, *, on: bool) -> None:
         """Set the state, without waiting for the tasks to follow. Thread-safe."""
         if on != self._is_on:
-            self._is_on = on
+            self._is_on, self.has_been_on = on, True
             for follower in self._followers.copy():
                 with contextlib.suppress(trio.RunFinishedError):  # its loop has exited, or runs in the parent process
                     follower.token.run_sync_soon(self._update, follower)

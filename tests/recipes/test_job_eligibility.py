@@ -7,6 +7,7 @@ from support.clusters import running
 
 from replikv import Cluster
 from replikv.jobs.eligibility import Hold, ServerState, Situation, reason_to_hold_jobs
+from replikv.jobs.state import JobKeys
 from replikv.process.servers import Role
 from replikv.recipes import Schedule
 from replikv.testing import isolated
@@ -80,19 +81,27 @@ async def test_a_job_that_is_disabled_everywhere_is_reported_once(autojump_clock
     assert (note["log_level"], note["reason"]) == ("info", "REPLIKV_JOBS is false")
 
 
-async def test_a_stopped_schedule_is_a_problem_only_while_no_other_process_runs_its_job(autojump_clock):
+async def test_an_unstarted_schedule_is_a_problem_only_while_no_other_process_runs_its_job(autojump_clock):
     async with running() as peers:
         declare(peers["a"], autostart=False)
         other = declare(peers["b"], autostart=False)
         await trio.sleep(30)
         [finding] = peers["a"].doctor()
-        assert "its schedule is not started" in finding
+        assert "its schedule was never started" in finding
 
         other.start()
         await trio.sleep(10)
         with capture_logs() as logs:
             await trio.sleep(600)
         assert (peers["a"].doctor(), peers["b"].doctor(), warnings(logs)) == ([], [], [])
+
+
+async def test_a_paused_job_needs_no_process(autojump_clock):
+    async with Cluster("a") as cluster:
+        declare(cluster, autostart=False)
+        await cluster.store.put(JobKeys("report").state, {"when": "every 1 h", "paused": True})
+        await trio.sleep(60)
+        assert cluster.doctor() == []
 
 
 async def test_a_test_is_not_expected_to_run_jobs(autojump_clock):
