@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import signal
 import threading
 import time
 
@@ -85,3 +86,20 @@ def test_a_forked_child_has_the_original_uvicorn(original):
         if not (child := os.fork()):
             os._exit(uvicorn.Server.shutdown is not original)
         assert os.waitpid(child, 0)[1] == 0
+
+
+@pytest.mark.skipif(not hasattr(signal, "pthread_kill"), reason="needs signals that are sent to one thread")
+def test_a_signal_stops_an_idle_asyncio_loop_even_if_it_does_not_interrupt_the_loops_wait():
+    def signal_this_thread():
+        time.sleep(0.1)  # until the loop is idle
+        signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
+
+    async def main():
+        with aio.stop_on_signal() as stop:
+            threading.Thread(target=signal_this_thread).start()
+            await asyncio.sleep(30)
+        return stop.cancelled_caught
+
+    began = time.monotonic()
+    assert asyncio.run(main())
+    assert time.monotonic() - began < 25
