@@ -359,7 +359,7 @@ class Options:
         """
         without = (
             *["duplication", "snapshots", "absences", "remove_after_s", "late_starts", "in_memory", "workers"],
-            *["warm", "ambushes", "straggler", "backup", "jobs", "own_timing", "zones"],
+            *["warm", "ambushes", "straggler", "backup", "jobs", "own_timing", "own_limits", "zones"],
             *FAULT_GROUPS[1],
             *FAULT_GROUPS[2],
         )

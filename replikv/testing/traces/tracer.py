@@ -424,11 +424,12 @@ def _trace_logs(patch: Patch, tracer: Tracer) -> None:
 
         The event covers both the newly persisted entries and any entries that were acknowledged in the meantime.
         """
-        if index > self.log.committed and self.role is not Role.LEADER and tracer.view(self) is not None:
-            tracer.end(f"{self.id} is no longer the leader, but a completed disk write commits entries")
+        committed, is_leader = self.log.committed, self.role is Role.LEADER
         saved.append(self)
         right_saved(self, index)
         saved.clear()
+        if self.log.committed > committed and not is_leader and tracer.view(self) is not None:
+            tracer.end(f"{self.id} is no longer the leader, but a completed disk write commits entries")
 
     def ready(self: RawNode) -> Ready:
         taken: Ready = right_ready(self)
