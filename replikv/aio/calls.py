@@ -189,10 +189,10 @@ class Caller(BaseCaller):
         """Implement :attr:`BaseCaller.has_users`."""
         return any(mailbox.users for mailbox in self._mailboxes.values())
 
-    def ensure_started(self, timeout_s: float | None = None) -> None:
+    def ensure_started(self) -> None:
         """Implement :meth:`BaseCaller.ensure_started`. Only the blocking API starts a cluster on first use."""
         if self.twin is not None:
-            self.twin.ensure_started(timeout_s)
+            self.twin.ensure_started()
 
     def forget_parent(self) -> None:
         """Implement :meth:`BaseCaller.forget_parent`."""

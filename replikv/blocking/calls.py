@@ -56,9 +56,9 @@ class Caller(BaseCaller):
         """Implement :attr:`BaseCaller.has_users`."""
         return bool(self._users)
 
-    def ensure_started(self, timeout_s: float | None = None) -> None:
+    def ensure_started(self) -> None:
         """Implement :meth:`BaseCaller.ensure_started`."""
-        self.on_use(timeout_s)
+        self.on_use(None)
 
     def forget_parent(self) -> None:
         """Implement :meth:`BaseCaller.forget_parent`."""

@@ -164,9 +164,9 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         self._reset()
         # Bound settings, callbacks and a server's jobs need a running cluster, but nothing would start it for them.
         if lifecycle.registrations.bindings or lifecycle.registrations.callbacks:
-            start_in_background(caller.ensure_started)
+            start_in_background(self._start_on_first_use)
         elif lifecycle.jobs.has_jobs:
-            start_in_background(lambda: caller.ensure_started() if current_role() is Role.WORKER else None)
+            start_in_background(lambda: self._start_on_first_use() if current_role() is Role.WORKER else None)
 
     def _start_in_uwsgi_worker(self) -> None:
         """Perform the ``start()`` call that uWSGI's master had to postpone."""

@@ -49,7 +49,7 @@ class BaseCaller:
         """Whether the application currently has the cluster open through this API."""
         raise NotImplementedError
 
-    def ensure_started(self, timeout_s: float | None = None) -> None:
+    def ensure_started(self) -> None:
         """Start the cluster if it starts on first use and has not started yet."""
         raise NotImplementedError
 

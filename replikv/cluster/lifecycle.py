@@ -192,7 +192,8 @@ class Lifecycle:
         self._users.append(user)
         if user.use in (Use.BLOCK, Use.SERVICE):
             self.allow_jobs()
-        self._update_jobs()
+        else:
+            self._update_jobs()
 
     def _remove(self, user: User) -> None:
         with contextlib.suppress(ValueError):  # a forked child has discarded its parent's users
