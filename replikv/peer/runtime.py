@@ -22,7 +22,7 @@ from replikv.peer.bootstrap.static import StaticBootstrap
 from replikv.peer.config import PeerConfig
 from replikv.peer.driver import Driver, DriverHooks
 from replikv.peer.membership.addresses import AddressBook
-from replikv.peer.membership.admission import EMPTY, REJOINS, Admission
+from replikv.peer.membership.admission import EMPTY, REJOINS, Admission, is_in_memory
 from replikv.peer.membership.changes import MembershipChanges
 from replikv.peer.monitoring.doctor import RECENT_S
 from replikv.peer.monitoring.restore_progress import RestoreProgress
@@ -428,6 +428,7 @@ def core_config(node_id: str, settings: Settings, applied: int) -> Config:
         message_bytes_max=settings.message_bytes_max,
         uncommitted_bytes_max=settings.uncommitted_bytes_max,
         piggyback_commit=True,
+        lazy_learner=lambda record: is_in_memory(record.attributes),
         inflight_messages_max=settings.inflight_messages_max,
         inflight_bytes_max=settings.inflight_bytes_max,
         entry_bytes_max=entry_bytes_max(settings),

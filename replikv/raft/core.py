@@ -13,6 +13,7 @@ acknowledgement of its own entries) are held back too, so that nothing counts un
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
 
@@ -22,7 +23,7 @@ from replikv.raft.entries import NO_NODE, EntryKind, HardState, SnapshotMetadata
 from replikv.raft.errors import ProposalDroppedError
 from replikv.raft.histories import DIVERGED_LOGS_ADVICE, two_leaders
 from replikv.raft.log import RaftLog
-from replikv.raft.membership import Membership
+from replikv.raft.membership import MemberRecord, Membership
 from replikv.raft.messages import (
     AppendEntries,
     AppendEntriesResponse,
@@ -94,6 +95,8 @@ class Config:
     followers skip replies to messages that carry only the commit index. If False, the index is sent immediately and
     every message is answered.
     """
+    lazy_learner: Callable[[MemberRecord], bool] | None = None
+    """Selects the learners that receive entries only once they are committed (see replication.py)."""
     inflight_messages_max: int = 256
     inflight_bytes_max: int | None = None
     applied: int = 0
@@ -133,6 +136,7 @@ class Raft:
             membership,
             inflight_messages_max=config.inflight_messages_max,
             inflight_bytes_max=config.inflight_bytes_max,
+            lazy_learner=config.lazy_learner,
         )
         # Persistent (paper, figure 2). The term never decreases; a vote never changes within a term.
         self.term = hard_state.term
@@ -170,6 +174,8 @@ class Raft:
         self.ignored_request: RequestVote | None = None
         # The (term, index) of the latest acknowledgement that this node has sent since the last tick.
         self.acknowledged = (0, 0)
+        # The acknowledgement that this lazy learner will send on its next tick.
+        self.delayed_response: AppendEntriesResponse | None = None
         # The time of the current input, in ticks of the runtime's clock, or None if unknown.
         self.now: float | None = None
         # In [election_ticks, 2 * election_ticks - 1]. Re-randomized whenever the role or term changes (paper 5.2).
@@ -192,6 +198,8 @@ class Raft:
         self.uncommitted_bytes = 0
         # The number of heartbeat rounds so far, used to stagger heartbeats to learners.
         self.heartbeats = 0
+        # The last log index at each of the two most recent heartbeat rounds, oldest first.
+        self.recent_last_indexes = (0, 0)
         # Whether the runtime reported the cluster as idle on the last tick.
         self.idle = False
         self.reads = ReadQueue()
@@ -261,6 +269,7 @@ class Raft:
             self.config.election_ticks, 2 * self.config.election_ticks - 1
         )
         self.transferee = NO_NODE
+        self.delayed_response = None
         self.tracker.reset_votes()
         for node_id in self.tracker.progress:
             self.tracker.progress[node_id] = self.tracker.new_progress(node_id, self.log.last_index())
@@ -281,6 +290,9 @@ class Raft:
         self.election_elapsed += 1
         self.leader_contact_elapsed += 1
         self.acknowledged = (0, 0)
+        if (response := self.delayed_response) is not None:
+            self.delayed_response = None
+            self.send(response)
         if self.role is Role.LEADER:
             leader.tick(self)
         elif self.election_elapsed >= self.randomized_election_ticks and elections.promotable(self):
@@ -437,8 +449,26 @@ class Raft:
             acknowledged = (self.term, response.index)
             if self.config.piggyback_commit and not message.entries and acknowledged == self.acknowledged:
                 return
-            self.acknowledged = acknowledged
+            if self._may_delay_response(message):
+                self.delayed_response = response
+                return
+            self.acknowledged, self.delayed_response = acknowledged, None
         self.send(response)
+
+    def _may_delay_response(self, message: AppendEntries) -> bool:
+        """Return whether this node is a lazy learner, and the leader is not waiting for it to accept the message.
+
+        That is the case if the entries end exactly at the commit index, so that the response can neither commit
+        anything nor speed up a catch-up. Membership changes and the empty entries that precede them are acknowledged
+        immediately, because a promotion may depend on the response.
+        """
+        entries = message.entries
+        return (
+            bool(entries)
+            and entries[-1].index == message.commit
+            and self.tracker.is_lazy(self.id)
+            and all(entry.data and entry.kind != EntryKind.MEMBERSHIP for entry in entries)
+        )
 
     def _check_committed(self, message: AppendEntries) -> None:
         first_index, committed = self.log.first_index(), self.log.committed

@@ -81,7 +81,7 @@ def step(raft: Raft, message: Message) -> None:
         progress.recent_active = True
         progress.paused = False
         if progress.match < raft.log.last_index() or progress.state is ProgressState.PROBE:
-            replication.send_append(raft, message.sender)
+            replication.send_append(raft, message.sender, uncommitted=True)
         reads.acknowledge(raft, message.sender, message.read_position)
     elif isinstance(message, ReadIndex):
         reads.add_read(raft, message.sender, message.context)
@@ -110,7 +110,7 @@ def propose(raft: Raft, data: bytes, kind: EntryKind) -> int:
     if limit is not None and data and uncommitted > 0 and uncommitted + len(data) > limit:
         raise ProposalDroppedError(f"{uncommitted} bytes are uncommitted, and the limit is {limit}")
     index = replication.append(raft, data, kind)
-    replication.broadcast_append(raft)
+    replication.broadcast_append(raft, lazy=raft.commit_unsent)
     return index
 
 

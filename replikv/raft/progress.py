@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import collections
 import enum
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from replikv.errors import InternalError
-from replikv.raft.membership import Membership
+from replikv.raft.membership import MemberRecord, Membership
 from replikv.raft.quorum import VoteResult, joint_committed_index, joint_vote_result
 
 __all__ = ["Inflights", "Progress", "ProgressState", "Tracker"]
@@ -86,6 +87,8 @@ class Progress:
     paused: bool = False
     """Whether sending is paused until a response arrives, because a probe is outstanding or the window is full."""
     is_learner: bool = False
+    is_lazy: bool = False
+    """Whether the member is a lazy learner (see replication.py)."""
 
     def become_probe(self) -> None:
         """Switch to PROBE to find where the logs match. If a snapshot was sent, start probing just after its index."""
@@ -162,8 +165,14 @@ class Tracker:
     """Per-member state for the current configuration: replication progress on a leader, and votes on a candidate."""
 
     def __init__(
-        self, membership: Membership, *, inflight_messages_max: int, inflight_bytes_max: int | None = None
+        self,
+        membership: Membership,
+        *,
+        inflight_messages_max: int,
+        inflight_bytes_max: int | None = None,
+        lazy_learner: Callable[[MemberRecord], bool] | None = None,
     ) -> None:
+        self._lazy_learner = lazy_learner
         self._inflight_messages_max = inflight_messages_max
         self._inflight_bytes_max = inflight_bytes_max
         self.membership = Membership()
@@ -185,7 +194,13 @@ class Tracker:
             Inflights(self._inflight_messages_max, self._inflight_bytes_max),
             next=last_index + 1,
             is_learner=node_id in self.membership.learners,
+            is_lazy=self.is_lazy(node_id),
         )
+
+    def is_lazy(self, node_id: str) -> bool:
+        """Return whether the node is a lazy learner (see replication.py). A voter never is."""
+        membership, lazy = self.membership, self._lazy_learner
+        return lazy is not None and node_id in membership.learners and lazy(membership.members[node_id])
 
     def switch(self, membership: Membership, next_index: int) -> None:
         """Switch to a new membership. Existing members keep their progress, and new ones start at ``next_index``.
@@ -205,6 +220,7 @@ class Tracker:
                 progress = self.new_progress(node_id, next_index - 1)
                 progress.recent_active = True
             progress.is_learner = node_id in membership.learners
+            progress.is_lazy = self.is_lazy(node_id)
             self.progress[node_id] = progress
 
     # -- acknowledgements ----------------------------------------------------------------------------------------------

@@ -1,5 +1,11 @@
 """The messages that a leader sends: entries, snapshots, heartbeats and the commit index (paper 5.3, 7; thesis 10.2).
 
+A follower normally receives an entry as soon as it is appended, acknowledges it, and later receives the commit index.
+A *lazy learner* (``Config.lazy_learner``) needs one message instead of these three. It receives entries together with
+the commit index that covers them, and acknowledges them once per tick, or when it receives a message without entries.
+No quorum depends on a learner, so only the timing of messages differs, and the two sides need not agree on who is lazy.
+A learner with a disk should not be lazy, because its write would follow the voters' writes instead of overlapping them.
+
 These functions operate on a ``Raft`` instance in the leader role.
 """
 
@@ -64,12 +70,27 @@ def committed_in_own_term(raft: Raft) -> bool:
 # -- sending -----------------------------------------------------------------------------------------------------------
 
 
-def broadcast_append(raft: Raft) -> None:
-    """Send each member the entries that it is missing, as far as flow control allows."""
+def broadcast_append(raft: Raft, *, lazy: bool = True) -> None:
+    """Send each member the entries that it is missing, as far as flow control allows.
+
+    Pass ``lazy=False`` to skip the lazy learners, if nothing was committed since the last broadcast.
+    """
     raft.commit_unsent = False
-    for node_id in raft.tracker.progress:
-        if node_id != raft.id:
+    for node_id, progress in raft.tracker.progress.items():
+        if node_id != raft.id and not progress.is_lazy:
             send_append(raft, node_id)
+    if lazy:  # these go last, because the next commit does not depend on them
+        for node_id, progress in raft.tracker.progress.items():
+            if progress.is_lazy and node_id != raft.id:
+                send_commit_and_entries(raft, node_id)
+
+
+def send_commit_and_entries(raft: Raft, node_id: str) -> bool:
+    """Send the commit index and all entries up to it, as far as flow control allows. Return whether any was sent."""
+    progress, sent = raft.tracker.progress[node_id], send_append(raft, node_id)
+    while progress.next <= raft.log.committed and send_append(raft, node_id, empty=False):
+        pass
+    return sent
 
 
 def broadcast_heartbeat(raft: Raft) -> None:
@@ -115,12 +136,13 @@ def heartbeat_learners(raft: Raft) -> None:
     """
     stride = max(1, raft.config.election_ticks // LEARNER_HEARTBEATS)
     raft.heartbeats += 1
-    all_due, last_index = (
-        raft.heartbeats % idle_learner_ticks(raft.config.election_ticks) == 0,
-        raft.log.last_index(),
-    )
+    all_due = raft.heartbeats % idle_learner_ticks(raft.config.election_ticks) == 0
+    last_index = raft.log.last_index()
+    overdue_index, previous_index = raft.recent_last_indexes  # a lazy learner may take a tick to acknowledge
+    raft.recent_last_indexes = previous_index, last_index
     for offset, (node_id, progress) in enumerate(raft.tracker.progress.items()):
-        scheduled = progress.match < last_index and (raft.heartbeats + offset) % stride == 0
+        lagging = progress.match < (overdue_index if progress.is_lazy else last_index)
+        scheduled = lagging and (raft.heartbeats + offset) % stride == 0
         due = all_due or scheduled or progress.state is not ProgressState.REPLICATE
         if due and node_id != raft.id and not raft.tracker.membership.is_voter(node_id):
             send_heartbeat(raft, node_id)
@@ -134,24 +156,28 @@ def send_heartbeat(raft: Raft, node_id: str) -> None:
 
 def send_commit(raft: Raft, node_id: str) -> None:
     """Send the commit index to one member, even if flow control has paused replication to it."""
-    if not send_append(raft, node_id):
+    if not send_commit_and_entries(raft, node_id):
         send_heartbeat(raft, node_id)
 
 
-def send_append(raft: Raft, node_id: str, *, empty: bool = True) -> bool:
+def send_append(raft: Raft, node_id: str, *, empty: bool = True, uncommitted: bool = False) -> bool:
     """Send the node its missing entries, or a snapshot. Return whether a message was sent.
 
     If ``empty`` is true, send a message even if there are no entries, to carry the commit index or act as a probe.
+    If ``uncommitted`` is true, even a lazy learner is sent uncommitted entries, so that it does not appear to lag while
+    nothing can be committed.
     """
     progress = raft.tracker.progress[node_id]
     if progress.is_paused():
         return False
-    previous_index = progress.next - 1
+    log, previous_index = raft.log, progress.next - 1
+    committed_only = progress.is_lazy and not uncommitted and progress.state is ProgressState.REPLICATE
+    last_index = log.committed if committed_only else log.last_index()
     try:
-        previous_term = raft.log.term(previous_index)
+        previous_term = log.term(previous_index)
         # If the window is full, still send an empty message to carry the commit index.
-        full = progress.inflights.full()
-        entries = [] if full else raft.log.entries(progress.next, raft.config.message_bytes_max)
+        nothing = previous_index >= last_index or progress.inflights.full()
+        entries = [] if nothing else log.slice(progress.next, last_index + 1, raft.config.message_bytes_max)
     except CompactedIndexError:
         return _send_snapshot(raft, node_id, progress)
     if not entries and not empty:
@@ -171,6 +197,10 @@ def send_append(raft: Raft, node_id: str, *, empty: bool = True) -> bool:
         )
     )
     progress.sent_entries(len(entries), payload_bytes(entries))
+    if progress.paused and progress.is_lazy and entries and entries[-1].index == log.committed:
+        # Replication now waits for the acknowledgement, so ask for it.
+        last = entries[-1]
+        raft.send(AppendEntries(to=node_id, previous_index=last.index, previous_term=last.term, commit=log.committed))
     return True
 
 

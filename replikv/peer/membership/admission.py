@@ -58,6 +58,7 @@ __all__ = [
     "Admission",
     "cluster_id_of",
     "is_durable",
+    "is_in_memory",
     "is_permanent_learner",
     "name_mismatch_reason",
     "recorded_attributes",
@@ -179,9 +180,14 @@ def _recovery_in(membership: Membership) -> RecoveryMark:
     return max((RecoveryMark(int(match[1]), int(match[2])) for match in matches if match), default=RecoveryMark())
 
 
+def is_in_memory(attributes: Mapping[str, str]) -> bool:
+    """Return whether a member with these attributes has no data directory."""
+    return attributes.get(STORAGE) == VOLATILE
+
+
 def is_durable(attributes: Mapping[str, str]) -> bool:
     """Return whether a member with these attributes is expected to come back with its data after it stops."""
-    return EPHEMERAL not in attributes and attributes.get(STORAGE) != VOLATILE
+    return EPHEMERAL not in attributes and not is_in_memory(attributes)
 
 
 def is_permanent_learner(attributes: Mapping[str, str]) -> bool:
@@ -523,7 +529,7 @@ class Admission:
 
     def _non_member_reason(self, hello: Hello) -> str:
         fact = f"{hello.node_id!r} is not a member of this cluster as of entry {self.applied_index}"
-        volatile = hello.attributes.get(STORAGE) == VOLATILE
+        volatile = is_in_memory(hello.attributes)
         # If the reason for the removal is no longer known, a newly started in-memory peer is allowed to join, because
         # it cannot tell how long it was away. A member that was dropped by quorum recovery is allowed to join too.
         # The index alone does not identify a new peer, because it is also 0 for the initial members of ``expect=``.

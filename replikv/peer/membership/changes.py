@@ -488,12 +488,12 @@ class MembershipChanges:
         return len(after.voters) < wanted and not after.ids.isdisjoint(self._driver.voter_manager.newcomers())
 
     def _probe(self) -> int:
-        """Return the index of an uncommitted entry, appending one if necessary. May raise ProposalDroppedError."""
-        node = self._driver.node
-        if node.raft.log.committed == node.raft.log.last_index():
-            node.propose(b"")
-            self._driver.wake()
-        return node.raft.log.last_index()
+        """Append an empty entry, which every member acknowledges at once, and return its index.
+
+        May raise ProposalDroppedError.
+        """
+        self._driver.wake()
+        return self._driver.node.propose(b"")
 
     def _rejection_reason(self, after: Membership, probe: int) -> str | None:
         """Return why a voter change must wait or be rejected, or None if it may be proposed."""

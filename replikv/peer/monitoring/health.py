@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import trio
 
 from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery
-from replikv.peer.membership.admission import EPHEMERAL, STORAGE, VOLATILE, is_durable
+from replikv.peer.membership.admission import EPHEMERAL, is_durable, is_in_memory
 from replikv.peer.membership.announcements import backup_failures
 from replikv.peer.membership.zones import CROWDED_S, crowded_zone_finding
 from replikv.peer.monitoring.dns_listing import unlisted_members
@@ -191,7 +191,7 @@ class HealthTracker:
         return Observations(
             node_id=own,
             address=runtime.identity.address,
-            has_directory=runtime.admission.hello().attributes.get(STORAGE) != VOLATILE,
+            has_directory=not is_in_memory(runtime.admission.hello().attributes),
             recovers_after_s=runtime.admission.recovers_after_s(),
             recovery_obstacle="" if self._recovery is None else self._recovery.obstacle,
             recovered_ago_s=now - self._recovered[1],
