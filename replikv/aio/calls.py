@@ -29,7 +29,7 @@ from replikv.process.logs import get_logger
 from replikv.process.sigpipe import without_sigpipe
 from replikv.process.unentered import MustEnter
 from replikv.settings import Settings
-from replikv.store.watches.subscriptions import Relay, as_failure, log_exit
+from replikv.store.watches.subscriptions import Relay, WhenNeeded, as_failure, log_exit
 
 __all__ = ["AsyncioBlock", "Caller", "Cancellation", "Mailbox"]
 
@@ -265,8 +265,8 @@ class Caller(BaseCaller):
 
         context, loop = contextvars.copy_context(), running_loop()
 
-        async def call_back(arguments: Iterator[object]) -> None:
-            await _Callback(self.callback_mailbox(loop), callback, arguments, context).run()
+        async def call_back(arguments: Iterator[object], when_needed: WhenNeeded) -> None:
+            await _Callback(self.callback_mailbox(loop), callback, arguments, context).run(when_needed)
 
         return Relay(call_back)
 
@@ -316,17 +316,21 @@ class _Callback:
         self._ended = trio.Event()
         self._error: Exception | None = None
         self._cancelled = False
+        # Each thread sets its own flag before it reads the other's, so at least one of them sets ``_ended``.
+        self._is_needed = self._succeeded = False
         self._task: asyncio.Task[None] | None = None
 
-    async def run(self) -> None:
+    async def run(self, when_needed: WhenNeeded) -> None:
         """Run the batch, and re-raise any exception from the callback.
 
         If this call is cancelled, cancel the callback at its next ``await`` and wait for it to finish.
         """
+        when_needed(self._need)
         self._mailbox.deliver(self._begin)
         try:
             await self._ended.wait()
         except trio.Cancelled:
+            self._need()
             self._mailbox.deliver(self._cancel)
             with trio.CancelScope(shield=True):
                 mailbox = self._mailbox
@@ -336,6 +340,11 @@ class _Callback:
             raise
         if self._error is not None:
             raise self._error
+
+    def _need(self) -> None:
+        self._is_needed = True
+        if self._succeeded:
+            self._ended.set()
 
     # -- in the asyncio loop -------------------------------------------------------------------------------------------
 
@@ -363,6 +372,9 @@ class _Callback:
                 if time.monotonic() >= pause_at:
                     await asyncio.sleep(0)
                     pause_at = time.monotonic() + BATCH_S
+            self._succeeded = True
+            if not self._is_needed:  # leave the peer's thread asleep
+                task.remove_done_callback(self._end)
         except asyncio.CancelledError:
             pass  # this cancels only the current call, not the subscription
         except (SystemExit, KeyboardInterrupt) as exc:  # these two exceptions stop the asyncio loop

@@ -33,7 +33,7 @@ from replikv.process.servers import uwsgi
 from replikv.process.threads import try_in_thread
 from replikv.process.unentered import MustEnter
 from replikv.settings import Settings
-from replikv.store.watches.subscriptions import Relay, as_failure
+from replikv.store.watches.subscriptions import Relay, WhenNeeded, as_failure
 
 __all__ = ["Caller", "ThreadBlock"]
 
@@ -195,7 +195,7 @@ class Caller(BaseCaller):
                 return as_failure(exc)
             return None
 
-        async def call_back(arguments: Iterator[object]) -> None:
+        async def call_back(arguments: Iterator[object], _: WhenNeeded) -> None:
             if (error := await try_in_thread(call, arguments, limiter=limiter, abandon_on_cancel=True)) is not None:
                 raise error
 

@@ -131,6 +131,22 @@ class _AwaitedCall(Call):
         self.ended.set()
 
 
+class _Wakeups(trio.abc.Instrument):
+    """The callbacks that wake the callers' event loops. They run just before the peer loop releases the GIL."""
+
+    def __init__(self) -> None:
+        self.pending: list[Callable[[], object]] = []
+
+    def before_io_wait(self, timeout: float) -> None:  # noqa: ARG002
+        if self.pending:
+            self.run()
+
+    def run(self) -> None:
+        with contextlib.suppress(IndexError):  # once the loop has stopped, several threads may run this
+            while True:
+                self.pending.pop()()
+
+
 class PeerLoop:
     """A trio loop in a dedicated thread. It exits when its last user releases it."""
 
@@ -141,10 +157,7 @@ class PeerLoop:
         self._users: set[object] = set()
         self._calls: deque[Call] = deque()
         self._idle: list[Sleeper[Call]] = []
-        # The callbacks that wake the callers' event loops. ``_sleeper`` is the task that runs these callbacks, and is
-        # None unless that task is asleep.
-        self._pending_wakeups: list[Callable[[], object]] = []
-        self._sleeper: trio.lowlevel.Task | None = None
+        self._wakeups = _Wakeups()
         # Whether the loop is already scheduled to process the pending calls.
         self._woken = False
         self._ended = False
@@ -391,7 +404,7 @@ class PeerLoop:
         finally:
             self._ended = True
             self._started.set()
-            self._wake_callers()
+            self._wakeups.run()
             self._refuse_calls()
             self._unregister_at_exit()
 
@@ -399,43 +412,24 @@ class PeerLoop:
         self._token = trio.lowlevel.current_trio_token()
         self.stall_detector, self.switch_tuner = current_stall_detector(), SwitchIntervalTuner()
         trio.lowlevel.add_instrument(self.switch_tuner)
+        trio.lowlevel.add_instrument(self._wakeups)
         try:
             with self.stall_detector.watched():
                 async with trio.open_nursery() as self.nursery:
                     self._started.set()
-                    while True:
-                        await self._sleep()
-                        self._wake_callers()
+                    await trio.sleep_forever()
         finally:
             trio.lowlevel.remove_instrument(self.switch_tuner)
             self.switch_tuner.restore()
-
-    async def _sleep(self) -> None:
-        """Sleep until a caller needs to be woken up."""
-        self._sleeper = trio.lowlevel.current_task()
-
-        def abort(_: object) -> trio.lowlevel.Abort:
-            self._sleeper = None
-            return trio.lowlevel.Abort.SUCCEEDED
-
-        await trio.lowlevel.wait_task_rescheduled(abort)
 
     def wake_later(self, wake: Callable[[], object]) -> None:
         """Schedule a wakeup callback to run after this loop iteration, so that more calls can finish first.
 
         The callback must not raise.
         """
-        self._pending_wakeups.append(wake)
+        self._wakeups.pending.append(wake)
         if self._ended:
-            self._wake_callers()
-        elif self._sleeper is not None:
-            trio.lowlevel.reschedule(self._sleeper)
-            self._sleeper = None
-
-    def _wake_callers(self) -> None:
-        with contextlib.suppress(IndexError):  # once the loop has stopped, several threads may run this
-            while True:
-                self._pending_wakeups.pop()()
+            self._wakeups.run()
 
     def _start_calls(self) -> None:
         """Start the pending calls."""

@@ -393,7 +393,7 @@ class Driver:
             self.settings_keeper.propose_due(self.ticks)
         self._proposer.flush()
         if (commit_unsent and not on_arrival) or self._commit_awaited():
-            node.send_commit()
+            node.send_commit(first=self._proposer.last_forwarder)
             self._sent_commit_index = raft.log.committed
         self._begin_reads()
         self._handle_ready()

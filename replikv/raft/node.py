@@ -142,10 +142,10 @@ class RawNode:
         if self.raft.log.committed > self._hard_state.commit:
             self._commit_unsaved = True
 
-    def send_commit(self) -> None:
-        """Send the commit index to the followers now, unless it was already sent along with entries."""
+    def send_commit(self, first: str = NO_NODE) -> None:
+        """Send the commit index to the followers now, beginning with ``first``, unless it was sent with entries."""
         if self.raft.commit_unsent:
-            replication.broadcast_append(self.raft)
+            replication.broadcast_commit(self.raft, first)
 
     @property
     def snapshot_wanted(self) -> bool:

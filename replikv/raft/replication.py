@@ -76,19 +76,25 @@ def broadcast_append(raft: Raft, *, lazy: bool = True) -> None:
     Pass ``lazy=False`` to skip the lazy learners, if nothing was committed since the last broadcast.
     """
     raft.commit_unsent = False
-    for node_id, progress in raft.tracker.progress.items():
-        if node_id != raft.id and not progress.is_lazy:
-            send_append(raft, node_id)
-    if lazy:  # these go last, because the next commit does not depend on them
-        for node_id, progress in raft.tracker.progress.items():
-            if progress.is_lazy and node_id != raft.id:
-                send_commit_and_entries(raft, node_id)
+    members = raft.tracker.progress
+    for node_id in sorted(members, key=lambda node_id: members[node_id].is_lazy):  # the next commit needs the voters
+        if node_id != raft.id and (lazy or not members[node_id].is_lazy):
+            send_update(raft, node_id)
 
 
-def send_commit_and_entries(raft: Raft, node_id: str) -> bool:
-    """Send the commit index and all entries up to it, as far as flow control allows. Return whether any was sent."""
+def broadcast_commit(raft: Raft, first: str) -> None:
+    """Send each member the new commit index. ``first`` is a member with a caller that is waiting for it."""
+    raft.commit_unsent = False
+    members = raft.tracker.progress
+    for node_id in sorted(members, key=lambda node_id: (node_id != first, not members[node_id].is_lazy)):
+        if node_id != raft.id:
+            send_update(raft, node_id)
+
+
+def send_update(raft: Raft, node_id: str) -> bool:
+    """Like :func:`send_append`, but send a lazy learner all committed entries, even if that takes several messages."""
     progress, sent = raft.tracker.progress[node_id], send_append(raft, node_id)
-    while progress.next <= raft.log.committed and send_append(raft, node_id, empty=False):
+    while progress.is_lazy and progress.next <= raft.log.committed and send_append(raft, node_id, empty=False):
         pass
     return sent
 
@@ -156,7 +162,7 @@ def send_heartbeat(raft: Raft, node_id: str) -> None:
 
 def send_commit(raft: Raft, node_id: str) -> None:
     """Send the commit index to one member, even if flow control has paused replication to it."""
-    if not send_commit_and_entries(raft, node_id):
+    if not send_update(raft, node_id):
         send_heartbeat(raft, node_id)
 
 

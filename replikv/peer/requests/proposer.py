@@ -83,6 +83,8 @@ class Proposer:
         self._paused_until_ticks = 0
         self.forwarded_index = 0
         """The index of the last log entry that this leader created from commands forwarded by other peers."""
+        self.last_forwarder = NO_NODE
+        """The peer whose forwarded commands this leader accepted most recently."""
         self._compactor = Compactor(settings)
         self._log = get_logger("proposer", node=node.raft.id)
 
@@ -158,6 +160,7 @@ class Proposer:
 
         if self._node.raft.role is Role.LEADER and len(packed) <= self._sizes.accepted_bytes_max:
             self._forwarded.append(Batch(packed, refuse))
+            self.last_forwarder = sender
         else:
             refuse()
 

@@ -368,7 +368,7 @@ class TypedStore(LocalReads, Generic[T]):
             return callback(self._narrow(change))
 
         return self._store.subscribe(
-            Relay(lambda changes: callback.each(map(self._narrow, changes)))
+            Relay(lambda changes, when_needed: callback.each(map(self._narrow, changes), when_needed))
             if isinstance(callback, Relay)
             else narrowed,
             prefix=prefix,

@@ -8,12 +8,11 @@ threads, all of them abort only the current call.
 
 from __future__ import annotations
 
-import contextlib
 import inspect
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import trio
 
@@ -31,10 +30,17 @@ from replikv.store.watches.hub import WatchHub
 from replikv.store.watches.selection import kind_of
 from replikv.store.watches.watch import Watch, WatchOptions
 
-__all__ = ["Relay", "Subscription", "as_failure", "log_exit"]
+__all__ = ["Relay", "Subscription", "WhenNeeded", "as_failure", "log_exit"]
 
 BATCH_MAX: Final = 128
 """The maximum number of changes passed to a :class:`Relay` at a time. Decoding them takes about a millisecond."""
+
+WhenNeeded: TypeAlias = Callable[[Callable[[], None]], None]
+"""Registers a function that the caller of :attr:`Relay.each` calls once it has more to do."""
+
+
+def _at_once(notify: Callable[[], None]) -> None:
+    notify()
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,12 +50,15 @@ class Relay:
     Switching to that thread or loop usually costs more than the call itself, so calls are batched.
     """
 
-    each: Callable[[Iterator[Any]], Awaitable[None]]
-    """Calls the callback with each argument in turn. It may stop early, and always stops at the first exception."""
+    each: Callable[[Iterator[Any], WhenNeeded], Awaitable[None]]
+    """Calls the callback with each argument in turn. It may stop early, and always stops at the first exception.
+
+    Switching back is expensive too, so if all calls succeed, this need not return until its caller has more to do.
+    """
 
     def __call__(self, argument: object) -> Awaitable[None]:
         """Call the callback with a single argument."""
-        return self.each(iter((argument,)))
+        return self.each(iter((argument,)), _at_once)
 
 
 class Subscription(ProcessLocal):
@@ -133,15 +142,14 @@ class Subscription(ProcessLocal):
             self._watch._close()
 
     async def _deliver(self) -> None:
-        is_batched = isinstance(self._callback, Relay)
         try:
             async for change in self._watch:
-                batch = deque([change])
-                if is_batched:
-                    with contextlib.suppress(trio.WouldBlock):
-                        while len(batch) < BATCH_MAX:
-                            batch.append(self._watch.take_nowait())
-                await self._call_back(batch)
+                if isinstance(self._callback, Relay):
+                    batch = deque([change])
+                    while self._fill(batch):
+                        await self._call_back(batch, self._watch._call_when_ready)
+                else:
+                    await self._call_back(deque([change]))
         except CompactedError:
             await self._close_gap()
         except LaggedError as exc:
@@ -150,6 +158,12 @@ class Subscription(ProcessLocal):
                 await self._close_gap()
             else:
                 self._reopen(exc.revision)
+
+    def _fill(self, batch: deque[Change]) -> bool:
+        """Add buffered changes to the batch, and return whether it holds any."""
+        while len(batch) < BATCH_MAX and self._watch._ready:
+            batch.append(self._watch.take_nowait())
+        return bool(batch)
 
     def _reopen(self, since: int | None) -> None:
         self._hub.check_open()
@@ -212,12 +226,12 @@ class Subscription(ProcessLocal):
         self._log.bind(reason=str(error), goes_on_from=error.revision).warning("a subscription fell behind")
         await self._call_on_error(error)
 
-    async def _call_back(self, batch: deque[Change]) -> None:
+    async def _call_back(self, batch: deque[Change], when_needed: WhenNeeded = _at_once) -> None:
         """Pass some changes to the callback, and report its exceptions."""
         if self._cancelled:
             await trio.sleep_forever()  # another thread called cancel(); wait for it to take effect
         if isinstance(self._callback, Relay):
-            await self._relay(self._callback, batch)
+            await self._relay(self._callback, batch, when_needed)
             return
         for change in batch:
             try:
@@ -225,7 +239,7 @@ class Subscription(ProcessLocal):
             except Exception as exc:
                 await self._report(exc, change)
 
-    async def _relay(self, relay: Relay, batch: deque[Change]) -> None:
+    async def _relay(self, relay: Relay, batch: deque[Change], when_needed: WhenNeeded) -> None:
         change = batch[0]
 
         def changes() -> Iterator[Change]:
@@ -236,7 +250,7 @@ class Subscription(ProcessLocal):
 
         while batch and not self._cancelled:
             try:
-                await relay.each(changes())
+                await relay.each(changes(), when_needed)
             except Exception as exc:
                 await self._report(exc, change)
 

@@ -114,6 +114,7 @@ class Watch(WarnsIfUnused, ProcessLocal, Generic[C_co]):
         "_is_open",
         "_kinds",
         "_live",
+        "_on_ready",
         "_opening",
         "_options",
         "_pause_at",
@@ -165,6 +166,8 @@ class Watch(WarnsIfUnused, ProcessLocal, Generic[C_co]):
         self._error: Exception | None = None
         # The tasks waiting for a change, in FIFO order. Empty unless the watch is live.
         self._sleepers: list[trio.lowlevel.Task] = []
+        # A function to call once, when a reader would no longer have to wait.
+        self._on_ready: Callable[[], None] | None = None
         # The changes that bypassed the buffer, keyed by the task that was woken to receive each one.
         self._direct: dict[trio.lowlevel.Task, mvcc.Change] = {}
         # The task that most recently waited for a change, and its trio abort function. Caching the function avoids
@@ -240,6 +243,17 @@ class Watch(WarnsIfUnused, ProcessLocal, Generic[C_co]):
         if not self._ready:
             raise trio.WouldBlock
         return self._convert(*self._ready.popleft())  # type: ignore[return-value]
+
+    def _call_when_ready(self, function: Callable[[], None]) -> None:
+        """Call the function once a reader would no longer have to wait. There must be no reader in the meantime."""
+        self._on_ready = function
+        if self._ready or self._progress or not self._live:
+            self._report_ready()
+
+    def _report_ready(self) -> None:
+        function, self._on_ready = self._on_ready, None
+        if function is not None:
+            function()
 
     async def _yield_control(self) -> None:
         """Check for cancellation before delivering a buffered change, and yield to other tasks if necessary.
@@ -450,6 +464,7 @@ class Watch(WarnsIfUnused, ProcessLocal, Generic[C_co]):
             self._direct[sleepers[0]] = batch[0]
             trio.lowlevel.reschedule(sleepers.pop(0))
             return
+        self._report_ready()
         ready = self._queue()
         if len(ready) + len(batch) <= self._capacity:
             ready.extend(batch)
@@ -512,6 +527,7 @@ class Watch(WarnsIfUnused, ProcessLocal, Generic[C_co]):
         if self._live:
             self._live = False
             self._hub.remove(self, self._selection)
+        self._report_ready()
         sleepers = self._sleepers[:]
         self._sleepers.clear()  # clear in place, because the abort functions refer to this list
         for task in sleepers:
