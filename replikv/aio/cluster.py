@@ -52,8 +52,8 @@ class Cluster(ClusterBase):
             contains a peer's data.
         members: Maps the node ID of each initial voter to its ``"host:port"`` address. Every peer must list the same
             IDs on its first start; later starts read the membership from disk. If omitted, this peer is the only voter.
-            The cluster is bootstrapped once all initial members have responded and none has data. After
-            ``settings.founding_timeout_s``, a majority of them is enough.
+            The cluster is bootstrapped once all initial members have responded and none has data. Without ``join``, a
+            majority of them is enough after ``settings.founding_timeout_s``. With ``join``, there is no time limit.
         address: The address that other peers connect to. Defaults to this peer's entry in ``members``.
         listen: The address to bind to. Defaults to ``address``.
         join: Addresses of one or more members of a running cluster, or ``True`` to use the addresses in ``members``.
@@ -67,7 +67,8 @@ class Cluster(ClusterBase):
             address responds. See docs/kubernetes.md.
         learner: Join as a learner, and remain one unless explicitly promoted.
         data_dir: The directory for the log and snapshots. If omitted, the peer keeps its data in memory. It then loses
-            the data when it stops, and must not rejoin the cluster under its old ID.
+            its copy when it stops. After a restart, it rejoins a running cluster under the same ID, as a learner, and
+            can vote again only once it has received the data.
         ephemeral: Whether this member disappears permanently with its pod, even if it has a ``data_dir`` (such as a
             Kubernetes ``emptyDir``). An ephemeral member gives up its vote when it shuts down, and is replaced within
             seconds if it dies. With ``expect``, a cluster of ephemeral members can recover from losing its majority.
