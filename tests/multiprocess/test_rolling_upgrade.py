@@ -122,9 +122,11 @@ def test_two_clusters_from_one_manifest_are_upgraded(tmp_path: Path, commit: str
         ("2ebc7ca", "a"),
         ("ff5da4e", "ab"),
         ("9b14919", "a"),
+        ("1f7432b", "a"),
         pytest.param("2ebc7ca", "ab", marks=pytest.mark.long),
         pytest.param("ff5da4e", "a", marks=pytest.mark.long),
         pytest.param("9b14919", "ab", marks=pytest.mark.long),
+        pytest.param("1f7432b", "ab", marks=pytest.mark.long),
     ],
 )
 def test_a_mixed_cluster_survives_the_kill_of_each_member(tmp_path: Path, commit: str, upgraded: str) -> None:
