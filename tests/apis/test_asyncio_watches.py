@@ -226,6 +226,35 @@ def test_a_failing_callback_does_not_affect_others(callback: Callable[[Change], 
     run(main)
 
 
+def test_a_change_that_arrives_as_a_callback_returns_is_delivered():
+    async def main():
+        async with Cluster("a") as cluster:
+            seen = []
+
+            def write():
+                for number in range(300):
+                    cluster.blocking.store.put("key", number)
+
+            cluster.store.subscribe(lambda change: seen.append(change.value))
+            await asyncio.to_thread(write)
+            await until(lambda: len(seen) == 300)
+            assert list(range(300)) == seen
+
+    run(main)
+
+
+def test_an_error_is_reported_without_waiting_for_the_next_change():
+    async def main():
+        async with Cluster("a") as cluster:
+            errors = asyncio.Queue()
+            cluster.store.subscribe(lambda change: 1 / change.value, on_error=errors.put)
+            for value in (1, 0):
+                await cluster.store.put("key", value)
+            assert isinstance(await errors.get(), ZeroDivisionError)
+
+    run(main)
+
+
 def test_a_slow_callback_does_not_delay_others() -> None:
     """Its own calls come one at a time. Its end is awaited when the cluster closes."""
 

@@ -49,6 +49,7 @@ class Storm:
             "piggyback_commit": random.random() < 0.5,
             "uncommitted_bytes_max": random.choice([None, 200]),
             "election_ticks": random.choice([4, 8]),
+            "lazy_learner": (lambda _: True) if seed % 2 else None,
         }
         self.config = config
         first = voters(*NODES[: random.choice([1, 2, 3, 3, 3])])
