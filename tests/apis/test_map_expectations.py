@@ -166,7 +166,9 @@ async def test_recipes_ignore_the_keys_of_the_application(cluster, recipes):
 @pytest.mark.parametrize(("name", "is_attached"), [("{:016x}", True), ("{:016x}", False), ("{:x}", True), ("{}", True)])
 def test_a_lock_respects_etcd_clients_and_earlier_releases(cluster, name, is_attached):
     lease = cluster.store.grant_lease(600)
-    cluster.store.put(f"locks/x/{name.format(lease)}", "", lease=lease if is_attached else None)
+    cluster.store.put(key := f"locks/x/{name.format(lease)}", "", lease=lease)
+    if not is_attached:
+        cluster.store.put(key, "overwritten")
     cluster.store.clear()
     assert cluster.lock("x").locked()
 

@@ -86,6 +86,16 @@ async def test_clearing_spares_a_lock_acquired_meanwhile_and_tears_no_update(sto
     assert [claim] == list(store)
 
 
+async def test_clearing_deletes_a_numbered_key_that_happens_to_end_in_a_lease_id(store):
+    lease = await store.grant_lease(60)
+    await store.put(f"invoices/{lease:016x}", 1)
+    await store.put(claim := f"locks/x/{lease:016x}", 1, lease=lease)
+    await store.put(overwritten := f"locks/y/{lease:016x}", 1, lease=lease)
+    await store.put(overwritten, 2)
+    await store.delete_prefix("")
+    assert [claim, overwritten] == list(store)
+
+
 @pytest.mark.parametrize("settings", [Settings(operations_per_command_max=4)])
 async def test_clearing_continues_past_many_claims(store):
     for number in range(20):
