@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 import trio
+import trio.testing
+from support.clusters import peer_of
 from support.workers import Start, Total, starter
 
 from replikv import (
@@ -19,6 +21,7 @@ from replikv import (
     TcpTransport,
 )
 from replikv.cluster.workers.slots import VACANT_S
+from replikv.peer.snapshots.taking import WORKER_ENTRIES
 
 
 @pytest.fixture
@@ -39,6 +42,33 @@ async def test_workers_of_one_machine_share_a_map(autojump_clock: trio.abc.Clock
     assert ["one.1", "one.2"] == [cluster.status().node_id for cluster in (first, second)]
     assert [True, False] == [first.is_leader, second.is_leader]
     assert [[], []] == [first.doctor(), second.doctor()]
+
+
+async def test_a_worker_keeps_few_log_entries(autojump_clock, start):
+    first, second = await start("one"), await start("one")
+    for number in range(3 * WORKER_ENTRIES):
+        await first.store.put("key", number)
+    await trio.sleep(1)
+    assert second.metrics().log_entries < WORKER_ENTRIES
+    assert 0 == await second.store.get("key", revision=1)
+    assert 3 * WORKER_ENTRIES - 1 == (await start("one")).store["key"]
+
+
+async def test_a_write_costs_a_worker_one_frame(autojump_clock, start):
+    first, second = await start("one"), await start("one")
+    await first.store.put("key", 0)
+    await trio.sleep(1)
+    statistics = peer_of(second).supervisor.runtime.driver.transport.statistics
+
+    def frames():
+        return sum(link["sent_frames"] + link["received_frames"] for link in statistics().values())
+
+    before = frames()
+    for number in range(100):
+        await first.store.put("key", number)
+        await trio.testing.wait_all_tasks_blocked()
+        assert number == second.store["key"]
+    assert 100 == frames() - before
 
 
 async def test_another_worker_continues_with_the_peer_of_the_machine(

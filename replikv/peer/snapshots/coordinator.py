@@ -156,7 +156,9 @@ class SnapshotCoordinator:
         if metadata.index <= image.snapshot().index:
             return  # a newer snapshot was received in the meantime
         image.record_snapshot(metadata)
-        index = self._spare_followers(compactable_index(image, self._settings))
+        index = metadata.index
+        if self._storage.keeps_snapshots:  # otherwise this is a worker, which never leads and so never sends entries
+            index = self._spare_followers(compactable_index(image, self._settings))
         if index >= image.first_index():
             image.compact(index)
             self._persister.release(index)

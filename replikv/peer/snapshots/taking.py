@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from typing import TypeVar
+from typing import Final, TypeVar
 
 import trio
 
@@ -32,6 +32,13 @@ FULL_RETRY_S = 10.0
 
 ENTRY_MEMORY_BYTES = 512
 """A generous estimate of the memory that a small entry takes, which is several times its ``size``."""
+
+SMALL_STATE_ENTRIES: Final = 10_000
+"""The fewest entries after which a small state is snapshotted early, because its log takes more memory than it does."""
+
+WORKER_ENTRIES: Final = 256
+WORKER_BYTES: Final = 1 << 20
+"""How far a worker's log grows before it is compacted. That is free, because a worker stores no snapshots."""
 
 
 class SnapshotTaker:
@@ -68,11 +75,13 @@ class SnapshotTaker:
 
     def due(self, log_bytes: int, log_entries: int) -> bool:
         """Return whether the log has grown enough for a new snapshot, or a failed snapshot is due for a retry."""
-        return (
-            trio.current_time() >= self._retry_at
-            or log_bytes >= max(self._settings.snapshot_log_bytes, self.last_bytes)
-            or log_entries >= self._settings.snapshot_log_entries
-        )
+        entries_max = self._settings.snapshot_log_entries
+        bytes_max = max(self._settings.snapshot_log_bytes, self.last_bytes)
+        if self._storage.keeps_snapshots:
+            early = max(SMALL_STATE_ENTRIES, entries_max // 5, self.last_bytes // ENTRY_MEMORY_BYTES)
+        else:
+            early, bytes_max = WORKER_ENTRIES, min(bytes_max, WORKER_BYTES)
+        return trio.current_time() >= self._retry_at or log_bytes >= bytes_max or log_entries >= min(entries_max, early)
 
     def begin(self, metadata: SnapshotMetadata, chunks: Iterator[bytes]) -> None:
         """Start writing the chunks, which hold the state as of ``metadata``. Must not be called while ``busy``."""

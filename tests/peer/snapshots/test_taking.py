@@ -86,6 +86,17 @@ async def test_a_snapshot_is_due_by_bytes_or_by_entries(size: int, entries: int,
     assert due == taker.due(size, entries)
 
 
+@pytest.mark.parametrize(
+    ("limit", "state_bytes", "entries"),
+    [(50_000, 0, 10_000), (50_000, 10_240_000, 20_000), (50_000, 10**9, 50_000), (10**6, 0, 200_000), (400, 0, 400)],
+)
+async def test_a_small_state_is_snapshotted_before_its_log_dwarfs_it(limit, state_bytes, entries):
+    settings = Settings(snapshot_log_entries=limit)
+    taker = SnapshotTaker(VolatileStorage(), settings, trio.Lock(), lambda _: None, lambda: None)
+    taker.last_bytes = state_bytes
+    assert [False, True] == [taker.due(0, entries - 1), taker.due(0, entries)]
+
+
 async def test_a_large_state_is_not_written_again_for_a_little_log(
     autojump_clock: trio.abc.Clock, nursery: trio.Nursery
 ) -> None:
