@@ -9,16 +9,14 @@ import argparse
 import dataclasses
 import functools
 import json
-import signal
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
 import replikv
-from benchmarks.children import ChildFailedError, kill_children
+from benchmarks.children import ChildFailedError
 from benchmarks.compare import IN_FLIGHT, compare
 from benchmarks.embedded import measure_embedded, measure_failover
 from benchmarks.features import measure_features
@@ -26,6 +24,7 @@ from benchmarks.frames import measure_frames
 from benchmarks.growth import measure_growth
 from benchmarks.guard import guard
 from benchmarks.host import Host
+from benchmarks.options import add_common_options, scratch_directory
 from benchmarks.reads import measure_reads
 from benchmarks.restart import measure_restart
 from benchmarks.results import Section
@@ -33,6 +32,7 @@ from benchmarks.simulator import measure_simulator
 from benchmarks.startup import measure_startup
 from benchmarks.svg import draw
 from benchmarks.tails import measure_tails
+from benchmarks.workers import measure_workers
 from replikv.version import COMPILED
 
 Measure: TypeAlias = Callable[[Path, argparse.Namespace], Sequence[Section]]
@@ -107,6 +107,12 @@ def _startup(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
     return [measure(keys=(1000, 30_000)) if given.quick else measure()]
 
 
+def _workers(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
+    rounds = given.rounds or (1 if given.quick else 3)
+    measure = functools.partial(measure_workers, directory, rounds=rounds, baseline=given.baseline)
+    return [measure(per_host=(2, 4), puts=20, settle_s=1) if given.quick else measure()]
+
+
 def _failover(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
     return [measure_failover(directory, kills=3, stops=3) if given.quick else measure_failover(directory)]
 
@@ -136,6 +142,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
     "startup": Benchmark(
         "imports, worker starts, memory and snapshots, from 100,000 to a million keys", _startup, by_default=True
     ),
+    "workers": Benchmark("CPU time and latency of a put with 6, 24 and 48 workers", _workers, by_default=True),
     "failover": Benchmark("how long puts stall when the leader is killed or stopped", _failover, by_default=True),
     "embedded": Benchmark("idle CPU usage, callback latency, and a CPU-bound leader", _embedded, by_default=True),
     "tails": Benchmark("tail latency of puts over one minute of steady load", _tails, by_default=True),
@@ -160,13 +167,6 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
 }
 
 
-def _checkout(text: str) -> Path:
-    """Check for the package, because Python would otherwise import the installed one and compare it with itself."""
-    if not Path(text, "replikv", "__init__.py").is_file():
-        raise argparse.ArgumentTypeError(f"{text} does not contain a replikv package")
-    return Path(text)
-
-
 def _parse() -> argparse.Namespace:
     names = "\n".join(f"  {name:10} {'*' if one.by_default else ' '} {one.about}" for name, one in BENCHMARKS.items())
     parser = argparse.ArgumentParser(
@@ -181,7 +181,7 @@ def _parse() -> argparse.Namespace:
         "--json", nargs="?", const="-", metavar="FILE", help="write the results as JSON to FILE or stdout"
     )
     parser.add_argument("--svg", metavar="FILE", help="plot the results as an SVG image")
-    parser.add_argument("--directory", type=Path, help="where to write data (default: the system temp directory)")
+    add_common_options(parser)
     parser.add_argument("--seconds", type=float, help="length of each measurement window")
     parser.add_argument("--rounds", type=int, help="number of measurement windows per workload")
     parser.add_argument(
@@ -191,12 +191,6 @@ def _parse() -> argparse.Namespace:
         default=IN_FLIGHT,
         metavar="N",
         help="operations in flight (default: 1 64 512)",
-    )
-    parser.add_argument(
-        "--baseline",
-        type=_checkout,
-        metavar="DIR",
-        help="a checkout of another version to compare rates and startup with",
     )
     parser.add_argument("--frames", type=int, help="maximum frames per round in the frames benchmark")
     parser.add_argument("--seeds", type=int, help="number of seeds for the simulator benchmark")
@@ -219,21 +213,16 @@ def _sections(given: argparse.Namespace, directory: Path) -> Iterator[Section]:
 
 def main() -> None:
     given = _parse()
-    # Raise SystemExit on SIGTERM, so that the cleanup code stops the child processes and deletes their files.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     version = replikv.__version__ + (" (compiled)" if COMPILED else "")
     began = time.monotonic()
     out = sys.stderr if given.json == "-" else sys.stdout
     sections = []
-    with tempfile.TemporaryDirectory(prefix="replikv-benchmark-", dir=given.directory) as directory:
-        host = Host.probe(Path(directory))
+    with scratch_directory(given.directory) as directory:
+        host = Host.probe(directory)
         print(f"replikv {version}\n{host}\n", file=out)
-        try:
-            for section in _sections(given, Path(directory)):
-                sections.append(section)
-                print(f"{section}\n", file=out, flush=True)
-        finally:
-            kill_children()
+        for section in _sections(given, directory):
+            sections.append(section)
+            print(f"{section}\n", file=out, flush=True)
     report = {
         "replikv": replikv.__version__,
         "host": dataclasses.asdict(host),

@@ -36,6 +36,7 @@ __all__ = [
     "kill_children",
     "run_asyncio",
     "run_child",
+    "source_of",
 ]
 
 ANSWER_TIMEOUT_S: Final = 300.0
@@ -91,8 +92,13 @@ class Child:
     ) -> None:
         self._pipe.close()
         self._process.join(END_TIMEOUT_S if kind is None else 0)
+        self.kill()
+
+    def kill(self) -> None:
+        """Kill the child and any servers it started with SIGKILL, and wait for the child to exit."""
         if self._process.is_alive():
             _kill(self._process)
+        self._pipe.close()
 
     def call(self, command: str, *arguments: object, within_s: float = ANSWER_TIMEOUT_S) -> Any:
         """Run a command in the child and return its result. Raise ChildFailedError if the child fails or times out."""
@@ -109,6 +115,17 @@ class Child:
             failed.add_note(result.traceback)
             raise failed
         return result
+
+
+def source_of(package: Path, directory: Path) -> Path:
+    """Create a ``source`` for :class:`Child` inside ``directory``, from which it imports this ``replikv`` package.
+
+    The source links to the package alone, because the package's checkout has benchmarks of its own.
+    """
+    source = directory / "source"
+    source.mkdir()
+    (source / "replikv").symlink_to(package.absolute())
+    return source
 
 
 def kill_children() -> None:

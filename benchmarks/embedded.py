@@ -15,7 +15,7 @@ from typing import Self
 from benchmarks.applications import serve_beside_etcd, serve_with_peer
 from benchmarks.children import Child, ChildFailedError
 from benchmarks.member import free_addresses
-from benchmarks.results import Cell, Section
+from benchmarks.results import Cell, Section, percentile
 
 __all__ = ["measure_embedded", "measure_failover"]
 
@@ -82,8 +82,7 @@ def measure_failover(directory: Path, *, kills: int = 50, stops: int = 20) -> Se
 
 
 def _row(system: str, end: str, gaps_s: Sequence[float]) -> tuple[Cell, ...]:
-    ordered_ms = sorted(gap_s * 1e3 for gap_s in gaps_s)
-    return system, end, len(gaps_s), *(ordered_ms[math.ceil(len(gaps_s) * part) - 1] for part in (0.5, 0.95, 1))
+    return system, end, len(gaps_s), *(1e3 * percentile(gaps_s, fraction) for fraction in (0.5, 0.95, 1))
 
 
 def _gap(processes: Processes, *, kill: bool) -> float:

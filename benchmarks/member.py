@@ -9,7 +9,7 @@ from typing import Final
 
 from replikv.demo.ports import HOST, free_ports
 
-__all__ = ["Member", "free_addresses"]
+__all__ = ["NAMES", "Member", "free_address_range", "free_addresses"]
 
 NAMES: Final = ("a", "b", "c")
 
@@ -18,6 +18,15 @@ def free_addresses(names: Iterable[str]) -> dict[str, str]:
     """Return a loopback address with a free port for each name."""
     names = tuple(names)
     return {name: f"{HOST}:{port}" for name, port in zip(names, free_ports(len(names)), strict=True)}
+
+
+def free_address_range(count: int) -> str:
+    """Return a loopback address whose port is the first of ``count`` consecutive free ports."""
+    for _ in range(100):
+        ports = free_ports(count)
+        if ports == list(range(ports[0], ports[0] + count)):
+            return f"{HOST}:{ports[0]}"
+    raise OSError(f"could not find {count} consecutive free ports on {HOST}")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import textwrap
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
-__all__ = ["Bars", "Cell", "Curve", "Point", "Section", "table", "text_of"]
+__all__ = ["Bars", "Cell", "Curve", "Point", "Section", "percentile", "table", "text_of"]
 
 Cell: TypeAlias = str | int | float | None
 """A table cell. None means that there is no measurement."""
@@ -92,6 +93,11 @@ class Section:
             ],
             "notes": list(self.notes),
         }
+
+
+def percentile(values: Sequence[float], fraction: float) -> float:
+    """Return the smallest value that at least this fraction of the values do not exceed."""
+    return sorted(values)[math.ceil(len(values) * fraction) - 1]
 
 
 def _wrap(text: str) -> str:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks import others, peers, pipeline
-from benchmarks.children import Child, ChildFailedError
+from benchmarks.children import Child, ChildFailedError, source_of
 from benchmarks.member import Member
 
 __all__ = ["SYSTEMS", "RunningSystem", "System"]
@@ -46,11 +46,7 @@ class System:
     def run(self, name: str, directory: Path, package: Path | None = None) -> Iterator[RunningSystem]:
         """Run three members for the duration of the ``with`` block, optionally with another ``replikv`` package."""
         directory.mkdir()
-        source = None
-        if package:  # link to the package alone, because its checkout has benchmarks of its own
-            source = directory / "source"
-            source.mkdir()
-            (source / "replikv").symlink_to(package.absolute())
+        source = source_of(package, directory) if package else None
         with contextlib.ExitStack() as stack:
             children = [
                 stack.enter_context(Child(f"{name} {member.name}", self.serve, member, source=source))
