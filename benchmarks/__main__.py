@@ -1,6 +1,6 @@
 """Benchmark replikv on this host, alongside other systems if they are installed.
 
-If no benchmark is named, all benchmarks marked with * are run. This takes about 12 minutes, or 2 with --quick.
+If no benchmark is named, all benchmarks marked with * are run. This takes about 17 minutes, or 3 with --quick.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from benchmarks.options import add_common_options, scratch_directory
 from benchmarks.reads import measure_reads
 from benchmarks.restart import measure_restart
 from benchmarks.results import Section
+from benchmarks.service import Effort, measure_service
 from benchmarks.simulator import measure_simulator
 from benchmarks.startup import measure_startup
 from benchmarks.svg import draw
@@ -45,6 +46,12 @@ class Benchmark(NamedTuple):
     about: str
     measure: Measure
     by_default: bool = False
+
+
+def _service(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
+    effort = Effort(rounds=1, operations=4, drain_s=0.1, idle_s=2, kills=2) if given.quick else Effort()
+    effort = dataclasses.replace(effort, rounds=given.rounds or effort.rounds)
+    return measure_service(directory, effort, baseline=given.baseline)
 
 
 def _compare(
@@ -130,6 +137,11 @@ _PYSYNCOBJ: Final = ("PySyncObj", "PySyncObj, no batches")
 _ALL: Final = ("put", "get", "read")
 
 BENCHMARKS: Final[Mapping[str, Benchmark]] = {
+    "service": Benchmark(
+        "the README's setup, with three hosts of asyncio workers: latency compared with etcd, idle CPU, failover",
+        _service,
+        by_default=True,
+    ),
     "compare": Benchmark(
         "puts, gets and reads: replikv on trio, asyncio and threads, a bare pipeline, etcd, PySyncObj",
         functools.partial(_compare, (*_APIS, "pipeline", "etcd", *_PYSYNCOBJ), _ALL),
@@ -176,7 +188,7 @@ def _parse() -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("benchmarks", nargs="*", choices=[[], *BENCHMARKS], metavar="BENCHMARK", help="see below")
-    parser.add_argument("--quick", action="store_true", help="get rough results in about two minutes")
+    parser.add_argument("--quick", action="store_true", help="get rough results in about three minutes")
     parser.add_argument(
         "--json", nargs="?", const="-", metavar="FILE", help="write the results as JSON to FILE or stdout"
     )

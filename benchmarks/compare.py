@@ -184,7 +184,7 @@ def compare(
                 members = one.run(name, directory / name.replace(" ", "-"), packages.get(name))
                 running.append(stack.enter_context(members))
             else:
-                comparison.notes.append(f"{name} is not installed. To include it: {one.install}")
+                comparison.notes.append(one.missing_note(name))
 
         def attempt(system: RunningSystem, function: Callable[..., None], *arguments: object) -> None:
             """Call ``function`` on a system, and drop the system from the comparison if it fails."""

@@ -42,6 +42,10 @@ class System:
         """Return whether all required programs and packages are installed."""
         return all(map(shutil.which, self.programs)) and all(map(importlib.util.find_spec, self.packages))
 
+    def missing_note(self, name: str) -> str:
+        """Return the note that appears in the results if the system is not installed."""
+        return f"{name} is not installed. To include it: {self.install}"
+
     @contextlib.contextmanager
     def run(self, name: str, directory: Path, package: Path | None = None) -> Iterator[RunningSystem]:
         """Run three members for the duration of the ``with`` block, optionally with another ``replikv`` package."""
