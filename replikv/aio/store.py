@@ -655,7 +655,7 @@ class Store(LocalReads[replikv.Store]):
         )
 
     @must_enter
-    def lease(self, ttl_s: float = 10.0) -> AbstractAsyncContextManager[Lease]:
+    def lease(self, ttl_s: float = 10.0, *, lazy: bool = False) -> AbstractAsyncContextManager[Lease]:
         """Return a context manager that holds a lease. Its keys are deleted when the block exits or the process dies.
 
         ::
@@ -685,8 +685,11 @@ class Store(LocalReads[replikv.Store]):
             ttl_s: How long the keys outlive a process that has died, in seconds. Must be at least two heartbeat
                 intervals. If it is less than three times ``settings.election_timeout_s``, the lease may be lost during
                 a leader change.
+            lazy: Grant the lease together with the first write that attaches a key to it, which saves a round trip. If
+                the grant fails, the lease counts as lost and the block raises the grant's error. Until that write, the
+                lease may not exist, so other processes, :meth:`transact` and :meth:`time_to_live` cannot use it.
         """
-        return self._block(lambda: self._wrapped.lease(ttl_s), Lease)
+        return self._block(lambda: self._wrapped.lease(ttl_s, lazy=lazy), Lease)
 
     async def grant_lease(self, ttl_s: float, *, id: int | None = None) -> int:
         """Grant a lease that you renew yourself with :meth:`keep_alive`, and return its ID.
@@ -1049,7 +1052,7 @@ class Lease(LeaseBase):
 
     @property
     def id(self) -> int:
-        """The lease ID, as reported in ``Entry.lease``. The cluster never assigns the same ID twice."""
+        """The lease ID, as reported in ``Entry.lease``. IDs are not reused, and their order has no meaning."""
         return self._for_read().id
 
     @property

@@ -714,7 +714,9 @@ class Store(LocalReads[replikv.Store, Any]):
         )
 
     @must_enter
-    def lease(self, ttl_s: float = 10.0, *, timeout_s: float | None = None) -> AbstractContextManager[Lease]:
+    def lease(
+        self, ttl_s: float = 10.0, *, lazy: bool = False, timeout_s: float | None = None
+    ) -> AbstractContextManager[Lease]:
         """Return a context manager that holds a lease. Its keys are deleted when the block exits or the process dies.
 
         ::
@@ -745,11 +747,14 @@ class Store(LocalReads[replikv.Store, Any]):
             ttl_s: How long the keys outlive a process that has died, in seconds. Must be at least two heartbeat
                 intervals. If it is less than three times ``settings.election_timeout_s``, the lease may be lost during
                 a leader change.
+            lazy: Grant the lease together with the first write that attaches a key to it, which saves a round trip. If
+                the grant fails, the lease counts as lost and the block raises the grant's error. Until that write, the
+                lease may not exist, so other processes, :meth:`transact` and :meth:`time_to_live` cannot use it.
             timeout_s: The maximum number of seconds to wait when entering the ``with`` block before raising
                 TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to
                 respond.
         """
-        return self._block(timeout_s, lambda: self._wrapped.lease(ttl_s), Lease)
+        return self._block(timeout_s, lambda: self._wrapped.lease(ttl_s, lazy=lazy), Lease)
 
     def grant_lease(self, ttl_s: float, *, id: int | None = None, timeout_s: float | None = None) -> int:
         """Grant a lease that you renew yourself with :meth:`keep_alive`, and return its ID.
@@ -1171,7 +1176,7 @@ class Lease(LeaseBase):
 
     @property
     def id(self) -> int:
-        """The lease ID, as reported in ``Entry.lease``. The cluster never assigns the same ID twice."""
+        """The lease ID, as reported in ``Entry.lease``. IDs are not reused, and their order has no meaning."""
         return self._for_read().id
 
     @property

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import ChainMap
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
@@ -18,6 +19,7 @@ from replikv.machine.cluster_settings import Versions
 from replikv.peer.monitoring.monitor import Monitor
 from replikv.peer.monitoring.unavailability import why_unavailable
 from replikv.peer.network.sizes import ALWAYS_ACCEPTED_BYTES
+from replikv.peer.requests.detached import DetachedProposal
 from replikv.peer.requests.outcomes import Outcome, outcome_of
 from replikv.peer.requests.proposals import Proposal
 from replikv.peer.supervisor import Supervisor
@@ -77,6 +79,14 @@ class Peer:
             return driver.proposals.submit(kind, payload, driver.shared_deadline())
         driver.wake()
         return driver.proposals.submit_with_early_deadline(kind, payload, min(deadline, driver.deadline()))
+
+    def propose_detached(self, kind: int, payload: bytes) -> DetachedProposal:
+        """Implement :meth:`Replicator.propose_detached`."""
+        self.access.check()
+        driver = self.supervisor.driver
+        proposal = DetachedProposal(driver.proposals, kind, payload, driver.shared_deadline())
+        driver.proposals.add(proposal)
+        return proposal
 
     def propose_as(self, make: type[P], kind: int, payload: bytes, caller: Any) -> P | None:
         """Queue a proposal for a caller outside trio, and return it. ``make`` is the proposal class to instantiate.
@@ -155,7 +165,8 @@ class Peer:
 
     async def hold_lease(self, lease: int) -> None:
         """Implement :meth:`Replicator.hold_lease`."""
-        await self.supervisor.notes.add(lease, self.replica.map.leases.table)
+        in_use = ChainMap[int, Any](self.lease_holders.ungranted, self.replica.map.leases.table)
+        await self.supervisor.notes.add(lease, in_use)
 
     def lease_revoked(self, lease: int) -> None:
         """Implement :meth:`Replicator.lease_revoked`."""

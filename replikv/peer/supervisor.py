@@ -117,7 +117,10 @@ class Supervisor:
         # Pending calls and listeners outlive a runtime, so that they continue when the peer rejoins.
         self._pending_requests = PendingRequests(node_id, settings, self._random)
         self.listeners: list[Callable[[], None]] = []
-        self.lease_holders = LeaseHolders(lambda: self.runtime.admission.recovers_after_s())  # noqa: PLW0108  # no runtime yet
+        self.lease_holders = LeaseHolders(
+            lambda: self.runtime.admission.recovers_after_s(),  # noqa: PLW0108  # no runtime yet
+            self._random.getrandbits(64),
+        )
         self.shutdown_deadline = ShutdownDeadline(settings.shutdown_timeout_s)
         self.before_shutdown: Callable[[], Awaitable[None]] | None = None
         """Awaited at the start of a graceful shutdown, while the peer still serves all requests. Must be bounded."""

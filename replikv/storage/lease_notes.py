@@ -88,7 +88,10 @@ class LeaseNotes:
         self._write()
 
     def add(self, lease: int, granted: Collection[int]) -> None:
-        """Record a lease that an ``async with`` block now holds. ``granted`` contains all of the cluster's leases."""
+        """Record a lease that an ``async with`` block now holds.
+
+        ``granted`` contains all of the cluster's leases, and those that this process is about to be granted.
+        """
         if len(self._slots) >= self._prune_at:
             for noted in [noted for noted in list(self._slots) if noted not in granted]:
                 self.discard(noted)
@@ -106,7 +109,7 @@ class LeaseNotes:
     def discard(self, lease: int) -> None:
         """Forget a lease that no longer exists, without blocking.
 
-        The id stays in the file until its slot is reused. This is harmless, because a cluster never grants an id twice.
+        The id stays in the file until its slot is reused. This is harmless, because a block's lease id is never reused.
         """
         slot = self._slots.pop(lease, None)
         if slot is not None:

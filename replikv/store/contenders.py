@@ -2,7 +2,7 @@
 
 A contender is a key with its own lease. Three rules establish the order:
 
-1. The key's name includes its lease ID, which is never assigned twice, so the key is created only once. Its create
+1. The key's name includes its lease ID, which is never reused, so the key is created only once. Its create
    revision, the *token*, is its queue position. The token is the same on every replica and greater than all earlier
    tokens.
 2. A contender looks for earlier contenders only after its replica has applied its own key, and with it every earlier
@@ -168,7 +168,7 @@ class Contenders:
             value: The value to store in the contender's key.
             kind: A label that is inserted into the key's name, directly after the prefix.
         """
-        async with self._store.lease(self._ttl_s) as lease:
+        async with self._store.lease(self._ttl_s, lazy=True) as lease:
             key = f"{self._prefix}{check_text('kind', kind)}{lease.id:016x}"
             claim = Claim(key, await self._store.put(key, value, lease=lease), lease)
             holder, _ = holder_and_enclosing()

@@ -4,6 +4,9 @@ The leader and the holder each track a lease's TTL on their own clocks. The lead
 request *arrives* (see ``peer/leases/server.py``). The holder measures from when it *sent* the request, and relies on
 only 90% of the TTL. The holder therefore stops before the cluster deletes the keys, unless one clock runs 10% faster
 than the other. Wall-clock time is never used.
+
+A *lazy* lease saves a consensus round. The holder chooses the ID, so the first write can refer to the lease and be
+proposed right behind the grant. If the write overtakes the grant, or the grant is refused, the write changes nothing.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ import enum
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, Literal, Protocol, TypeAlias, runtime_checkable
 
 import trio
@@ -20,17 +24,22 @@ import trio
 from replikv.errors import (
     ClusterClosedError,
     ConfigurationError,
+    LeaseExistsError,
     LeaseExpiredError,
+    OutcomeUnknownError,
     ReplikvError,
     UnavailableError,
 )
+from replikv.machine.commands import decode_grant_chosen_result
 from replikv.machine.keyvalue import no_lease
+from replikv.peer.requests.detached import DetachedProposal
 from replikv.process.forked import forked_error
 from replikv.process.forks import ProcessLocal, register_at_fork
 from replikv.process.stalls import current_stall_detector
+from replikv.store.arguments import refusal
 from replikv.store.replicator import Replicator
 
-__all__ = ["KEEP", "HeldLease", "Keep", "Lease", "LeaseStatus", "held_leases", "lease_id"]
+__all__ = ["KEEP", "HeldLease", "Keep", "Lease", "LeaseStatus", "granted", "held_leases", "lease_id", "until_answered"]
 
 MARGIN: Final = 0.1
 """The safety margin, as a fraction of the TTL, in case the holder's clock runs slower than the leader's."""
@@ -95,12 +104,15 @@ class Lease(ProcessLocal):
 
     __slots__ = (
         "__weakref__",
+        "_confirmed",
         "_ended",
+        "_grant",
         "_held",
         "_keep_alive_scope",
         "_loss",
         "_now",
         "_overdue",
+        "_propose_grant",
         "_replicator",
         "_revoke",
         "_scope",
@@ -112,12 +124,18 @@ class Lease(ProcessLocal):
     )
 
     def __init__(
-        self, replicator: Replicator, revoke: Callable[[int], Awaitable[bool]], lease: int, ttl_s: float, sent: float
+        self,
+        replicator: Replicator,
+        revoke: Callable[[int], Awaitable[bool]],
+        lease: int,
+        ttl_s: float,
+        sent: float,
+        propose_grant: Callable[[], DetachedProposal] | None = None,
     ) -> None:
         self._replicator = replicator
         self._revoke = revoke
         self.id: Final = lease
-        """The lease ID, as reported in ``Entry.lease``. The cluster never assigns the same ID twice."""
+        """The lease ID, as reported in ``Entry.lease``. IDs are not reused, and their order has no meaning."""
         self.ttl_s: Final = ttl_s
         """The time to live in seconds. Each renewal resets the remaining time to this value."""
         # Equivalent to trio.current_time, but callable from any thread.
@@ -127,7 +145,12 @@ class Lease(ProcessLocal):
         self._sent = sent
         # The portion of the TTL that the holder may rely on.
         self._span_s = min(ttl_s, replicator.lease_holders.reliance_max_s())
-        self._scope = trio.CancelScope(deadline=self._expires)
+        # Set only for a lazy lease, until its grant has been confirmed.
+        self._propose_grant = propose_grant
+        self._grant: DetachedProposal | None = None
+        # Set when a lazy lease has been confirmed, or never will be.
+        self._confirmed = trio.Event()
+        self._scope = trio.CancelScope(deadline=math.inf if propose_grant else self._expires)
         self._keep_alive_scope = trio.CancelScope()
         # Whether the holder has revoked or released the lease.
         self._ended = False
@@ -148,7 +171,9 @@ class Lease(ProcessLocal):
 
     @property
     def _expires(self) -> float:
-        return self._sent + self._span_s * (1 - MARGIN)
+        # A lease is confirmed only with a request that is at most half a span old, whenever that happens.
+        sent = self._now() - self._span_s / 2 if self._propose_grant else self._sent
+        return sent + self._span_s * (1 - MARGIN)
 
     @property
     def _lost(self) -> bool:
@@ -218,13 +243,18 @@ class Lease(ProcessLocal):
     @contextlib.asynccontextmanager
     @trio.lowlevel.enable_ki_protection
     async def _hold(self) -> AsyncGenerator[None]:
-        """Keep a newly granted lease alive, registered as held by the current task, until the block exits."""
+        """Keep a new lease alive, registered as held by the current task, until the block exits."""
         replicator = self._replicator
-        replicator.shutdown_deadline.answered()
-        await replicator.hold_lease(self.id)
-        if trio.current_time() - self._sent > self.ttl_s / 2:  # granting took so long that little of the TTL is left
-            await self._renew()
-        replicator.start_soon(self._keep_alive, f"lease {self.id}")
+        if self._propose_grant:
+            replicator.lease_holders.ungranted[self.id] = self._start_grant
+        try:
+            await replicator.hold_lease(self.id)
+            if not self._propose_grant:
+                await self._confirm()
+                replicator.start_soon(self._keep_alive, f"lease {self.id}")
+        except BaseException:
+            replicator.lease_holders.remove(self.id)
+            raise
         replicator.lease_holders.add(self.id, self._stop)
         held, task = held_leases(), trio.lowlevel.current_task()
         held.setdefault(task, []).append(self)
@@ -243,6 +273,31 @@ class Lease(ProcessLocal):
                 replicator.lease_holders.remove(self.id)
         if error is not None:
             raise error
+
+    def _start_grant(self) -> Callable[[], Awaitable[None]]:
+        """Propose a lazy lease's grant unless that was done before. Return a function that waits for the result."""
+        if self._propose_grant and self._grant is None:
+            self._sent, self._grant = trio.current_time(), self._propose_grant()
+            self._replicator.start_soon(self._keep_alive, f"lease {self.id}")
+        return self._wait_confirmed
+
+    async def _wait_confirmed(self) -> None:
+        await self._confirmed.wait()
+        await trio.lowlevel.checkpoint_if_cancelled()  # a failed grant cancels the body
+        if self._loss is not None:
+            raise self._loss
+
+    async def _confirm(self) -> None:
+        """Wait until the lease exists with at least half of its time left, and start the holder's deadline."""
+        if self._grant is not None:
+            await granted(self.id, self._grant)
+        self._replicator.shutdown_deadline.answered()
+        if trio.current_time() - self._sent > self._span_s / 2:  # granting took so long that little time is left
+            await self._renew()
+        self._propose_grant = self._grant = None
+        self._replicator.lease_holders.ungranted.pop(self.id, None)
+        self._scope.deadline = math.inf if self._ended else self._expires
+        self._confirmed.set()
 
     def _left_s(self) -> float:
         """Return the number of seconds until the lease is lost and the body of its ``with`` block must stop.
@@ -280,6 +335,8 @@ class Lease(ProcessLocal):
         """Renew the lease periodically. Runs as a task of the peer until the block exits or the cluster shuts down."""
         with self._keep_alive_scope:
             try:
+                if self._grant is not None:
+                    await self._confirm()
                 while True:
                     await trio.sleep_until(self._sent + self._span_s / RENEWALS)
                     with contextlib.suppress(UnavailableError):  # the holder's deadline still applies while retrying
@@ -289,6 +346,7 @@ class Lease(ProcessLocal):
             finally:
                 if not self._keep_alive_scope.cancel_called:
                     self._stop()
+                self._confirmed.set()
 
     def _stop(self) -> None:
         """Mark the lease as lost and cancel the body, because the cluster is shutting down."""
@@ -306,12 +364,46 @@ class Lease(ProcessLocal):
     async def _release(self) -> None:
         """Revoke the lease after the body has finished. If revocation times out, the lease is left to expire."""
         self._keep_alive_scope.cancel()
+        if self._propose_grant:
+            await self._withdraw()
+            return
         if self._ended or isinstance(self._loss, LeaseExpiredError) or trio.current_time() >= self._expires:
             return
         self._ended = True
         with self.cleanup(), contextlib.suppress(ReplikvError):
             await self._revoke(self.id)
             self._replicator.shutdown_deadline.answered()
+
+    async def _withdraw(self) -> None:
+        """Release a lazy lease that was never confirmed, and whose first write may be in the log.
+
+        Such a write can commit long after its caller gave up, at the end of an outage. Its key would then block a lock
+        for a full TTL, so revocation continues in the background until the cluster responds.
+        """
+        grant, done = self._grant, trio.Event()
+        self._ended = True
+        if grant is None or not grant.attempts:  # nothing has left this process
+            if grant is not None:
+                grant.withdraw()
+            self._replicator.lease_revoked(self.id)
+            return
+
+        @trio.lowlevel.enable_ki_protection
+        async def revoke() -> None:
+            try:
+                with contextlib.suppress(ReplikvError):
+                    with contextlib.suppress(OutcomeUnknownError):
+                        await granted(self.id, grant)  # or else the revocation could overtake the grant
+                    await until_answered(partial(self._revoke, self.id))
+                    self._replicator.shutdown_deadline.answered()
+            finally:
+                done.set()
+
+        with contextlib.suppress(ClusterClosedError):
+            self._replicator.start_soon(revoke, f"revocation of lease {self.id}")
+            if trio.current_time() < grant.deadline:  # after a timeout, the caller has waited long enough
+                with self.cleanup():
+                    await done.wait()
 
     def _error(self) -> ReplikvError | None:
         """Return the error to raise when the body exits without an exception, or None if the lease was not lost.
@@ -347,6 +439,23 @@ def held_leases() -> dict[trio.lowlevel.Task, list[Lease]]:
     except LookupError:
         _held.set({})
         return _held.get()
+
+
+async def granted(lease: int, grant: DetachedProposal) -> None:
+    """Wait for the grant of a lease whose ID this peer chose, and raise an error unless it succeeded."""
+    result = await grant.wait()
+    if result[0]:
+        raise refusal(result)
+    if not decode_grant_chosen_result(result[1:]):
+        raise LeaseExistsError(f"another process chose the lease ID {lease} at the same moment; try again")
+
+
+async def until_answered(call: Callable[[], Awaitable[object]]) -> None:
+    """Retry an idempotent call until the cluster responds."""
+    while True:
+        with contextlib.suppress(UnavailableError, OutcomeUnknownError):
+            await call()
+            return
 
 
 def _no_time() -> float:

@@ -12,8 +12,10 @@ from typing import Final
 
 import trio
 
-from replikv.errors import ClusterClosedError, OutcomeUnknownError, UnavailableError
+from replikv.errors import ClusterClosedError
+from replikv.peer.leases.blocks import PEER_CHOSEN_IDS
 from replikv.process.logs import get_logger
+from replikv.store.leases import until_answered
 from replikv.store.replicator import Replicator
 from replikv.store.store import Store
 
@@ -29,21 +31,21 @@ async def revoke_orphaned_leases(
 ) -> None:
     """Revoke orphaned leases as soon as the cluster responds, to release their locks ahead of expiry."""
     try:
-        await _until_answered(replicator.barrier)  # brings the lease table up to date
+        await until_answered(replicator.barrier)  # brings the lease table up to date
     except ClusterClosedError:
         return
     leases = await recorded()
     granted = replicator.replica.map.leases
-    # The recorded leases all had cluster-assigned IDs. If one of those IDs now belongs to a lease that was granted with
-    # an explicit ``id=``, that is a different lease and must not be revoked.
-    left = [lease for lease in leases if lease in granted.table and lease not in granted.numbers]
+    # If a recorded ID that the cluster assigned now belongs to a lease that was granted with an explicit ``id=``, that
+    # is a different lease and must not be revoked.
+    left = [one for one in leases if one in granted.table and (one in PEER_CHOSEN_IDS or one not in granted.numbers)]
     limiter = trio.CapacityLimiter(CONCURRENT_REVOKES_MAX)
 
     @trio.lowlevel.enable_ki_protection
     async def revoke(lease: int) -> None:
         async with limiter:
             with contextlib.suppress(ClusterClosedError):
-                await _until_answered(partial(store.revoke_lease, lease))
+                await until_answered(partial(store.revoke_lease, lease))
 
     async with trio.open_nursery() as nursery:
         for lease in left:
@@ -52,11 +54,3 @@ async def revoke_orphaned_leases(
         replicator.lease_revoked(lease)
     if left:
         get_logger("leases").info("leases of the former process revoked", count=len(left))
-
-
-async def _until_answered(call: Callable[[], Awaitable[object]]) -> None:
-    """Retry an idempotent call until the cluster responds."""
-    while True:
-        with contextlib.suppress(UnavailableError, OutcomeUnknownError):
-            await call()
-            return

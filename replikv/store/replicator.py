@@ -7,6 +7,7 @@ from typing import Protocol
 
 from replikv.machine.replica import Replica
 from replikv.peer.leases.blocks import LeaseHolders
+from replikv.peer.requests.detached import DetachedProposal
 from replikv.peer.shutdown import ShutdownDeadline
 from replikv.settings import Settings
 
@@ -67,6 +68,10 @@ class Replicator(Protocol):
 
         If this call is cancelled, the command may already have been applied or may be applied later, but never twice.
         """
+        ...
+
+    def propose_detached(self, kind: int, payload: bytes) -> DetachedProposal:
+        """Like :meth:`propose` for a small command, but return as soon as the command is queued."""
         ...
 
     async def wait_commands(self, version: int) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import math
 import struct
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, TypeVar, TypeVarTuple
 
 import trio
@@ -15,12 +16,13 @@ from replikv.errors import (
     EncodingError,
     LeaseExistsError,
     LeaseExpiredError,
+    ReplikvError,
     ValueTooLargeError,
     with_cli_message,
 )
 from replikv.machine import commands
 from replikv.machine.commands import encode_key, encode_put
-from replikv.machine.envelope import CommandKind
+from replikv.machine.envelope import CommandKind, ResultStatus
 from replikv.machine.keyvalue import no_lease
 from replikv.machine.leases import ID_MAX, NUMBERS, TTL_MS_MAX
 from replikv.machine.ranges import KeyRange
@@ -34,7 +36,7 @@ from replikv.store.change import Change, Kind
 from replikv.store.clearing import clear
 from replikv.store.entry import ABSENT, Absent
 from replikv.store.equality import equals_itself, same_values
-from replikv.store.leases import KEEP, HeldLease, Keep, Lease, LeaseStatus, lease_id
+from replikv.store.leases import KEEP, HeldLease, Keep, Lease, LeaseStatus, granted, lease_id
 from replikv.store.reads import LocalReads
 from replikv.store.replicator import Propose, Replicator
 from replikv.store.transact import Transaction, run_transaction
@@ -165,17 +167,33 @@ class Store(LocalReads):
         if ttl_s is not None:
             if lease is not None:
                 raise ConfigurationError("a key can have only one lease; pass either lease= or ttl_s=, not both")
-            self._key(key), self._value(key, value)  # validate first, so that a bad put does not waste a lease
-            lease = await self.grant_lease(ttl_s)
+            return await self._put_with_ttl(self._key(key), self._value(key, value), ttl_s)
         if lease is KEEP:
             return (await self.txn((), [Put(key, value, KEEP)])).revision
         number = 0 if lease is None else await self._lease(lease)
         payload = encode_put(self._key(key), self._value(key, value), number)
-        result = await self._propose(MAP, payload)
+        result = await (self._propose_leased(payload, [number]) if number else self._propose(MAP, payload))
         if result[0]:
             raise refusal(result)
         revision: int = _unpack_revision(result)[0]
         return revision
+
+    async def _put_with_ttl(self, key: bytes, value: bytes, ttl_s: float) -> int:
+        ttl_ms = self._ttl_ms(ttl_s)
+        if lease := self._choose_lease_id():
+            grant = self._replicator.propose_detached(MAP, commands.encode_grant_chosen(lease, ttl_ms))
+            try:
+                result = await self._propose_behind([partial(granted, lease, grant)], encode_put(key, value, lease))
+            finally:
+                grant.withdraw()
+        else:
+            lease = await self.grant_lease(ttl_s)
+            result = await self._propose(MAP, encode_put(key, value, lease))
+        if result[0]:
+            with contextlib.suppress(ReplikvError):
+                await self.revoke_lease(lease)
+            raise refusal(result)
+        return commands.decode_put_result(result[1:])
 
     async def delete(self, key: str) -> bool:
         """Delete a key, and return whether it existed. Deleting a missing key does not create a new revision."""
@@ -199,7 +217,7 @@ class Store(LocalReads):
         """
         data = self._value(key, value)
         number = await self._lease(lease)
-        result = await self._run(commands.encode_setdefault(self._key(key), data, number))
+        result = await self._run(commands.encode_setdefault(self._key(key), data, number), number)
         old = commands.decode_old_value_result(result).value
         return decode_value(data if old is None else old)
 
@@ -230,13 +248,14 @@ class Store(LocalReads):
         old = None if expected is ABSENT else self._value(key, expected)
         new = None if value is ABSENT else self._value(key, value)
         change = Delete(key) if new is None else Put(key, value, lease)
-        payload = commands.encode_compare_and_set(name, old, new, 0 if lease is KEEP else await self._lease(lease))
+        number = 0 if lease is KEEP else await self._lease(lease)
+        payload = commands.encode_compare_and_set(name, old, new, number)
         self._check_size(len(payload))  # the command contains both the expected and the new value
         if old is not None and not equals_itself(old):
             return await self._set_if_same(key, decode_value(old), change)
         if lease is KEEP:
             return bool(await self.txn([Compare.value(key, "==", expected)], [change]))
-        return commands.decode_outcome_result(await self._run(payload)).done
+        return commands.decode_outcome_result(await self._run(payload, number)).done
 
     async def _set_if_same(self, key: str, expected: Any, change: Put | Delete) -> bool:
         """Implement ``compare_and_set`` for a value containing NaN, which never compares equal on a replica.
@@ -270,7 +289,7 @@ class Store(LocalReads):
             return bool(await self.txn([Compare.mod_revision(key, "==", revision)], [Put(key, value, KEEP)]))
         data = self._value(key, value)
         number = await self._lease(lease)
-        result = await self._run(commands.encode_replace(self._key(key), data, revision, number))
+        result = await self._run(commands.encode_replace(self._key(key), data, revision, number), number)
         return commands.decode_outcome_result(result).done
 
     # -- multi-key writes ----------------------------------------------------------------------------------------------
@@ -307,7 +326,7 @@ class Store(LocalReads):
             return self.revision
         payload = commands.encode_update(items, number)
         self._check_size(len(payload))
-        return commands.decode_put_result(await self._run(payload))
+        return commands.decode_put_result(await self._run(payload, number))
 
     async def delete_prefix(self, prefix: str) -> int:
         """Delete every key that starts with ``prefix``, and return the number of keys deleted.
@@ -376,7 +395,7 @@ class Store(LocalReads):
             payload = encode_transact(choice)
             self._check_size(len(payload))
             try:
-                revision, result = decode_transact_result(await self._run(payload))
+                revision, result = decode_transact_result(await self._run(payload, *lowering.leases))
             except LeaseExpiredError as exc:
                 raise (nothing_to_keep(lowering.missing) if lowering.missing else exc) from None
             if not lowering.kept:
@@ -604,7 +623,7 @@ class Store(LocalReads):
     @must_enter
     @contextlib.asynccontextmanager
     @trio.lowlevel.enable_ki_protection
-    async def lease(self, ttl_s: float = 10.0) -> AsyncGenerator[Lease]:
+    async def lease(self, ttl_s: float = 10.0, *, lazy: bool = False) -> AsyncGenerator[Lease]:
         """Return a context manager that holds a lease. Its keys are deleted when the block exits or the process dies.
 
         ::
@@ -634,10 +653,18 @@ class Store(LocalReads):
             ttl_s: How long the keys outlive a process that has died, in seconds. Must be at least two heartbeat
                 intervals. If it is less than three times ``settings.election_timeout_s``, the lease may be lost during
                 a leader change.
+            lazy: Grant the lease together with the first write that attaches a key to it, which saves a round trip. If
+                the grant fails, the lease counts as lost and the block raises the grant's error. Until that write, the
+                lease may not exist, so other processes, :meth:`transact` and :meth:`time_to_live` cannot use it.
         """
         self.check_thread()
-        sent = trio.current_time()
-        lease = Lease(self._replicator, self.revoke_lease, await self.grant_lease(ttl_s), ttl_s, sent)
+        ttl_ms, sent, replicator = self._ttl_ms(ttl_s), trio.current_time(), self._replicator
+        if lazy and (chosen := self._choose_lease_id()):
+            await trio.lowlevel.checkpoint_if_cancelled()
+            grant = partial(replicator.propose_detached, MAP, commands.encode_grant_chosen(chosen, ttl_ms))
+            lease = Lease(replicator, self.revoke_lease, chosen, ttl_s, sent, grant)
+        else:
+            lease = Lease(replicator, self.revoke_lease, await self.grant_lease(ttl_s), ttl_s, sent)
         async with lease._hold():
             yield lease
 
@@ -743,8 +770,8 @@ class Store(LocalReads):
         The lease replaces any lease the key had before. This creates a new revision, unless the key is already attached
         to this lease. Raises the same errors as :meth:`put`.
         """
-        payload = commands.encode_attach(self._key(key), lease_id(lease))
-        return commands.decode_outcome_result(await self._run(payload)).done
+        name, number = self._key(key), lease_id(lease)
+        return commands.decode_outcome_result(await self._run(commands.encode_attach(name, number), number)).done
 
     async def detach(self, key: str) -> bool:
         """Detach a key from its lease so that the key outlives the lease, and return whether the key exists."""
@@ -764,6 +791,15 @@ class Store(LocalReads):
             if not self._replicator.replica.cluster_settings.versions.commands:
                 raise LeaseExpiredError(no_lease(number))
         return number
+
+    def _choose_lease_id(self) -> int:
+        """Return an ID for a new lease, or 0 if the cluster's command version does not allow chosen IDs yet."""
+        self._replicator.check_open()
+        self.check_thread()
+        replica = self._replicator.replica
+        if replica.cluster_settings.versions.commands < 2:
+            return 0
+        return self._replicator.lease_holders.choose_id(replica.map.leases.table)
 
     def _ttl_ms(self, ttl_s: Any) -> int:
         least = 2 * self._settings.heartbeat_interval_s
@@ -803,8 +839,22 @@ class Store(LocalReads):
         if size > limit:
             raise ValueTooLargeError(f"the command is larger than {limit} bytes; split it, or raise command_bytes_max")
 
-    async def _run(self, payload: bytes) -> bytes:
-        result = await self._propose(MAP, payload)
+    async def _run(self, payload: bytes, *leases: int) -> bytes:
+        result = await (self._propose_leased(payload, leases) if any(leases) else self._propose(MAP, payload))
         if result[0]:
             raise refusal(result)
         return result[1:]
+
+    def _propose_leased(self, payload: bytes, leases: Iterable[int]) -> Awaitable[bytes]:
+        """Propose a command that attaches keys to these leases, preceded by the grants of those that are lazy."""
+        ungranted = self._replicator.lease_holders.ungranted
+        return self._propose_behind([ungranted[lease]() for lease in leases if lease in ungranted], payload)
+
+    async def _propose_behind(self, grants: Sequence[Callable[[], Awaitable[None]]], payload: bytes) -> bytes:
+        """Propose a command that depends on pending grants, and wait for them too."""
+        result = await self._propose(MAP, payload)
+        for wait in grants:
+            await wait()
+        if grants and result[0] == ResultStatus.NO_LEASE:  # the command overtook a grant, and changed nothing
+            return await self._propose(MAP, payload)
+        return result

@@ -267,6 +267,8 @@ class Lowering:
         """
         self.missing: list[str] = []
         """The keys that the transaction puts with ``lease=KEEP`` even though they do not exist on this replica."""
+        self.leases: set[int] = set()
+        """The leases that the transaction's puts refer to."""
         self._operations = 0
         self._value_bytes = 0
 
@@ -359,6 +361,7 @@ class Lowering:
         if isinstance(operation, Put):
             put = self.put(operation.key, operation.value, operation.lease)
             self._count_value(put.value)
+            self.leases.add(put.lease)
             return put
         if isinstance(operation, Delete):
             return machine_txn.Delete(self.key(operation.key))

@@ -6,6 +6,8 @@
 
 from __future__ import annotations
 
+import math
+import random
 from collections.abc import Awaitable, Callable
 
 import trio
@@ -17,6 +19,8 @@ from replikv.machine.envelope import CommandKind, Envelope
 from replikv.machine.replica import Replica
 from replikv.peer.cluster_settings import limits_of
 from replikv.peer.leases.blocks import LeaseHolders
+from replikv.peer.requests.detached import DetachedProposal
+from replikv.peer.requests.proposals import Proposals
 from replikv.peer.shutdown import ShutdownDeadline
 from replikv.settings import Settings
 
@@ -76,6 +80,14 @@ class LocalReplicator:
         if not result:
             raise ClusterClosedError("this cluster was closed meanwhile")
         return result[0]
+
+    def propose_detached(self, kind: int, payload: bytes) -> DetachedProposal:
+        """Apply the command at once, in a sweep of its own."""
+        self.check_open()
+        proposal = DetachedProposal(Proposals("local", 1, random.Random(0), math.inf), kind, payload, math.inf)
+        proposal.attempts = 1
+        proposal.answer(self._apply(self._envelope(kind, payload)))
+        return proposal
 
     async def wait_commands(self, version: int) -> None:
         """All commands are in use from the beginning."""

@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+import itertools
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Container
+from typing import Final
 
 import trio
 
-__all__ = ["LeaseHolders"]
+__all__ = ["PEER_CHOSEN_IDS", "LeaseHolders"]
+
+PEER_CHOSEN_IDS: Final = range(1 << 52, 1 << 53)
+"""The IDs that a peer chooses for leases whose grant shares a round with a write. JavaScript represents them exactly.
+
+Each process counts up from a random ID. After a billion leases, a new process starts on a used ID with a probability of
+1 in 4 million, and even that is harmless unless both processes use the same ID at the same time.
+"""
 
 
 class LeaseHolders:
@@ -22,16 +31,25 @@ class LeaseHolders:
     The lease expires normally instead, and no other process can acquire its keys until then.
     """
 
-    def __init__(self, reliance_max_s: Callable[[], float] = lambda: math.inf) -> None:
+    def __init__(self, reliance_max_s: Callable[[], float] = lambda: math.inf, id_offset: int = 0) -> None:
         self.reliance_max_s = reliance_max_s
         """Returns the maximum time for which a holder may rely on a lease without renewing it, regardless of the TTL.
         The limit exists because quorum recovery revokes all leases."""
+        self.ungranted: dict[int, Callable[[], Callable[[], Awaitable[None]]]] = {}
+        """Maps each lazy lease that is not confirmed yet to a function that proposes its grant, unless that was already
+        done. The function returns another one, which waits for the confirmation."""
+        self._id_offsets = itertools.count(id_offset)
         # Maps each lease to the function that cancels its ``async with`` block.
         self._stops: dict[int, Callable[[], None]] = {}
         self._stopping = False
         self._aborted = False
         # Set and replaced when a block exits, or when the peer can no longer revoke leases.
         self._changed = trio.Event()
+
+    def choose_id(self, taken: Container[int]) -> int:
+        """Return an ID for a new lease, skipping those in ``taken``."""
+        ids = (PEER_CHOSEN_IDS.start + offset % PEER_CHOSEN_IDS.start for offset in self._id_offsets)
+        return next(lease for lease in ids if lease not in taken)
 
     def add(self, lease: int, stop: Callable[[], None]) -> None:
         """Register a lease holder. ``stop`` cancels the holder, and is called immediately if the peer is stopping."""
@@ -41,6 +59,7 @@ class LeaseHolders:
 
     def remove(self, lease: int) -> None:
         """Unregister a holder after it has exited or its lease was revoked. This is idempotent."""
+        self.ungranted.pop(lease, None)
         if self._stops.pop(lease, None) is not None:
             self._notify()
 

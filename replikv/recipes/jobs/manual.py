@@ -63,7 +63,7 @@ async def claim_run(job: Job, cluster: Cluster, ttl_s: float) -> AsyncGenerator[
     If the job's timeout expires, the block is cancelled and raises TimeoutError.
     """
     store, error = cluster.store, None
-    async with store.lease(ttl_s) as lease:
+    async with store.lease(ttl_s, lazy=True) as lease:
         attempt, run = await _claim(job, cluster, lease)
         try:
             async with trio.open_nursery() as nursery:

@@ -126,9 +126,9 @@ class JobRunner:
     async def _make_run(self, state: JobState, unchanged: list[Compare], on_claimed: Callable[[], None]) -> None:
         job, attempt, is_recorded = self.job, None, False
         try:
-            async with self._store.lease(self._process.ttl_s) as lease:
+            async with self._store.lease(self._process.ttl_s, lazy=True) as lease:
                 await trio.lowlevel.checkpoint_if_cancelled()
-                now = job_state.time_of_day()  # granting the lease may have taken a long time
+                now = job_state.time_of_day()  # time may have passed since this step was chosen
                 if job.planned(state, now) != state or (claimed := job.claimed(state, now)) is None:
                     return
                 attempt = Attempt(job, claimed, lease, self._process.node_id, now)
