@@ -191,7 +191,10 @@ class Lease(ProcessLocal):
         """
         if self._ended or self._overdue or self._loss is not None:
             return 0.0
-        return max(0.0, self._expires - self._now())
+        expires = self._expires
+        if self._grant is not None:  # the leader may be counting already, although the result has not arrived
+            expires = min(expires, self._sent + self._span_s * (1 - MARGIN))
+        return max(0.0, expires - self._now())
 
     async def revoke(self) -> bool:
         """Revoke the lease now and delete its keys, and return whether the lease still existed.

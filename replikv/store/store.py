@@ -654,8 +654,8 @@ class Store(LocalReads):
                 intervals. If it is less than three times ``settings.election_timeout_s``, the lease may be lost during
                 a leader change.
             lazy: Grant the lease together with the first write that attaches a key to it, which saves a round trip. If
-                the grant fails, the lease counts as lost and the block raises the grant's error. Until that write, the
-                lease may not exist, so other processes, :meth:`transact` and :meth:`time_to_live` cannot use it.
+                the grant fails, the lease counts as lost and the block raises the grant's error. Until that write
+                returns, do not rely on the lease, pass its ID to another process, or use it in :meth:`transact`.
         """
         self.check_thread()
         ttl_ms, sent, replicator = self._ttl_ms(ttl_s), trio.current_time(), self._replicator

@@ -239,16 +239,20 @@ async def test_a_leader_failure_at_any_moment_writes_the_key_once(
         assert ([], []) == await left_behind(cluster)
 
 
-@pytest.mark.parametrize("use", [lock, put_with_ttl])
-async def test_a_write_that_overtakes_its_grant_is_proposed_again(autojump_clock: trio.abc.Clock, use: Use) -> None:
+async def test_a_write_that_overtakes_its_grant_is_proposed_again(autojump_clock: trio.abc.Clock) -> None:
     """Batches are small here, so some grants and their writes travel separately and are reordered."""
+
+    async def write(cluster: Cluster, name: str) -> None:
+        async with cluster.lock(name):
+            await cluster.store.put(name, 1, ttl_s=TTL_S)
+
     async with running(command_bytes_max=8192, value_bytes_max=1024, entry_bytes_max=9216) as peers:
         cluster = await slow_follower(peers)
         peers.network.set_faults(delay_s=(0.0, DELAY_S), reordering=0.5)
         async with trio.open_nursery() as nursery:
-            for _ in range(100):
-                nursery.start_soon(use, cluster)
-        assert (100 if use is put_with_ttl else 0) == len(cluster.store.leases())
+            for number in range(500):
+                nursery.start_soon(write, cluster, f"{number}{'x' * (number % 23)}")
+        assert (500, 500) == (len(cluster.store), len(cluster.store.leases()))
 
 
 @pytest.mark.parametrize("use", [lock, put_with_ttl, transact_lazily])
@@ -304,3 +308,17 @@ async def test_pruning_keeps_the_notes_of_leases_that_are_not_granted_yet(
         leases = [await stack.enter_async_context(store.lease(lazy=True)) for _ in range(2 * PRUNE_THRESHOLD)]
         notes = (tmp_path / "a" / "leases").read_bytes()
         assert all(lease.id.to_bytes(8) in notes for lease in leases)
+
+
+async def test_a_holder_that_never_hears_of_its_grant_does_not_count_on_the_lease(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    async with running() as peers:
+        cluster = await slow_follower(peers)
+        async with cluster.store.lease(ttl_s=2.0, lazy=True) as lease:
+            with trio.move_on_after(1.5 * DELAY_S):
+                await cluster.store.put("key", 1, lease=lease)
+            peers.network.isolate(id_of(cluster))
+            await trio.sleep(1.9)
+            assert "key" in peers.without(cluster)[0].store
+            assert 0.0 == lease.remaining_s

@@ -102,16 +102,12 @@ async def test_a_new_contender_needs_no_history(
         async with Contenders(store, "line/", 60.0).join():
             joined.set()
 
-    def hold() -> None:
-        replicator.held = True
-
-    replicator.add_listener(hold)  # after the next sweep, which grants the lease
+    replicator.held = True
     nursery.start_soon(join)
     await trio.testing.wait_all_tasks_blocked()
     for payload in (PUT, commands.encode_compact(1 << 32)):
         nursery.start_soon(replicator.propose, CommandKind.MAP, payload)
         await trio.testing.wait_all_tasks_blocked()
-    replicator.remove_listener(hold)
     replicator.release()
     with trio.fail_after(5.0):
         await joined.wait()
