@@ -322,3 +322,22 @@ async def test_a_holder_that_never_hears_of_its_grant_does_not_count_on_the_leas
             await trio.sleep(1.9)
             assert "key" in peers.without(cluster)[0].store
             assert 0.0 == lease.remaining_s
+
+
+@pytest.mark.interpreted
+async def test_the_cluster_assigns_the_ids_while_a_member_supports_only_command_version_1(
+    autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(absent="abc") as peers:
+        with monkeypatch.context() as patch:
+            patch.setattr("replikv.machine.replica.KNOWN_VERSION", 1)
+            await peers.start("c")
+        for node_id in "ab":
+            await peers.start(node_id)
+        await trio.sleep(5.0)
+        cluster = peers["a"]
+        async with cluster.lock("job") as held:
+            await put_with_ttl(cluster)
+            assert (1, 2) == (held.lease.id, cluster.store.entry("key").lease)
+        assert 1 == cluster.status().commands_version
+        await peers.converge()
