@@ -152,8 +152,8 @@ async def test_lease_notes_of_an_earlier_cluster_revoke_nothing(autojump_clock, 
             shutil.copy(saved / name, tmp_path / "a/workers/2")
         pods.start("a")
         await pods.ready()
-        async with pods["a"].lock("x", ttl_s=30) as held:
-            assert lease == held.lease.id
+        async with pods["a"].store.lease(ttl_s=30) as held:
+            assert lease == held.id
             pods.start("a")
             await trio.sleep(3)
 
