@@ -126,9 +126,10 @@ class JobRunner:
     async def _make_run(self, state: JobState, unchanged: list[Compare], on_claimed: Callable[[], None]) -> None:
         job, attempt, is_recorded = self.job, None, False
         try:
-            async with self._store.lease(self._process.ttl_s, lazy=True) as lease:
+            # The lease is not lazy, so that an outage delays the grant and not the claim, which depends on the time.
+            async with self._store.lease(self._process.ttl_s) as lease:
                 await trio.lowlevel.checkpoint_if_cancelled()
-                now = job_state.time_of_day()  # time may have passed since this step was chosen
+                now = job_state.time_of_day()  # granting the lease may have taken a long time
                 if job.planned(state, now) != state or (claimed := job.claimed(state, now)) is None:
                     return
                 attempt = Attempt(job, claimed, lease, self._process.node_id, now)
