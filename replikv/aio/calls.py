@@ -365,7 +365,7 @@ class _Callback:
             task, pause_at = cast("asyncio.Task[None]", asyncio.current_task()), time.monotonic() + BATCH_S
             for argument in self._arguments:
                 returned = self._function(argument)
-                if inspect.isawaitable(returned):
+                if returned is not None and inspect.isawaitable(returned):
                     await returned
                 if task.cancelling():  # stop here; a new task will run the rest of the batch
                     return

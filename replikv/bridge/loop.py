@@ -138,13 +138,13 @@ class _Wakeups(trio.abc.Instrument):
         self.pending: list[Callable[[], object]] = []
 
     def before_io_wait(self, timeout: float) -> None:  # noqa: ARG002
-        if self.pending:
-            self.run()
+        while self.pending:
+            self.pending.pop()()
 
     def run(self) -> None:
-        with contextlib.suppress(IndexError):  # once the loop has stopped, several threads may run this
-            while True:
-                self.pending.pop()()
+        """Run the callbacks after the loop has stopped. Several threads may call this at once."""
+        with contextlib.suppress(IndexError):
+            self.before_io_wait(0.0)
 
 
 class PeerLoop:

@@ -110,8 +110,11 @@ class SwitchIntervalTuner(trio.abc.Instrument):
             self._apply_step(step)
 
     def after_io_wait(self, timeout: float) -> None:  # noqa: ARG002
-        """Adjust the switch interval if necessary. trio calls this at the start of each loop iteration."""
-        self.before_io_wait(0.0)
+        """Adjust the switch interval if the loop woke up late. trio calls this at the start of each loop iteration."""
+        if (now := time.monotonic()) - self._due > LATE_S:
+            self.before_io_wait(0.0)
+        else:
+            self._due = now
 
     def _update_needed_step(self, now: float, late_s: float) -> None:
         others_s = _time_of_other_threads_s() - self.calls * CALL_S

@@ -179,18 +179,24 @@ def _as_bytes(secret: str | bytes) -> bytes:
 # -- frames ------------------------------------------------------------------------------------------------------------
 
 
+def _frame_mac(keyed: hmac.HMAC, count: int, frame: bytes) -> bytes:
+    mac = keyed.copy()  # unlike hmac.digest, this keeps the GIL for a small frame, and does not set up the key again
+    mac.update(_SEQUENCE.pack(count) + frame)
+    return mac.digest()[:MAC_BYTES]
+
+
 class MacFrameEncoder:
     """Appends a MAC to each outgoing frame of a connection. Frames must be encoded in the order they are sent."""
 
     def __init__(self, key: bytes) -> None:
-        self._key = key
+        self._keyed = hmac.new(key, digestmod="sha256")
         self._count = 0
 
     def encode(self, frames: Iterable[bytes]) -> bytes:
         """Encode the frames like :func:`encode_frames`, appending a MAC to each."""
-        key, signed = self._key, []
+        signed = []
         for frame in frames:
-            signed.append(frame + hmac.digest(key, _SEQUENCE.pack(self._count) + frame, "sha256")[:MAC_BYTES])
+            signed.append(frame + _frame_mac(self._keyed, self._count, frame))
             self._count += 1
         return encode_frames(signed)
 
@@ -200,7 +206,7 @@ class MacFrameDecoder(FrameDecoder):
 
     def __init__(self, limit: int, key: bytes) -> None:
         super().__init__(limit + MAC_BYTES)
-        self._key = key
+        self._keyed = hmac.new(key, digestmod="sha256")
         self._count = 0
 
     def feed(self, data: bytes) -> list[bytes]:
@@ -209,8 +215,7 @@ class MacFrameDecoder(FrameDecoder):
 
     def _verify(self, signed: bytes) -> bytes:
         frame = signed[:-MAC_BYTES]
-        mac = hmac.digest(self._key, _SEQUENCE.pack(self._count) + frame, "sha256")[:MAC_BYTES]
-        if not hmac.compare_digest(mac, signed[-MAC_BYTES:]):
+        if not hmac.compare_digest(_frame_mac(self._keyed, self._count, frame), signed[-MAC_BYTES:]):
             raise ProtocolError(f"frame {self._count} of this connection was changed in transit: its MAC is invalid")
         self._count += 1
         return frame
