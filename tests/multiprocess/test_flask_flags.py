@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.ports import ports_in_a_row
 
 from replikv.demo.ports import HOST, free_ports
 
@@ -87,21 +88,13 @@ class Server:
 @pytest.fixture
 def servers(tmp_path: Path) -> Iterator[list[Server]]:
     shutil.copy(PROGRAM, tmp_path / "app.py")
-    members = ",".join(f"{name}={HOST}:{first_of_two_free_ports()}" for name in "abc")
+    members = ",".join(f"{name}={HOST}:{ports_in_a_row(2)}" for name in "abc")
     servers = [Server(name, members, tmp_path) for name in "abc"]
     try:
         yield servers
     finally:
         for server in servers:
             server.kill()
-
-
-def first_of_two_free_ports() -> int:
-    """For the peer of a machine, and that of its worker."""
-    while True:
-        first, second = sorted(free_ports(2))
-        if second == first + 1:
-            return first
 
 
 @pytest.mark.slow

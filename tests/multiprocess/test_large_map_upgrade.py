@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 from releases import check_out
+from support.ports import ports_in_a_row
 
 import replikv
 from replikv.demo.ports import free_ports
@@ -85,12 +86,6 @@ def released(tmp_path: Path) -> Path:
     return check_out(RELEASE, tmp_path / "released")
 
 
-def consecutive_ports(count: int) -> list[int]:
-    while (ports := free_ports(count))[-1] - ports[0] != count - 1:
-        pass
-    return ports
-
-
 def files_in(directory: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file() and path.name != "lock"}
 
@@ -99,7 +94,7 @@ def files_in(directory: Path) -> dict[Path, bytes]:
 def test_workers_of_both_releases_share_a_data_directory(tmp_path: Path, start: Start, released: Path) -> None:
     """Each release starts while the other one runs the host's peer, and takes that peer over after a kill."""
     expected = dict(ITEMS)
-    arguments = {"node_id": "one", "address": f"127.0.0.1:{consecutive_ports(4)[0]}", "data_dir": tmp_path / "one"}
+    arguments = {"node_id": "one", "address": f"127.0.0.1:{ports_in_a_row(4)}", "data_dir": tmp_path / "one"}
     hosting = start(released, workers=True, **arguments).wait_started()
     hosting.ask(ITEMS)
     for number, source in enumerate([CURRENT, released, CURRENT]):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 import subprocess
@@ -15,6 +16,7 @@ from typing import Any
 
 import pytest
 from releases import check_out
+from support.ports import ports_in_a_row
 
 import replikv
 from replikv.demo.ports import free_ports
@@ -29,6 +31,7 @@ class Process:
     def __init__(self, source: Path, name: str, **arguments: object) -> None:
         self.source = source
         self.puts: list[str] = []
+        self.counted: list[int] = []
         self.facts: dict[str, Any] = {}
         self.child = subprocess.Popen(
             [sys.executable, Path(__file__).with_name("upgraded.py"), name, json.dumps(arguments)],
@@ -45,6 +48,8 @@ class Process:
             self.facts.update(facts)
             if "put" in facts:
                 self.puts.append(facts["put"])
+            if "counted" in facts:
+                self.counted.append(facts["counted"])
 
     def wait(self, condition: Callable[[Process], object]) -> None:
         while not condition(self):
@@ -149,3 +154,30 @@ def test_a_mixed_cluster_survives_the_kill_of_each_member(tmp_path: Path, commit
             now[node] = start(node)
         wait_puts([now["a"]])
         assert {key for each in ever for key in list(each.puts)} <= now["a"].read_keys()
+
+
+@pytest.mark.slow
+def test_hosts_with_workers_are_upgraded_from_0_2_0_and_rolled_back(tmp_path):
+    """Workers of both releases take turns with a lock, under leaders of both releases, and lose no write."""
+    released = check_out("1f7432b", tmp_path / "released")
+    members = {node: f"127.0.0.1:{ports_in_a_row(3)}" for node in "abc"}
+    now, ever = {}, []
+
+    def start(source, node):
+        arguments = {"node_id": node, "members": members, "data_dir": str(tmp_path / node), "workers": True}
+        return [stack.enter_context(contextlib.closing(Process(source, "workers", **arguments))) for _ in range(2)]
+
+    with contextlib.ExitStack() as stack:
+        for source, nodes in [(released, "abc"), *itertools.product((CURRENT, released), "abc")]:
+            for node in nodes:
+                for process in now.get(node, ()):
+                    process.stop()
+                now[node] = start(source, node)
+                ever += now[node]
+            running = list(itertools.chain(*now.values()))
+            wait_puts(running)
+            for process, count in [(process, len(process.counted)) for process in running]:
+                process.wait(lambda each, count=count: len(each.counted) >= count + 3)
+        counted = [number for process in ever for number in list(process.counted)]
+        assert len(counted) == len(set(counted))
+        assert {key for process in ever for key in list(process.puts)} <= running[0].read_keys()

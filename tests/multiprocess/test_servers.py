@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.ports import ports_in_a_row
 from support.systems import LINUX
 from support.tiers import slow
 
@@ -38,14 +39,6 @@ def wait_until(condition: Callable[[], Any]) -> Any:
                 return found
         time.sleep(PAUSE_S)
     raise TimeoutError(f"{condition} is not true after {PATIENCE_S:g} s")
-
-
-def ports_in_a_row(count: int) -> int:
-    """The first of several free ports."""
-    while True:
-        ports = sorted(free_ports(count))
-        if ports[-1] - ports[0] == count - 1:
-            return ports[0]
 
 
 @pytest.fixture

@@ -25,11 +25,23 @@ async def write(cluster: Cluster, name: str) -> None:
         await trio.sleep(0.02)
 
 
+async def count(cluster: Cluster) -> None:
+    while True:
+        with contextlib.suppress(UnavailableError, OutcomeUnknownError):
+            async with cluster.lock("counter"):
+                number = await cluster.store.get("counter", 0) + 1
+                await cluster.store.put("counter", number)
+                tell(counted=number)
+        await trio.sleep(0.02)
+
+
 async def main(name: str, arguments: str) -> None:
     tell(package=replikv.__file__)
     settings = Settings(wal_segment_bytes=1 << 20, snapshot_log_entries=200, trailing_entries=20)
     async with Cluster(**json.loads(arguments), settings=settings) as cluster, trio.open_nursery() as nursery:
         nursery.start_soon(write, cluster, name)
+        if name == "workers":
+            nursery.start_soon(count, cluster)
         while await trio.to_thread.run_sync(sys.stdin.readline, abandon_on_cancel=True):
             await cluster.store.barrier()
             tell(keys=list(cluster.store))
