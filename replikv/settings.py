@@ -177,7 +177,7 @@ class Settings:
     snapshot_log_entries: int = 50_000
     """The number of new log entries that triggers a snapshot. etcd 3.6 uses 10,000, with one command per entry, whereas
     a replikv entry can hold hundreds of commands. To save memory, a small map is snapshotted sooner, but not before a
-    fifth of this number or 10,000 entries, whichever is more."""
+    tenth of this number or 5,000 entries, whichever is more."""
     trailing_entries: int = 5_000
     """The number of entries to keep in the log even though a snapshot covers them. They let a follower that was briefly
     offline catch up without being sent a snapshot. Raise it if followers need a snapshot after every restart. etcd also

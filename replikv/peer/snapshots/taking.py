@@ -33,7 +33,7 @@ FULL_RETRY_S = 10.0
 ENTRY_MEMORY_BYTES = 512
 """A generous estimate of the memory that a small entry takes, which is several times its ``size``."""
 
-SMALL_STATE_ENTRIES: Final = 10_000
+SMALL_STATE_ENTRIES: Final = 5_000
 """The fewest entries after which a small state is snapshotted early, because its log takes more memory than it does."""
 
 WORKER_ENTRIES: Final = 256
@@ -78,7 +78,7 @@ class SnapshotTaker:
         entries_max = self._settings.snapshot_log_entries
         bytes_max = max(self._settings.snapshot_log_bytes, self.last_bytes)
         if self._storage.keeps_snapshots:
-            early = max(SMALL_STATE_ENTRIES, entries_max // 5, self.last_bytes // ENTRY_MEMORY_BYTES)
+            early = max(SMALL_STATE_ENTRIES, entries_max // 10, self.last_bytes // ENTRY_MEMORY_BYTES)
         else:
             early, bytes_max = WORKER_ENTRIES, min(bytes_max, WORKER_BYTES)
         return trio.current_time() >= self._retry_at or log_bytes >= bytes_max or log_entries >= min(entries_max, early)

@@ -88,7 +88,7 @@ async def test_a_snapshot_is_due_by_bytes_or_by_entries(size: int, entries: int,
 
 @pytest.mark.parametrize(
     ("limit", "state_bytes", "entries"),
-    [(50_000, 0, 10_000), (50_000, 10_240_000, 20_000), (50_000, 10**9, 50_000), (10**6, 0, 200_000), (400, 0, 400)],
+    [(50_000, 0, 5_000), (50_000, 10_240_000, 20_000), (50_000, 10**9, 50_000), (10**6, 0, 100_000), (400, 0, 400)],
 )
 async def test_a_small_state_is_snapshotted_before_its_log_dwarfs_it(limit, state_bytes, entries):
     settings = Settings(snapshot_log_entries=limit)
