@@ -1,6 +1,6 @@
 """Benchmark replikv on this host, alongside other systems if they are installed.
 
-If no benchmark is named, all benchmarks marked with * are run. This takes about 17 minutes, or 3 with --quick.
+If no benchmark is named, all benchmarks marked with * are run. This takes about 15 minutes, or 3 with --quick.
 """
 
 from __future__ import annotations
