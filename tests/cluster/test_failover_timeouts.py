@@ -14,6 +14,7 @@ from support.simulated import machines, start
 from support.tiers import long
 
 from replikv import Cluster, Settings
+from replikv.raft.replication import idle_voter_ticks
 from replikv.testing.peers import Peers
 from replikv.transport.memory import MemoryNetwork, MemoryTransport
 
@@ -59,7 +60,9 @@ async def test_failover_after_a_dead_host_takes_about_an_election_timeout(autoju
     median_s = statistics.median(times_s)
     print(f"median {median_s:.2f} s, p95 {times_s[runs * 95 // 100 - 1]:.2f} s")  # noqa: T201
 
-    assert times_s[0] > 0.7 * settings.election_timeout_s
+    # The timeout counts whole ticks from the last heartbeat, which came before the host died.
+    ticks_min = settings.election_ticks - 1 - idle_voter_ticks(settings.election_ticks)
+    assert times_s[0] > ticks_min * settings.heartbeat_interval_s
     assert median_s < 2.5 * settings.election_timeout_s
 
 
