@@ -163,6 +163,10 @@ class Peer:
         driver.wake()
         return await driver.lease_messages.lease_client.request(lease, renew=renew, deadline=driver.deadline())
 
+    def has_origin(self) -> bool:
+        """Implement :meth:`Replicator.has_origin`."""
+        return bool(self.supervisor.runtime.admission.origin)
+
     async def hold_lease(self, lease: int) -> None:
         """Implement :meth:`Replicator.hold_lease`."""
         in_use = ChainMap[int, Any](self.lease_holders.ungranted, self.replica.map.leases.table)

@@ -100,6 +100,10 @@ class Replicator(Protocol):
         """
         ...
 
+    def has_origin(self) -> bool:
+        """Return whether this peer knows its cluster's origin, which identifies the cluster in records of leases."""
+        ...
+
     async def hold_lease(self, lease: int) -> None:
         """Record that a context manager in this process holds the lease, so that it is revoked even after a crash."""
         ...

@@ -793,11 +793,15 @@ class Store(LocalReads):
         return number
 
     def _choose_lease_id(self) -> int:
-        """Return an ID for a new lease, or 0 if the cluster's command version does not allow chosen IDs yet."""
+        """Return an ID for a new lease, or 0 if the lease has to be granted in a round of its own.
+
+        That is the case while the command version has no chosen IDs, and until a new cluster has its origin. A lease
+        recorded before then could not be attributed to this cluster after a crash.
+        """
         self._replicator.check_open()
         self.check_thread()
         replica = self._replicator.replica
-        if replica.cluster_settings.versions.commands < 2:
+        if replica.cluster_settings.versions.commands < 2 or not self._replicator.has_origin():
             return 0
         return self._replicator.lease_holders.choose_id(replica.map.leases.table)
 

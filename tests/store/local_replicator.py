@@ -109,6 +109,9 @@ class LocalReplicator:
         ttl_ms = self.leader.map.leases.table.get(lease, 0)
         return sent, ttl_ms, ttl_ms
 
+    def has_origin(self) -> bool:
+        return True
+
     async def hold_lease(self, lease: int) -> None:
         self.held_leases.add(lease)
 
