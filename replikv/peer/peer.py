@@ -163,9 +163,9 @@ class Peer:
         driver.wake()
         return await driver.lease_messages.lease_client.request(lease, renew=renew, deadline=driver.deadline())
 
-    def has_origin(self) -> bool:
-        """Implement :meth:`Replicator.has_origin`."""
-        return bool(self.supervisor.runtime.admission.origin)
+    def can_record_leases(self) -> bool:
+        """Implement :meth:`Replicator.can_record_leases`."""
+        return self.supervisor.notes.is_ready
 
     async def hold_lease(self, lease: int) -> None:
         """Implement :meth:`Replicator.hold_lease`."""

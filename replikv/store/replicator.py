@@ -100,8 +100,8 @@ class Replicator(Protocol):
         """
         ...
 
-    def has_origin(self) -> bool:
-        """Return whether this peer knows its cluster's origin, which identifies the cluster in records of leases."""
+    def can_record_leases(self) -> bool:
+        """Return whether :meth:`hold_lease` is effective yet. If not, it is after the next consensus round."""
         ...
 
     async def hold_lease(self, lease: int) -> None:

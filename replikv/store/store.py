@@ -795,13 +795,13 @@ class Store(LocalReads):
     def _choose_lease_id(self) -> int:
         """Return an ID for a new lease, or 0 if the lease has to be granted in a round of its own.
 
-        That is the case while the command version has no chosen IDs, and until a new cluster has its origin. A lease
-        recorded before then could not be attributed to this cluster after a crash.
+        That is the case while the command version has no chosen IDs, and while the lease could not be recorded in
+        advance for revocation after a crash.
         """
         self._replicator.check_open()
         self.check_thread()
         replica = self._replicator.replica
-        if replica.cluster_settings.versions.commands < 2 or not self._replicator.has_origin():
+        if replica.cluster_settings.versions.commands < 2 or not self._replicator.can_record_leases():
             return 0
         return self._replicator.lease_holders.choose_id(replica.map.leases.table)
 

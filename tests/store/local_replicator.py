@@ -109,7 +109,7 @@ class LocalReplicator:
         ttl_ms = self.leader.map.leases.table.get(lease, 0)
         return sent, ttl_ms, ttl_ms
 
-    def has_origin(self) -> bool:
+    def can_record_leases(self) -> bool:
         return True
 
     async def hold_lease(self, lease: int) -> None:

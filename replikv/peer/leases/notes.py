@@ -36,6 +36,11 @@ class NoteKeeper:
         """
         return () if self._notes is None else self._notes.previous
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether a successor would trust new records. A worker's need the origin, which a new cluster lacks."""
+        return not self._host_id or bool(self._admission().origin)
+
     async def add(self, lease: int, granted: Collection[int]) -> None:
         """See :meth:`LeaseNotes.add`."""
         if self._notes is not None:
