@@ -24,6 +24,7 @@ from replikv.cluster.states import Use
 from replikv.errors import ClusterClosedError
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import asyncio_task
+from replikv.process.signals import polling_for_signals
 from replikv.process.unentered import must_enter
 from replikv.store.leadership import LeadershipRound
 
@@ -230,7 +231,8 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         mailbox, enter = self._caller.open(), self._run.entry(Use.BLOCK)
         block: AsyncioBlock[object] = AsyncioBlock(self._caller, lambda: enter(mailbox.peer_loop))
         try:
-            await block.__aenter__()
+            with polling_for_signals():
+                await block.__aenter__()
         except BaseException:
             self._caller.close(mailbox)
             raise
@@ -267,7 +269,8 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         started = asyncio.Event()
         task = asyncio.create_task(self._run_peer(started), name="replikv peer")
         try:
-            await started.wait()
+            with polling_for_signals():
+                await started.wait()
         except asyncio.CancelledError:
             task.cancel()
             await asyncio.wait([task])

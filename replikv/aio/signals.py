@@ -5,15 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Iterator
-from typing import Final
 
 from replikv.aio.calls import Cancellation
-from replikv.process.signals import SignalHandlers
+from replikv.process.signals import SignalHandlers, polling_for_signals
 from replikv.process.unentered import must_enter
 
 __all__ = ["stop_on_signal"]
-
-WAKE_INTERVAL_S: Final = 0.5
 
 
 @must_enter
@@ -50,16 +47,6 @@ def stop_on_signal(*signals: int) -> Iterator[Cancellation]:
     """
     cancellation = Cancellation()
     loop = asyncio.get_running_loop()
-    timer: asyncio.TimerHandle
-
-    def wake() -> None:
-        # A signal that arrives just before the loop goes to sleep, or in another thread, does not wake the loop.
-        nonlocal timer
-        timer = loop.call_later(WAKE_INTERVAL_S, wake)
-
-    with SignalHandlers(signals, lambda: loop.call_soon_threadsafe(cancellation.cancel)), cancellation:
-        timer = loop.call_later(WAKE_INTERVAL_S, wake)
-        try:
-            yield cancellation
-        finally:
-            timer.cancel()
+    handlers = SignalHandlers(signals, lambda: loop.call_soon_threadsafe(cancellation.cancel))
+    with handlers, cancellation, polling_for_signals():
+        yield cancellation

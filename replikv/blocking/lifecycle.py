@@ -7,7 +7,7 @@ import contextlib
 import inspect
 import threading
 from collections.abc import AsyncGenerator, Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Never, Self, TypeVar, cast
 
@@ -27,8 +27,10 @@ from replikv.cluster.lifecycle import Lifecycle, User
 from replikv.cluster.states import Use
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.process.callers import running_loop
+from replikv.process.expiring import STEP_S
 from replikv.process.logs import get_logger
 from replikv.process.servers import Role, current_role, uwsgi
+from replikv.process.signals import polling_for_signals
 from replikv.process.unentered import must_enter
 from replikv.store.leadership import LeadershipRound
 
@@ -326,7 +328,8 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         with self._lifecycle.using(User(Use.LIFESPAN)):
             block = self._enter()
             try:
-                await asyncio.to_thread(block.__enter__)
+                with polling_for_signals():
+                    await asyncio.to_thread(block.__enter__)
             except BaseException:
                 block.abandon()
                 raise
@@ -393,7 +396,10 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
                 lifecycle.registrations.listeners.not_awaited() if blocks_callbacks else contextlib.nullcontext()
             )
             with ThreadPoolExecutor(1) as pool, _exit_if_server_is_stopping(), callbacks:
-                pool.submit(self._start, use, timeout_s).result()
+                starting = pool.submit(self._start, use, timeout_s)
+                while not starting.done():
+                    wait([starting], STEP_S)
+                starting.result()
             return
         if lifecycle.has_ended:
             with contextlib.suppress(ReplikvError):  # an error from the previous run

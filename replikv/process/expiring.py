@@ -14,8 +14,8 @@ from typing import Final
 __all__ = ["STEP_S", "ExpiringEvent"]
 
 STEP_S: Final = 0.25
-"""The maximum time to block in a single wait. If a signal arrives just before a wait starts, it does not interrupt the
-wait, and Python cannot run the signal handler until the wait returns."""
+"""The maximum time to block in a single wait. A signal that arrives just before a wait starts, or in another thread,
+does not interrupt the wait, and Python cannot run the signal handler until the wait returns."""
 
 
 class ExpiringEvent(threading.Event):

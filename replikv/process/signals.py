@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import signal
 import threading
@@ -15,12 +16,14 @@ from replikv.process.forks import register_at_fork
 from replikv.process.loop_thread import check_trio
 from replikv.process.unentered import must_enter
 
-__all__ = ["SignalHandlers", "stop_on_signal"]
+__all__ = ["SignalHandlers", "polling_for_signals", "stop_on_signal"]
 
 STOP_SIGNALS: Final = tuple(
     getattr(signal, name) for name in ("SIGTERM", "SIGINT", "SIGBREAK") if hasattr(signal, name)
 )
 """Only Windows has SIGBREAK (Ctrl-Break). It is the only signal there that a parent can send to one child."""
+
+WAKE_INTERVAL_S: Final = 0.5
 
 
 @must_enter
@@ -57,6 +60,26 @@ def stop_on_signal(*signals: int) -> Iterator[trio.CancelScope]:
     scope = trio.CancelScope()
     with SignalHandlers(signals, lambda: token.run_sync_soon(scope.cancel, idempotent=True)), scope:
         yield scope
+
+
+@contextlib.contextmanager
+def polling_for_signals() -> Iterator[None]:
+    """Wake the running asyncio loop periodically, so that Python can run any pending signal handlers.
+
+    A signal that arrives just before the loop goes to sleep, or in another thread, does not wake the loop.
+    """
+    loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
+
+    def wake() -> None:
+        nonlocal timer
+        timer = loop.call_later(WAKE_INTERVAL_S, wake)
+
+    timer = loop.call_later(WAKE_INTERVAL_S, wake)
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 class SignalHandlers:

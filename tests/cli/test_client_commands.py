@@ -201,6 +201,18 @@ def test_signals_reach_the_command(store):
         assert 9 == process.wait(30)
 
 
+@pytest.mark.linux("sends a signal to one thread of another process")
+def test_a_signal_that_another_thread_receives_reaches_the_command(store):
+    script = 'trap "exit 9" TERM; sleep 0.2; echo ready; for i in $(seq 400); do sleep 0.05; done'
+    words = [sys.executable, "-m", "replikv", "lock", "x", "--", "sh", "-c", script]
+    with subprocess.Popen(words, stdout=subprocess.PIPE, start_new_session=True) as process:
+        assert b"ready\n" == process.stdout.readline()
+        while not (threads := {int(name) for name in os.listdir(f"/proc/{process.pid}/task")} - {process.pid}):
+            time.sleep(0.01)
+        os.kill(threads.pop(), signal.SIGTERM)
+        assert 9 == process.wait(30)
+
+
 @pytest.mark.posix("sends signals")
 def test_a_command_ends_when_replikv_is_killed(store):
     """The lock is held until the command has ended, so that no other one runs beside it."""

@@ -237,6 +237,40 @@ def test_a_signal_stops_a_server_that_is_waiting_for_members(project, parts, com
     assert time.monotonic() - signalled_at < 15
 
 
+SIGNAL_ANOTHER_THREAD = """
+    import signal
+
+    def signal_this_thread():
+        while not os.path.exists(".replikv/a/workers/0/lock"):
+            time.sleep(0.05)
+        time.sleep(0.2)  # until the main thread is blocked
+        signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
+
+    threading.Thread(target=signal_this_thread, daemon=True).start()
+"""
+
+IMPORT_IN_LOOP = """
+    import uvicorn
+
+    uvicorn.Server(uvicorn.Config("shop:app", host="127.0.0.1", port=int(os.environ["PORT"]), loop="asyncio")).run()
+"""
+
+
+@pytest.mark.parametrize(
+    "parts",
+    [
+        slow((*AT_IMPORT, ASGI), id="at import"),
+        long((AIO_CLUSTER, LIFESPAN, ASGI), id="aio lifespan"),
+        long((CLUSTER, LIFESPAN, ASGI), id="blocking lifespan"),
+    ],
+)
+def test_a_waiting_server_stops_even_if_another_thread_receives_the_signal(project, parts):
+    """The kernel may pick any thread, for example if two signals arrive together. Only the main one runs handlers."""
+    project.write(SIGNAL_ANOTHER_THREAD, *parts)
+    project.write(IMPORT_IN_LOOP, name="serve.py")
+    start_without_members(project, "python serve.py").wait(15)
+
+
 @pytest.mark.parametrize(
     "command", [slow(f"{GUNICORN} {UVICORN_WORKER}", id="gunicorn"), long(f"{UVICORN} --workers 2", id="uvicorn")]
 )

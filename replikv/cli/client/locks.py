@@ -20,6 +20,7 @@ from replikv.cli.client.command import Exit, command, seconds
 from replikv.cli.client.output import print_if_tty, printable, write_json
 from replikv.control.client import ControlClient, HeldError
 from replikv.errors import ReplikvError
+from replikv.process.expiring import STEP_S
 
 __all__ = ["lead", "lock"]
 
@@ -223,8 +224,10 @@ class _ChildProcess:
                 for signum in self._pending_signals:
                     self._send(signum)
                 threading.Thread(target=self._terminate_if_lost, daemon=True).start()
-                code = process.wait()
-                self._ended.set()
+                threading.Thread(target=self._wait_for_exit, args=(process,), daemon=True).start()
+                while not self._ended.wait(STEP_S):
+                    pass
+                code = process.returncode
         except OSError as exc:
             program = exc.filename or self._words[0]  # Windows does not report the name
             print(f"replikv: cannot run {printable(str(program))}: {exc.strerror}", file=sys.stderr)
@@ -262,6 +265,11 @@ class _ChildProcess:
         finally:
             watchdog.kill()
             watchdog.communicate()
+
+    def _wait_for_exit(self, process: subprocess.Popen[bytes]) -> None:
+        """Wait in place of the main thread, which has to wake up regularly to forward signals."""
+        process.wait()
+        self._ended.set()
 
     def _terminate_if_lost(self) -> None:
         """Terminate the command if the lock is lost."""
