@@ -148,9 +148,9 @@ class Settings:
     inflight_messages_max: int = 256
     """The maximum number of unacknowledged AppendEntries messages per follower. Raise it if round trips are long and
     messages are small. etcd uses 512."""
-    inflight_bytes_max: int = 32 * MIB
+    inflight_bytes_max: int = 8 * MIB
     """The maximum total size of the unacknowledged entries per follower. Raise it if the network's bandwidth-delay
-    product is larger."""
+    product is larger. When a follower catches up, the leader encodes up to this much without yielding."""
     uncommitted_bytes_max: int = 64 * MIB
     """The maximum total size of a leader's uncommitted entries, beyond which proposals wait. This bounds the log of a
     partitioned leader."""
