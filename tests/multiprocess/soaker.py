@@ -21,7 +21,7 @@ import structlog
 import trio
 from child import Child, Pauses, die_with_parent, main, resident_bytes
 
-from replikv import Change, Cluster, CompactedError, Delete, LeaseExpiredError, Put, Transaction
+from replikv import Change, Cluster, CompactedError, Delete, LeaseExpiredError, Put, Transaction, UnavailableError
 from replikv.recipes import Counter, Lock, Queue, Semaphore, ServiceRegistry
 
 KEYS = 200
@@ -60,6 +60,14 @@ class Soaker(Child):
                 ):
                     nursery.start_soon(self._repeat, work)
         return self._done
+
+    async def do_lead(self) -> None:
+        """Make this peer the leader. A transfer can time out on a busy machine, so it is retried."""
+        with trio.fail_after(30.0):
+            while not self.cluster.is_leader:
+                with contextlib.suppress(UnavailableError):
+                    await self.cluster.transfer_leadership(self.cluster.status().node_id)
+                await trio.sleep(PAUSE_S)
 
     async def do_leak(self, what: str) -> None:
         """Keep an object, so that the check of the samples can be tested."""

@@ -7,6 +7,7 @@ of JSON for each look, beside the peers' directories: ``--basetemp`` says where.
 from __future__ import annotations
 
 import json
+import math
 import os
 import statistics
 from collections.abc import Mapping, Sequence
@@ -134,7 +135,11 @@ async def soak(
     async with running_processes(directory, settings=SETTINGS, program="soaker.py") as group:
         await group.leader()
         soaked = Soak(group, round_s)
-        await soaked.run(warm_up, restart=restart)
+        # A peer's record of forwarded batches fills up only while it leads. Unless both long-lived peers have led by
+        # the end of the warm-up, a later election adds 2,000 blocks to the new leader, which looks like a leak.
+        for leader in "ab":
+            await group[leader].call("lead")
+            await soaked.run(math.ceil(warm_up / 2), restart=restart)
         soaked.samples.clear()
         await soaked.run(rounds, restart=restart, leak=leak)
         assert 1 == len(await group.digests())
