@@ -178,7 +178,7 @@ def test_the_processes_of_a_pool_share_a_map(programs: Path, method: str) -> Non
         env=environment(programs),
         capture_output=True,
         text=True,
-        timeout=PATIENCE_S,
+        timeout=3 * PATIENCE_S,  # four interpreters start, and under Wine each one spends many seconds on imports
         check=False,
     )
     assert (0, "100 jobs were counted\n", "") == (done.returncode, done.stdout, done.stderr)
