@@ -70,6 +70,8 @@ class Project:
         self._environment = {
             name: value for name, value in os.environ.items() if not name.startswith(("REPLIKV_", "PYTEST_", "DJANGO_"))
         } | {"SHOP_ADMIN_PASSWORD": PASSWORD, "DJANGO_SUPERUSER_PASSWORD": PASSWORD}
+        # In the shared location, the project's pytest would stop to delete gigabytes from earlier runs of this suite.
+        self._environment["PYTEST_DEBUG_TEMPROOT"] = str(parent)
 
     def _argv(self, command: str) -> list[str]:
         """Translate a command from the README into one that uses this interpreter and a free port."""

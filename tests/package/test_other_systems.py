@@ -73,6 +73,11 @@ def run(system: str, *command: str | Path, timeout_s: float = 60.0) -> str:
     return done.stdout
 
 
+def run_pytest(system: str, tmp_path: Path, *arguments: str | Path) -> None:
+    """Run tests on such a system. Without ``--basetemp``, pytest would stop to delete gigabytes from earlier runs."""
+    run(system, "-m", "pytest", "-q", "-n0", "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'run'}", *arguments)
+
+
 systems = pytest.mark.parametrize("system", ["windows", "macos"])
 
 
@@ -107,14 +112,13 @@ def test_the_simulator_runs(system: str) -> None:
 
 @pytest.mark.slow
 @systems
-def test_the_storage_suite_passes(system: str) -> None:
+def test_the_storage_suite_passes(system: str, tmp_path: Path) -> None:
     """This is the public suite for storages, without crashes that leave a file open, which cannot happen there."""
     suite = TESTS / "storage" / "test_storage_suite.py"
-    run(system, "-m", "pytest", "-q", "-n0", "-p", "no:cacheprovider", "-k", "OfTinySegments and not half_a", suite)
+    run_pytest(system, tmp_path, "-k", "OfTinySegments and not half_a", suite)
 
 
 @pytest.mark.slow
-def test_snapshot_that_is_read_is_removed_later() -> None:
+def test_snapshot_that_is_read_is_removed_later(tmp_path: Path) -> None:
     """Windows does not delete an open file. A later snapshot deletes it."""
-    suite = TESTS / "storage" / "test_snapshotter.py"
-    run("windows", "-m", "pytest", "-q", "-n0", "-p", "no:cacheprovider", suite)
+    run_pytest("windows", tmp_path, TESTS / "storage" / "test_snapshotter.py")
