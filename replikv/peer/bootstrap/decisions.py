@@ -52,6 +52,8 @@ class Decisions:
         self._removed_before = runtime.storage.abandoned
         # When this peer last had a leader, or started waiting for one. None before the first tick.
         self._led_at: float | None = None
+        # The time of the first tick at which this peer had a leader.
+        self._first_led_at = math.inf
         # The start and end of the last long gap between two ticks while this peer had a leader. A process pause is one
         # cause of such a gap.
         self._gap = -math.inf, -math.inf
@@ -94,6 +96,8 @@ class Decisions:
         Called once per heartbeat interval.
         """
         settings, now = self._runtime.settings, trio.current_time()
+        if self.has_leader:
+            self._first_led_at = min(self._first_led_at, now)
         if self.has_leader or self._led_at is None:
             if self._led_at is not None and now > self._led_at + settings.election_timeout_s:
                 self._gap = self._led_at, now
@@ -154,6 +158,7 @@ class Decisions:
             alone=runtime.admission.membership.ids == {self._node_id},
             bootstrapping=runtime.driver.bootstrapping,
             has_known_leader=runtime.driver.has_known_leader,
+            just_started=trio.current_time() - leaderless_s < self._first_led_at + election_s,
             unbound=runtime.driver.has_known_leader and self._bound_at is None,
             leaderless=leaderless_s >= election_s,
             silent=runtime.admission.removed_for_silence(self._node_id)

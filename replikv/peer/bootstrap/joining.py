@@ -338,6 +338,10 @@ class Joiner:
                 # The old data is no longer needed, because the cluster has committed this peer as a new member.
                 await call_storage(storage, storage.clear)
             snapshot = await receive_initial_snapshot(channel, storage)
+            if self._node_id not in snapshot.membership.ids:
+                # A joining peer is silent, so the leader removes it if the snapshot is delayed for long enough.
+                await call_storage(storage, storage.clear)
+                raise TransferError("this peer was removed before its snapshot was taken")
             if loader is not None:
                 self.loaded = await _resolve(loader, storage, snapshot.index, position)
             identity = Identity(answer.cluster_id, self._node_id, incarnation, self._address, self._listen)

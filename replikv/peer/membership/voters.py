@@ -296,8 +296,9 @@ class VoterManager:
     ) -> None:
         self._node = node
         self._state_bytes = state_bytes
-        # Maps each node id to its incarnation and the tick at which this leader first saw it as a member.
-        self._seen: dict[str, tuple[str, int]] = {}
+        # Maps each node id to the log index that recorded its incarnation, and the tick at which this leader first saw
+        # that record. The index also changes when a removed peer joins again with the same incarnation.
+        self._seen: dict[str, tuple[int, int]] = {}
         # The tick of the next check for dead members.
         self._removals_at = 0
         # The value that ``Admission.changes`` had when every member's hello was last found to be in the membership.
@@ -472,9 +473,9 @@ class VoterManager:
         states = []
         for state in self.member_states():
             node_id, record = state.node_id, raft.membership.members[state.node_id]
-            incarnation, since = seen.get(node_id, ("", ticks))
-            since = since if incarnation == record.incarnation else ticks
-            self._seen[node_id] = record.incarnation, since
+            bound_index, since = seen.get(node_id, (0, ticks))
+            since = since if bound_index == record.bound_index else ticks
+            self._seen[node_id] = record.bound_index, since
             silent_s = min(state.silent_s, (ticks - since) * settings.heartbeat_interval_s)
             hello = self._admission.hello_of(node_id)
             if hello is None or hello.incarnation != record.incarnation:

@@ -9,6 +9,7 @@ import structlog.testing
 import trio
 from support.clusters import running
 
+from replikv.peer.runtime import Runtime
 from replikv.transport.memory import _Fabric
 
 
@@ -82,6 +83,26 @@ async def test_a_peer_is_not_removed_while_it_receives_a_large_state(autojump_cl
         assert "b" in peers["a"].status().members
 
 
+async def test_a_peer_that_is_removed_before_its_first_snapshot_asks_again(autojump_clock, monkeypatch):
+    """The sender stalls twice, until the peer has been removed. Each attempt gets the full timeout."""
+    stalls_s = []
+    send = Runtime.send_first_snapshot
+
+    async def stall(runtime, channel, node_id, index):
+        if len(stalls_s) < 2:
+            began = trio.current_time()
+            while node_id in runtime.admission.membership.ids:
+                await runtime.driver.membership_changed.wait()
+            stalls_s.append(trio.current_time() - began)
+        await send(runtime, channel, node_id, index)
+
+    monkeypatch.setattr(Runtime, "send_first_snapshot", stall)
+    async with running("a", memory_member_remove_after_s=5) as peers:
+        await (await peers.join("b", learner=True)).store.put("key", 1)
+        await peers.roles("a", "b")
+    assert [True, True] == [stall_s >= 5 for stall_s in stalls_s], stalls_s
+
+
 async def test_missing_learners_are_dialed_rarely_and_named_once(
     autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -122,3 +143,25 @@ async def test_a_peer_rejoins_when_the_cause_of_its_removal_is_forgotten(
         await peers.shutdown("a")
         await peers.restart("a")
         assert 4 == await (await peers.join("b", learner=True)).store.get("key")
+
+
+@pytest.mark.parametrize(("ran_s", "rejoins"), [(0.5, True), (10.0, False)])
+async def test_a_forgotten_removal_may_predate_the_first_heartbeats_after_a_restart(
+    autojump_clock, tmp_path, ran_s, rejoins
+):
+    """A leader can still reach a peer whose removal it is committing. Longer contact shows a removal on request."""
+    async with running("a", disks=tmp_path, member_remove_after_s=60, trailing_entries=1) as peers:
+        await (await peers.join("b", learner=True)).wait_ready()
+        await peers.kill("b")
+        await (await peers.join("b", learner=True)).wait_ready()
+        await trio.sleep(ran_s)
+        peers.network.isolate("b")
+        await peers["a"].remove_member("b")
+        for value in range(5):
+            await peers["a"].store.put("key", value)
+        await peers["a"].snapshot()
+        await peers.shutdown("a")
+        await peers.restart("a")
+        peers.network.heal()
+        await trio.sleep(10)
+        assert (rejoins, rejoins) == ("b" in peers["a"].status().members, "b" not in peers.removed)
