@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 
 from replikv.peer.membership.initial_members import encode_initial_members
 from replikv.raft.entries import Entry
-from replikv.raft.membership import ChangeKind, MemberChange, Membership, MembershipChange
+from replikv.raft.membership import ChangeKind, MemberChange, MemberRecord, Membership, MembershipChange
 from replikv.storage.base import Identity
 from replikv.transport.base import Hello
 from replikv.transport.refusals import FOR_SILENCE, FORGOTTEN, Refused, not_incarnation
@@ -420,6 +420,16 @@ class Admission:
         claimed = self._attributes if node_id == self._identity.node_id else self.attributes_of(node_id)
         record = self.membership.members.get(node_id)
         return record is not None and LEARNER not in record.attributes and LEARNER not in claimed
+
+    def counts_as_ephemeral(self, record: MemberRecord) -> bool:
+        """Return whether a member should be treated as ephemeral.
+
+        Two kinds of members do not report being ephemeral even if they are: pods on earlier releases, which keep their
+        data in memory, and initial members that were deleted before they first connected. An ephemeral peer assumes
+        that they are.
+        """
+        unheard = bool(record.incarnation) and not record.attributes
+        return EPHEMERAL in record.attributes or (self.is_ephemeral and (unheard or is_in_memory(record.attributes)))
 
     def durable_members(self) -> list[str]:
         """Return the members known to be durable. An initial member that has never connected has no attributes yet."""

@@ -438,14 +438,17 @@ class MembershipChanges:
 
     def _previous_address_owners(self, membership: Membership, request: JoinRequest) -> list[str]:
         """Return the pods and workers to remove because their address has been reassigned to the joining peer."""
-        among_pods = self._driver.admission.is_ephemeral
+        admission = self._driver.admission
         return [
             node_id
             for node_id, record in membership.members.items()
             if record.address == request.address
             and node_id not in (request.node_id, self._identity.node_id)
-            and not is_durable(record.attributes)
-            and (among_pods or is_permanent_learner(record.attributes))
+            and (
+                admission.counts_as_ephemeral(record)
+                if admission.is_ephemeral
+                else not is_durable(record.attributes) and is_permanent_learner(record.attributes)
+            )
         ]
 
     async def _wait_final(self, index: int, term: int) -> Answer:

@@ -48,7 +48,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from replikv.peer.membership.admission import EPHEMERAL, SILENT, SPREADS, ZONE, Admission, is_durable
+from replikv.peer.membership.admission import SILENT, SPREADS, ZONE, Admission, is_durable
 from replikv.peer.membership.zones import Zone, is_spread, zone_key
 from replikv.process.logs import get_logger
 from replikv.raft.errors import ProposalDroppedError
@@ -369,13 +369,10 @@ class VoterManager:
         # A member counts as caught up if it has every entry that the leader had one election timeout ago (or when it
         # was elected). Thesis 4.2.1 requires the last catch-up round to be shorter than an election timeout.
         enough = stored or (self._last_indexes[0] if self._last_indexes else raft.log.last_index())
-        # Two kinds of members do not report being ephemeral even if they are: pods on earlier releases, which keep
-        # their data in memory, and initial members that were deleted before they first connected.
-        among_pods = self._admission.is_ephemeral
         states = []
         for node_id, progress in raft.tracker.progress.items():
             record = membership.members[node_id]
-            own, unheard = node_id == raft.id, bool(record.incarnation) and not record.attributes
+            own = node_id == raft.id
             silent_ticks = self._ticks - max(self.last_contact.get(node_id, 0), self._since)
             if not silent_learners and not own and progress.is_learner and silent_ticks > settings.election_ticks:
                 continue
@@ -387,8 +384,7 @@ class VoterManager:
                     zone=record.attributes.get(ZONE, ""),
                     expects_vote=ZONE in record.attributes and SPREADS not in record.attributes,
                     promotable=self._admission.is_promotable(node_id),
-                    ephemeral=EPHEMERAL in record.attributes
-                    or (among_pods and (unheard or not is_durable(record.attributes))),
+                    ephemeral=self._admission.counts_as_ephemeral(record),
                     silent_s=0.0 if own else silent_ticks * settings.heartbeat_interval_s,
                     caught_up=progress.match >= enough and (own or progress.state is ProgressState.REPLICATE),
                 )

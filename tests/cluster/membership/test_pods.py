@@ -8,6 +8,7 @@ import shutil
 import pytest
 import trio
 from structlog.testing import capture_logs
+from support.clusters import record_of
 from support.pods import deployment, logged, until
 from support.tiers import slow
 
@@ -78,6 +79,23 @@ async def test_a_graceful_stop_right_after_a_kill_keeps_the_quorum(autojump_cloc
         await trio.sleep(1.5)
         await pods.delete("b")
         await pods.check(within_s=3)
+
+
+async def test_a_pod_takes_the_address_of_an_initial_member_that_never_connected(autojump_clock, tmp_path):
+    """The membership has no attributes for that member, so it does not record it as ephemeral."""
+    with capture_logs() as logs:
+        async with deployment(tmp_path) as pods:
+            pods.start("abc")
+            while not logged(logs, "founding a cluster"):  # noqa: ASYNC110  # nothing to wait on
+                await trio.sleep(0.0002)
+            await pods.kill("c")
+            await pods.ready()
+            await pods["a"].store.put("discount", 15)
+            assert {} == record_of(pods["a"], "c").attributes
+            pods.node_ids["c"] = "d"
+            pods.start("c")
+            await pods.check()
+            await until(lambda: pods.voters() == "abd")
 
 
 @pytest.mark.slow
