@@ -63,11 +63,12 @@ def successor(raft: Raft, unreachable: Collection[str] = ()) -> str:
     """Return the best voter to transfer leadership to, or NO_NODE if there is no other voter.
 
     Voters that have sent a message since the last quorum check are preferred (right after a check, there are none).
-    Ties go to the voter that is missing the fewest entries.
+    Ties go to the voter that is missing the fewest entries, and then to the target of the current transfer. That voter
+    may be campaigning already, and a second candidate would split the vote.
     """
     candidates = [
-        (progress.recent_active, progress.match, node_id)
+        (progress.recent_active, progress.match, node_id == raft.transferee, node_id)
         for node_id, progress in raft.tracker.progress.items()
         if node_id != raft.id and node_id in raft.tracker.membership.voters and node_id not in unreachable
     ]
-    return max(candidates)[2] if candidates else NO_NODE
+    return max(candidates)[-1] if candidates else NO_NODE

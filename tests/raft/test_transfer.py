@@ -352,6 +352,17 @@ def test_the_most_up_to_date_voter_is_the_successor() -> None:
     assert NO_NODE == network["2"].node.successor()
 
 
+def test_a_second_transfer_keeps_a_successor_that_was_told_to_campaign():
+    """A leader that demotes itself begins a transfer, and then its shutdown begins another."""
+    network = led_by_1()
+    node = network["1"].node
+    assert node.transfer_leadership("2")
+    assert node.transfer_leadership(node.successor())
+
+    assert ["2"] == [message.to for message in only(network["1"].take(), TimeoutNow)]
+    assert "3" == node.successor(unreachable=["2"])
+
+
 def test_a_single_voter_has_no_successor() -> None:
     """A learner is none."""
     peer = Peer("1", Membership(voters=frozenset("1"), learners=frozenset("2")))
