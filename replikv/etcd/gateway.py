@@ -157,7 +157,8 @@ class EtcdGateway:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve clients until cancelled. Start this in your own nursery with ``await nursery.start(gateway.run)``."""
-        await self._serve(await self._listen(), task_status=task_status)
+        async with self._listening() as listeners:
+            await self._serve(listeners, task_status=task_status)
 
     async def __aenter__(self) -> Self:
         if self._context_manager is not None:
@@ -174,9 +175,8 @@ class EtcdGateway:
 
     @contextlib.asynccontextmanager
     async def _serving(self) -> AsyncGenerator[None]:
-        listeners = await self._listen()
         error: BaseException | None = None
-        async with trio.open_nursery() as nursery:
+        async with self._listening() as listeners, trio.open_nursery() as nursery:
             await nursery.start(self._serve, listeners)
             try:
                 yield
@@ -213,18 +213,24 @@ class EtcdGateway:
                 nursery.start_soon(_delete_stale_texts, backend)
             task_status.started()
 
-    async def _listen(self) -> list[trio.SocketListener]:
+    @contextlib.asynccontextmanager
+    async def _listening(self) -> AsyncGenerator[list[trio.SocketListener]]:
+        """Bind the address. Release it on exit, even if the server never got to take over the listeners."""
         try:
             listeners = await trio.open_tcp_listeners(self._port, host=self._host)
         except OSError as exc:
             raise AddressError(
                 exc.errno, f"the etcd gateway cannot listen on {self._listen_at}: {exc.strerror or exc}"
             ) from exc
-        hosts = [str(listener.socket.getsockname()[0]) for listener in listeners]
-        port = listeners[0].socket.getsockname()[1]
-        self._address = _join(hosts[0], port)
-        self._log_access(hosts)
-        return listeners
+        try:
+            hosts = [str(listener.socket.getsockname()[0]) for listener in listeners]
+            port = listeners[0].socket.getsockname()[1]
+            self._address = _join(hosts[0], port)
+            self._log_access(hosts)
+            yield listeners
+        finally:
+            for listener in listeners:
+                listener.socket.close()
 
     def _log_access(self, hosts: Sequence[str]) -> None:
         """Log which clients can connect."""

@@ -56,6 +56,28 @@ async def test_the_gateway_serves_while_its_block_runs():
         assert ["a"] == list(cluster.store)
 
 
+@pytest.mark.parametrize("as_block", [False, True])
+async def test_a_cancelled_start_releases_the_port(as_block):
+    """The gateway binds its port before it publishes its URL, and accepts connections only after that."""
+
+    async def block(gateway):
+        async with gateway:
+            await trio.sleep_forever()
+
+    async with Cluster("a") as cluster:
+        for steps in range(5):
+            gateway = EtcdGateway(cluster, LOCAL)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(block if as_block else EtcdGateway.run, gateway)
+                while not gateway.address:
+                    await trio.lowlevel.checkpoint()
+                for _ in range(steps):
+                    await trio.lowlevel.checkpoint()
+                nursery.cancel_scope.cancel()
+            with pytest.raises(OSError, match="connect"):
+                await connect(gateway)
+
+
 @pytest.mark.parametrize("error", [ZeroDivisionError, KeyboardInterrupt])
 async def test_errors_of_the_body_are_not_wrapped(error):
     """Those of the body, and an address that is taken."""
