@@ -52,14 +52,13 @@ class Decisions:
         self._removed_before = runtime.storage.abandoned
         # When this peer last had a leader, or started waiting for one. None before the first tick.
         self._led_at: float | None = None
-        # The time of the first tick at which this peer had a leader.
-        self._first_led_at = math.inf
         # The start and end of the last long gap between two ticks while this peer had a leader. A process pause is one
         # cause of such a gap.
         self._gap = -math.inf, -math.inf
         # The time at which this peer's incarnation first appeared in the applied membership. This is minus infinity if
         # it was already there at startup.
         self._bound_at: float | None = None
+        self._has_caught_up = False
         self.decision: Decision = None
         self._decided = trio.Event()
         self._log = get_logger("peer", node=self._node_id)
@@ -96,8 +95,6 @@ class Decisions:
         Called once per heartbeat interval.
         """
         settings, now = self._runtime.settings, trio.current_time()
-        if self.has_leader:
-            self._first_led_at = min(self._first_led_at, now)
         if self.has_leader or self._led_at is None:
             if self._led_at is not None and now > self._led_at + settings.election_timeout_s:
                 self._gap = self._led_at, now
@@ -158,7 +155,7 @@ class Decisions:
             alone=runtime.admission.membership.ids == {self._node_id},
             bootstrapping=runtime.driver.bootstrapping,
             has_known_leader=runtime.driver.has_known_leader,
-            just_started=trio.current_time() - leaderless_s < self._first_led_at + election_s,
+            has_caught_up=self._has_caught_up,
             unbound=runtime.driver.has_known_leader and self._bound_at is None,
             leaderless=leaderless_s >= election_s,
             silent=runtime.admission.removed_for_silence(self._node_id)
@@ -224,10 +221,8 @@ class Decisions:
         runtime.driver.node.raft.become_follower(message.term + 1, NO_NODE)
 
     def caught_up(self) -> None:
-        """Log a one-time warning if ``members=`` lists nodes that are not in the cluster.
-
-        Called when this peer has caught up.
-        """
+        """Record that this peer has caught up, and warn once if ``members=`` lists nodes that are not members."""
+        self._has_caught_up = True
         unknown, self._listed = sorted(self._listed - self._runtime.admission.membership.ids), set()
         if unknown:
             reason = (

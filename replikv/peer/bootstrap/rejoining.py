@@ -82,8 +82,8 @@ class Situation:
     """Whether the peer is waiting for a new cluster to bootstrap."""
     has_known_leader: bool = False
     """Whether the peer has seen a leader since it started."""
-    just_started: bool = False
-    """Whether the peer's contact with leaders since it started spans less time than an election takes."""
+    has_caught_up: bool = False
+    """Whether the peer has caught up since it started, which proves that it was still a member at that point."""
     unbound: bool = False
     """Whether the peer has seen a leader but has not yet applied the entry that records its incarnation in the
     membership. Until then, its hello does not include that entry's index."""
@@ -120,7 +120,7 @@ def decide_on_removal(situation: Situation, message: str) -> Rejoin | ReplikvErr
         return Rejoin("this peer was removed while the leader could not reach it")
     forgotten = FORGOTTEN in message
     # A few heartbeats prove nothing: a peer that restarts at the last moment gets them while its removal is committed.
-    was_running = situation.has_known_leader and not (forgotten and situation.just_started)
+    was_running = situation.has_known_leader and (situation.has_caught_up or not forgotten)
     removed_while_down = (situation.replaces or (situation.expires and forgotten)) and not was_running
     if situation.may_join and (situation.removed_before or situation.unused or removed_while_down):
         return Rejoin("this peer was removed earlier")

@@ -145,16 +145,20 @@ async def test_a_peer_rejoins_when_the_cause_of_its_removal_is_forgotten(
         assert 4 == await (await peers.join("b", learner=True)).store.get("key")
 
 
-@pytest.mark.parametrize(("ran_s", "rejoins"), [(0.5, True), (10.0, False)])
-async def test_a_forgotten_removal_may_predate_the_first_heartbeats_after_a_restart(
-    autojump_clock, tmp_path, ran_s, rejoins
+@pytest.mark.parametrize("catches_up", [False, True])
+async def test_a_forgotten_removal_may_predate_the_first_heartbeat_after_a_restart(
+    autojump_clock, tmp_path, catches_up
 ):
-    """A leader can still reach a peer whose removal it is committing. Longer contact shows a removal on request."""
+    """A leader can still reach a peer whose removal it is committing. Catching up shows that the removal came later."""
     async with running("a", disks=tmp_path, member_remove_after_s=60, trailing_entries=1) as peers:
         await (await peers.join("b", learner=True)).wait_ready()
         await peers.kill("b")
-        await (await peers.join("b", learner=True)).wait_ready()
-        await trio.sleep(ran_s)
+        peers.network.set_faults(delay_s=(0.02, 0.02))
+        restarted = await peers.join("b", learner=True)
+        while not restarted.status().leader:  # noqa: ASYNC110  # nothing to wait on
+            await trio.sleep(0.005)
+        if catches_up:
+            await trio.sleep(0.5)
         peers.network.isolate("b")
         await peers["a"].remove_member("b")
         for value in range(5):
@@ -164,4 +168,4 @@ async def test_a_forgotten_removal_may_predate_the_first_heartbeats_after_a_rest
         await peers.restart("a")
         peers.network.heal()
         await trio.sleep(10)
-        assert (rejoins, rejoins) == ("b" in peers["a"].status().members, "b" not in peers.removed)
+        assert (catches_up, catches_up) == ("b" not in peers["a"].status().members, "b" in peers.removed)

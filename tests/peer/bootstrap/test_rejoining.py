@@ -110,7 +110,7 @@ def test_no_removal_for_silence_costs_the_majority() -> None:
 def test_a_forgotten_cause_counts_as_silence_only_at_a_start_with_addresses() -> None:
     """And only if silent members are removed, or the peer may replace itself. Otherwise it counts as a request."""
     for each in SITUATIONS:
-        joins = (each.expires or each.replaces) and each.may_join and (each.just_started or not each.has_known_leader)
+        joins = (each.expires or each.replaces) and each.may_join and not (each.has_known_leader and each.has_caught_up)
         expected = "joins" if joins else outcome(rejoining.decide_on_removal(each, ""))
         assert expected == outcome(rejoining.decide_on_removal(each, FORGOTTEN))
 
