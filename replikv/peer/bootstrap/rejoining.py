@@ -8,7 +8,8 @@ refused before its incarnation is bound     stays if it has a leader (the refusi
 removed for being unreachable               rejoins
 removed on request                          fails with RemovedError if it was running; a later start rejoins if its
                                             arguments ask for that
-removed for a reason no longer known        rejoins with ``expires`` and configured addresses; otherwise as on request
+removed for a reason no longer known        rejoins if it has configured addresses and ``expires`` or ``replaces``, and
+                                            has not caught up since it started; otherwise as on request
 its node id is bound to other data          rejoins if it is in-memory, has an empty log and ``replaces`` is set, has
                                             an older disk, or was interrupted while joining; otherwise fails with
                                             WrongClusterError, once it is leaderless if the refusing peer is unbound
