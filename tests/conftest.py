@@ -6,6 +6,7 @@ import collections
 import gc
 import os
 import random
+import signal
 import sys
 import threading
 from collections.abc import Generator, Iterator
@@ -39,6 +40,11 @@ SYSTEM_MARKERS = {
 # The tests start hundreds of processes. Without bytecode files, each of them compiles the whole package again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
+
+# A shell ignores SIGINT in its background jobs. Unless this process has a handler, the processes that the tests start
+# inherit that, and cannot be interrupted.
+if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # A busy machine takes longer than any deadline for one example, or for making some. The timeout of each test finds
 # endless loops.

@@ -102,5 +102,4 @@ def fail() -> None:
     raise ZeroDivisionError
 
 
-signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell lets its background jobs ignore it
 globals()[PROGRAM]()

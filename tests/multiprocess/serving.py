@@ -164,21 +164,16 @@ class Project:
         program = sys.executable if name == "python" else shutil.which(name, path=Path(sys.executable).parent)
         if program is None:
             pytest.skip(f"{name} is not installed")
-        # A shell ignores SIGINT in background jobs, and children inherit that unless the parent has a handler.
-        previous = signal.signal(signal.SIGINT, signal.default_int_handler)
-        try:
-            with (self.directory / "log").open("ab") as log:
-                process = subprocess.Popen(
-                    [program, *arguments],
-                    cwd=self.directory,
-                    env=self._environment | variables,
-                    stdin=subprocess.DEVNULL,
-                    stdout=log,
-                    stderr=log,
-                    start_new_session=True,
-                )
-        finally:
-            signal.signal(signal.SIGINT, previous)
+        with (self.directory / "log").open("ab") as log:
+            process = subprocess.Popen(
+                [program, *arguments],
+                cwd=self.directory,
+                env=self._environment | variables,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
         self._cleanup.callback(_kill_group, process)
         return process
 
