@@ -49,10 +49,10 @@ def definitions(text):
     return ast.unparse(tree)
 
 
-@pytest.mark.parametrize(("path", "text"), [pytest.param(*each, id=str(each[0].name)) for each in generator.modules()])
-def test_the_generated_modules_are_those_of_the_generator(path, text):
+def test_the_generated_modules_are_those_of_the_generator():
     """``python tools/generate_apis.py`` was run after the last change of a signature or docstring."""
-    assert definitions(path.read_text("utf-8")) == definitions(text)
+    for path, text in generator.modules():
+        assert definitions(path.read_text("utf-8")) == definitions(text), path
 
 
 def parameters(function, *, without=()):

@@ -92,6 +92,7 @@ async def test_a_new_cluster_has_everything_from_before_a_clean_shutdown(autojum
         assert [] == logged(logs, "restored backup may be out of date")
 
 
+@pytest.mark.slow
 async def test_a_change_is_saved_within_ten_seconds_by_one_peer(autojump_clock, tmp_path, location):
     """An idle cluster writes nothing more."""
     async with deployment(tmp_path, backup=location) as pods:
@@ -159,7 +160,7 @@ def repair_location(location):
     shutil.move(f"{location}-away", location)
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["members", "pods"])
 async def test_an_unreadable_location_blocks_the_bootstrap_until_it_works(autojump_clock, tmp_path, location, kind):
     await write(location, discount=15)
@@ -187,6 +188,7 @@ async def test_the_other_founders_restore_if_the_first_is_deleted(autojump_clock
         await pods.check()
 
 
+@pytest.mark.slow
 async def test_a_member_that_is_restoring_does_not_invite_a_quorum_recovery(autojump_clock, tmp_path, location):
     """The location is down for so long that the waiting members are already checking whether to recover.
 
@@ -297,6 +299,7 @@ def named(name, location):
     return Cluster("a", backup=location, settings=Settings(cluster_name=name))
 
 
+@pytest.mark.sampled(every=6)
 @pytest.mark.parametrize("names", [("production", "staging"), ("", "staging"), ("production", "")])
 @pytest.mark.parametrize("staging_is_first", [False, True])
 async def test_clusters_with_different_names_keep_their_own_backups(autojump_clock, location, names, staging_is_first):
@@ -330,6 +333,7 @@ async def test_a_renamed_cluster_keeps_its_data(autojump_clock, location):
             await cluster.store.put("discount", 20)
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("after_a_restart", [False, True])
 async def test_a_restore_after_a_crash_is_reported_by_every_worker(autojump_clock, tmp_path, location, after_a_restart):
     """That includes a crash so soon after a graceful restart that the newest backup is still the final one."""
@@ -388,6 +392,7 @@ async def test_a_location_that_is_ahead_of_the_cluster_is_reported(autojump_cloc
     assert {"visits": 51} == await read(location)
 
 
+@pytest.mark.slow
 async def test_a_backup_is_about_as_large_as_the_live_map(autojump_clock, quick_disk, tmp_path, location):
     """Neither the history nor the sessions of earlier processes count, and they do not slow backups down."""
     for _ in range(20):

@@ -116,6 +116,7 @@ def test_a_busy_leader_does_not_keep_transferring_to_a_voter_whose_disk_hangs(wr
         assert (not writing) == simulation.counts["leadership transfers by busy leaders"]
 
 
+@pytest.mark.slow
 async def test_leadership_moves_ever_less_often_if_the_load_follows_it(autojump_clock):
     """The application computes wherever ``is_leader`` is true."""
     async with running() as peers:

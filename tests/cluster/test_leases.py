@@ -74,6 +74,7 @@ async def test_leased_keys_are_deleted_when_the_application_is_cancelled(autojum
         assert "key" not in peers["a"].store
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("on_leader", [False, True])
 async def test_a_disconnected_holder_stops_before_its_lease_expires(
     autojump_clock: trio.abc.Clock, on_leader: bool
@@ -162,6 +163,7 @@ async def test_a_reelected_leader_grants_full_time(autojump_clock: trio.abc.Cloc
         assert 2.9 <= await wait_gone(other, "key") - asked <= 3.0 + ENDS_WITHIN_S
 
 
+@pytest.mark.slow
 async def test_an_old_leader_expires_no_lease(autojump_clock: trio.abc.Clock) -> None:
     """A disconnected leader believes that all leases are over, while the others renew them with the new leader. When it
     is back, no lease ends. Elsewhere, an old leader ended leases (etcd#12528, #15247)."""
@@ -196,6 +198,7 @@ async def test_a_clock_jump_on_the_leader_expires_no_lease(autojump_clock: trio.
         assert 1.0 <= await wait_gone(leader, "key") - before <= 4.0 + ENDS_WITHIN_S
 
 
+@pytest.mark.slow
 async def test_leases_do_not_expire_without_a_quorum(autojump_clock: trio.abc.Clock) -> None:
     """After a minute without any connection, the lease exists and can be renewed."""
     async with running() as peers:
@@ -254,6 +257,7 @@ async def test_ten_thousand_leases_end_by_themselves(autojump_clock: trio.abc.Cl
         await peers.converge()
 
 
+@pytest.mark.slow
 async def test_a_large_lease_survives_a_restart_of_all_peers(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
     """Snapshots contain it, also while it is ending, and the next leader continues with it."""
     async with running(disks=tmp_path, operations_per_command_max=100) as peers:

@@ -65,6 +65,7 @@ async def test_a_follower_gets_a_large_snapshot_while_writes_go_on(autojump_cloc
         assert term == leader.status().term
 
 
+@pytest.mark.slow
 async def test_a_broken_snapshot_transfer_resumes(autojump_clock: trio.abc.Clock) -> None:
     """The connection breaks repeatedly. Received chunks are kept, and almost nothing is sent twice."""
     async with running(settings=SMALL) as peers:

@@ -31,6 +31,7 @@ def add(tx: Transaction, key: str) -> int:
     return total
 
 
+@pytest.mark.slow
 async def test_all_transactions_succeed_under_contention(autojump_clock: trio.abc.Clock) -> None:
     """Fifty callers on three peers add to one number. Each succeeds in time, and no addition is lost."""
     async with running() as peers:

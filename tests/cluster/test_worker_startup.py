@@ -105,6 +105,7 @@ async def test_a_workers_state_machine_is_restored_from_the_snapshot_file(autoju
     assert sent_bytes(logs, "one.3") < VALUE_BYTES
 
 
+@pytest.mark.slow
 async def test_a_worker_that_rejoins_reads_the_snapshot_file(autojump_clock, start, logs, network):
     first, second = await start("one"), await start("one")
     network.isolate("one.2")
@@ -138,6 +139,7 @@ async def test_a_worker_that_starts_without_a_quorum_reads_the_snapshot_file(
     assert 0 < sent_bytes(logs, "c.2") < VALUE_BYTES
 
 
+@pytest.mark.slow
 async def test_reads_do_not_go_back_if_the_quorum_is_lost_during_a_slow_join(
     autojump_clock, start, network, nursery, tmp_path
 ):
@@ -205,12 +207,14 @@ async def restart_host(start, tmp_path, nursery, delay_s):
     return await start("c")
 
 
+@pytest.mark.slow
 async def test_a_worker_waits_for_its_own_host_instead_of_asking_others(autojump_clock, start, logs, tmp_path, nursery):
     worker = await restart_host(start, tmp_path, nursery, delay_s=10)
     assert dict(worker.store.items()) == ITEMS
     assert sent_bytes(logs, "c.1") < VALUE_BYTES
 
 
+@pytest.mark.slow
 async def test_a_worker_asks_other_hosts_if_its_own_does_not_come_up(autojump_clock, start, logs, tmp_path, nursery):
     worker = await restart_host(start, tmp_path, nursery, delay_s=1000)
     assert trio.current_time() < STARTING_TIMEOUTS * Settings().connect_timeout_s + 10

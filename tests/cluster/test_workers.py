@@ -44,6 +44,7 @@ async def test_workers_of_one_machine_share_a_map(autojump_clock: trio.abc.Clock
     assert [[], []] == [first.doctor(), second.doctor()]
 
 
+@pytest.mark.slow
 async def test_a_worker_keeps_few_log_entries(autojump_clock, start):
     first, second = await start("one"), await start("one")
     for number in range(3 * WORKER_ENTRIES):

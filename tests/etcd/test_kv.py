@@ -240,6 +240,7 @@ async def test_large_transactions_are_refused():
             await client.put(b"a", bytes(1600 * 1024))
 
 
+@pytest.mark.slow
 async def test_concurrent_changes_of_a_type_do_not_mislead_a_comparison(autojump_clock):
     """A counter by compare and set from outside loses nothing, though Python changes the type meanwhile."""
 

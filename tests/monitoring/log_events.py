@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import functools
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -39,6 +40,7 @@ def _events_of(function: ast.AST) -> Iterator[tuple[str, str]]:
                         yield event.value, LEVELS[method.attr]
 
 
+@functools.cache
 def logged_events() -> dict[str, set[str]]:
     """Event -> its levels."""
     found: dict[str, set[str]] = {}

@@ -4,6 +4,7 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 from support.clusters import running
+from support.tiers import long
 
 from replikv import Cluster
 from replikv.jobs.eligibility import Hold, ServerState, Situation, reason_to_hold_jobs
@@ -65,6 +66,7 @@ def warnings(logs):
     return [line["reason"] for line in logs if line["event"] == "no process runs a job"]
 
 
+@pytest.mark.slow
 async def test_a_job_that_is_disabled_everywhere_is_reported_once(autojump_clock, monkeypatch):
     monkeypatch.setenv("REPLIKV_JOBS", "false")
     declare(cluster := Cluster("a"))
@@ -81,7 +83,8 @@ async def test_a_job_that_is_disabled_everywhere_is_reported_once(autojump_clock
     assert (note["log_level"], note["reason"]) == ("info", "REPLIKV_JOBS is false")
 
 
-async def test_an_unstarted_schedule_is_a_problem_only_while_no_other_process_runs_its_job(autojump_clock):
+@pytest.mark.parametrize("quiet_s", [40, long(600)])  # a false warning would appear within 20 s
+async def test_an_unstarted_schedule_is_a_problem_only_while_no_other_process_runs_its_job(autojump_clock, quiet_s):
     async with running() as peers:
         declare(peers["a"], autostart=False)
         other = declare(peers["b"], autostart=False)
@@ -92,7 +95,7 @@ async def test_an_unstarted_schedule_is_a_problem_only_while_no_other_process_ru
         other.start()
         await trio.sleep(10)
         with capture_logs() as logs:
-            await trio.sleep(600)
+            await trio.sleep(quiet_s)
         assert (peers["a"].doctor(), peers["b"].doctor(), warnings(logs)) == ([], [], [])
 
 

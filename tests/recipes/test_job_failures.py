@@ -165,6 +165,7 @@ async def test_a_pending_repeat_is_dropped_if_a_deploy_turns_repeats_off(autojum
         assert (["cut off"], None) == (outcomes(cluster), describe_job(cluster.store, "work")["retry_at"])
 
 
+@pytest.mark.slow
 async def test_graceful_shutdowns_do_not_count_as_crashes_but_are_limited_too(autojump_clock):
     async with Cluster("a") as cluster:
         schedule, runs = Schedule(cluster), []
@@ -204,6 +205,7 @@ async def test_an_async_job_that_hangs_is_fenced_cancelled_and_retried(autojump_
         assert "job timed out" in caplog.text
 
 
+@pytest.mark.slow
 async def test_a_function_that_ignores_its_timeout_delays_the_next_run_by_the_ttl_and_cannot_pile_up(autojump_clock):
     async with Cluster("a") as cluster:
         times, free = [], trio.Event()
@@ -438,6 +440,7 @@ async def test_a_run_that_takes_far_longer_than_the_interval_is_reported_and_log
         assert 1 == caplog.text.count("job is behind schedule")
 
 
+@pytest.mark.slow
 async def test_a_partitioned_peer_does_not_mistake_its_stale_replica_for_an_overdue_job(autojump_clock):
     async with running() as peers:
         Schedule(peers["a"]).every(seconds=2, name="work")(trio.lowlevel.checkpoint)

@@ -43,6 +43,7 @@ async def test_jobs_are_spread_and_only_the_share_of_a_process_that_leaves_moves
         assert {name for name, owner in before.items() if owner == "a"} == {n for n in owners if owners[n] != before[n]}
 
 
+@pytest.mark.slow
 async def test_idle_jobs_share_one_lease_write_nothing_and_are_not_listed_as_locks(autojump_clock):
     async with Cluster("a", settings=Settings(operations_per_command_max=16)) as cluster:
         owners = {}

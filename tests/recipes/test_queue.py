@@ -87,6 +87,7 @@ async def test_iterating_takes_one_after_the_other(autojump_clock: trio.abc.Cloc
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_consumers_skip_held_items(autojump_clock: trio.abc.Clock) -> None:
     """Two hundred items at the head are held, more than a consumer examines at once. The next item is still found."""
     async with Cluster("a") as cluster, trio.open_nursery() as nursery:

@@ -40,6 +40,7 @@ class Tries:
         return [round(later - earlier) for earlier, later in itertools.pairwise(times)]
 
 
+@pytest.mark.slow
 async def test_a_failing_item_does_not_block_later_items(autojump_clock: trio.abc.Clock) -> None:
     """All consumers respect its growing pauses, and process later items at once."""
     async with running() as peers, trio.open_nursery() as nursery:

@@ -152,6 +152,7 @@ async def run_until_closed_at(cluster: Cluster, address: str, task_status: trio.
         await Server(cluster, address).run(task_status)
 
 
+@pytest.mark.slow
 async def test_a_disconnected_service_is_listed_again_when_it_returns(autojump_clock: trio.abc.Clock) -> None:
     """The body continues. When the connection is back, the endpoint is listed with its last metadata."""
     async with running(request_timeout_s=2.0) as peers:

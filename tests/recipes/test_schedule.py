@@ -93,6 +93,7 @@ async def test_a_stop_while_a_run_is_claimed_loses_no_run(turns, autojump_clock)
         assert [0, 2, 4] == work.dues[:3]
 
 
+@pytest.mark.slow
 async def test_a_process_without_a_majority_ends_its_run_first(autojump_clock):
     """Its fence fails from then on. When it is back, it is a candidate again."""
     async with running() as peers:

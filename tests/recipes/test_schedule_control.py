@@ -31,6 +31,7 @@ def declare(cluster, runs, label, takes_s=0.0, *, seconds=10, cut_off="skip", **
     return schedule
 
 
+@pytest.mark.slow
 async def test_jobs_run_only_between_start_and_stop_and_then_move_to_another_process(autojump_clock):
     async with running() as peers:
         runs = []
@@ -70,6 +71,7 @@ def test_a_mistake_in_the_variable_is_an_error(name, value, monkeypatch):
         Cluster.from_env()
 
 
+@pytest.mark.slow
 async def test_manual_and_scheduled_runs_never_overlap_and_the_schedule_is_kept(autojump_clock):
     async with running() as peers:
         runs = []
@@ -122,6 +124,7 @@ async def test_a_manual_run_that_loses_its_lease_is_cancelled(autojump_clock):
                 await schedule.run_now("work")
 
 
+@pytest.mark.slow
 async def test_a_manual_run_cancelled_at_any_moment_leaves_the_job_free(autojump_clock):
     async with running() as peers:
         peers.network.set_faults(delay_s=(0.01, 0.01))

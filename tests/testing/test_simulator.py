@@ -223,6 +223,7 @@ def test_consecutive_seeds_have_every_focus() -> None:
     assert {"none", *FOCUSES} == {Options.draw(seed).focus for seed in range(1000, 1032)}
 
 
+@pytest.mark.slow
 def test_a_drill_reports_a_wrong_outcome() -> None:
     """A removed peer rejoins at its next start, but not if it has failed to note the removal on its disk."""
     options = Options(seed=1, spares=0, clients=0, holders=0, watchers=0, drills=1)
@@ -365,6 +366,7 @@ def test_a_run_of_many_seeds_can_be_interrupted() -> None:
         os.killpg(process.pid, 0)
 
 
+@pytest.mark.slow
 def test_a_quiet_cluster_is_cheap() -> None:
     """Without faults, there is one election, and every operation succeeds."""
     simulation = Simulation(Options(seed=1, chaos_s=10.0))
@@ -375,6 +377,7 @@ def test_a_quiet_cluster_is_cheap() -> None:
     assert simulation.counts["operations ok"] > 50
 
 
+@pytest.mark.slow
 def test_the_history_is_written(tmp_path: Path) -> None:
     """``--history`` writes lines of JSON that the checker finds linearizable."""
     path = tmp_path / "history.jsonl"
@@ -476,6 +479,7 @@ def test_the_summary_has_operations_and_faults_by_kind(capsys: pytest.CaptureFix
     assert operations < told.index(" increment\n") < faults < told.index(" partitions\n")
 
 
+@pytest.mark.slow
 def test_traces_are_written(tmp_path: Path) -> None:
     """In a trace every node has an initial state, every received message was sent, and terms never decrease."""
     path = tmp_path / "trace.ndjson"

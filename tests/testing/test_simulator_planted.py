@@ -29,7 +29,7 @@ QUICK = (
 """Bugs that are detected fast enough for the fast and slow tiers."""
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.sampled(every=10)
 @pytest.mark.parametrize("name", [name if name in QUICK else long(name) for name in sorted(CATALOGUE)])
 def test_a_planted_bug_is_detected(name):
     report = find(name)

@@ -269,7 +269,7 @@ async def test_a_joiner_with_a_taken_node_id_is_refused(autojump_clock: trio.abc
         await peers[taken].store.put("k", 2)
 
 
-@pytest.mark.sampled(every=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0.0, 0.01, 0.1, 1.0])
 async def test_only_one_of_two_joiners_with_one_id_is_admitted(autojump_clock: trio.abc.Clock, seconds: float) -> None:
     """If they come at about the same time, one becomes a member, and the other gets an error."""

@@ -79,7 +79,7 @@ async def test_the_newest_survivor_wins(autojump_clock, tmp_path, newest):
         await pods.check(30)
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.slow
 @pytest.mark.parametrize(("end", "lost"), [("kill", "a"), ("kill", "ab"), ("delete", "ab")])
 async def test_new_pods_may_get_the_addresses_of_former_ones(autojump_clock, tmp_path, end, lost):
     async with deployment(tmp_path) as pods:
@@ -92,6 +92,7 @@ async def test_new_pods_may_get_the_addresses_of_former_ones(autojump_clock, tmp
         await until(lambda: pods.voters() == lost.upper() + "abc"[len(lost) :])
 
 
+@pytest.mark.slow
 async def test_a_holder_gives_up_a_long_lease_before_recovery_ends_it(autojump_clock, tmp_path):
     async with deployment(tmp_path) as pods:
         await pods.begin()

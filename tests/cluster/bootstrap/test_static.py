@@ -79,6 +79,7 @@ async def test_with_join_a_cluster_begins_with_all_only(autojump_clock, tmp_path
         await peers.roles("abc")
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("joining", [True, False])
 async def test_a_wrong_list_may_be_mended_before_the_cluster_begins(autojump_clock, tmp_path, joining) -> None:
     """The members are restarted one after the other, and the list may change several times."""
@@ -112,6 +113,7 @@ async def test_a_disk_may_be_lost_before_the_cluster_begins(autojump_clock, tmp_
         await peers["b"].store.put("k", 1)
 
 
+@pytest.mark.slow
 async def test_a_founding_member_joins_a_leader_that_was_just_elected(autojump_clock) -> None:
     """The log of that leader does not contain a change of the members yet."""
     async with running("abc", absent="b") as peers:

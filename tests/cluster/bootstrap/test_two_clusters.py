@@ -77,6 +77,7 @@ async def test_a_member_gets_an_address_of_the_other_cluster(
         assert [] == production["a"].doctor()
 
 
+@pytest.mark.slow
 async def test_an_empty_peer_waits_for_the_cluster_that_join_names(
     autojump_clock: trio.abc.Clock, tmp_path: Path
 ) -> None:

@@ -44,6 +44,7 @@ async def test_a_permanent_learner_does_not_vote(autojump_clock: trio.abc.Clock)
         await peers.roles("abcd")
 
 
+@pytest.mark.slow
 async def test_the_number_of_voters_is_limited(autojump_clock: trio.abc.Clock) -> None:
     """The others stay learners."""
     async with running("abc", voters_max=4) as peers:

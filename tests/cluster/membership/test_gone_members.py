@@ -13,6 +13,7 @@ from replikv.peer.runtime import Runtime
 from replikv.transport.memory import _Fabric
 
 
+@pytest.mark.slow
 async def test_peers_in_memory_are_removed_within_a_minute(autojump_clock: trio.abc.Clock) -> None:
     """A killed voter and a learner that has ended. Both return with the arguments that they had."""
     async with running() as peers:
@@ -26,6 +27,7 @@ async def test_peers_in_memory_are_removed_within_a_minute(autojump_clock: trio.
         await peers.roles("abc", "d")
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("durable", [False, True])
 @pytest.mark.parametrize("hears", [False, True])
 async def test_a_peer_that_was_only_cut_off_joins_again(

@@ -423,6 +423,7 @@ async def freed(cluster: Cluster) -> None:
             await trio.sleep(0.05)
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("leads", [False, True])
 @pytest.mark.parametrize("replaced", [False, True])
 async def test_the_leases_of_a_removed_peer_are_revoked(

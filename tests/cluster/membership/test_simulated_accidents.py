@@ -81,6 +81,7 @@ def bootstrap_without_third(simulation, first, second, third):
     return reconnect_third
 
 
+@pytest.mark.slow
 def test_an_empty_voter_keeps_its_vote_when_it_meets_an_emptied_member():
     """It was cut off just after the hellos, and the first member needs that vote."""
     with machines(in_memory=True) as (simulation, (first, second, third)):
@@ -450,6 +451,7 @@ def test_an_initial_pod_stays_out_when_the_cause_of_its_removal_is_forgotten():
         assert host.node_id not in leader.node.raft.membership.ids
 
 
+@pytest.mark.slow
 def test_a_disk_with_an_empty_log_rejoins_after_it_was_replaced():
     """Its peer was killed before the first snapshot arrived, so it knows a term, but none of the members."""
     with machines(slow_transfers=True, delay_s=0.01) as (simulation, hosts):

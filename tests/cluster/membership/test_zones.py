@@ -98,6 +98,7 @@ async def test_an_operator_can_move_a_vote_but_not_crowd_a_zone(autojump_clock):
         assert {*"abd"} == membership_of(peers["a"]).voters
 
 
+@pytest.mark.slow
 async def test_doctor_reports_a_crowded_zone(autojump_clock, tmp_path):
     """Only once that has lasted for a minute, and only while a third zone could help."""
     async with running("ab", disks=tmp_path, zone="x") as peers:

@@ -13,6 +13,7 @@ STALE_S = dns_staleness_max_s(QUICK)
 WAY_OUT = "scale the Deployment to zero and up again"
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("has_backup", "outcome", "discount"),
     [(True, "restarts from the latest backup", 15), (False, "restarts empty", None)],
@@ -37,6 +38,7 @@ async def test_the_way_out_works_and_has_the_stated_cost(autojump_clock, tmp_pat
         assert discount == await pods["e"].store.get("discount", None)
 
 
+@pytest.mark.slow
 async def test_a_partitioned_pod_advises_repairing_the_network_first(autojump_clock, tmp_path):
     async with deployment(tmp_path) as pods:
         await pods.begin()

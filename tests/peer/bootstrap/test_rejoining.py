@@ -54,13 +54,15 @@ def outcome(decision: Decision) -> object:
     return "stays" if decision is None else type(decision)
 
 
-def test_each_refusal_has_the_outcome_in_the_table() -> None:
+@pytest.mark.sampled(every=7)
+@pytest.mark.parametrize("offset", range(7))  # an odd stride, so that every fact varies within each slice
+def test_each_refusal_has_the_outcome_in_the_table(offset: int) -> None:
     """The outcome is that of the table, and each row of the table is needed."""
-    used = set()
-    for situation, recognized, bound in itertools.product(SITUATIONS, (False, True), (False, True)):
+    used, conditions = set(), [(row, set(row[1].split())) for row in REFUSALS]
+    for situation, recognized, bound in itertools.product(SITUATIONS[offset::7], (False, True), (False, True)):
         facts = {fact if getattr(situation, fact) else f"-{fact}" for fact in FACTS}
         facts |= {"recognized" if recognized else "-recognized", "bound" if bound else "-bound"}
-        rows = [row for row in REFUSALS if facts.issuperset(row[1].split())]
+        rows = [row for row, required in conditions if required <= facts]
         for reason in REASONS:
             row = next(row for row in rows if row[0] in (None, reason))
             used.add(row)

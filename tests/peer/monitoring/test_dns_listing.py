@@ -25,6 +25,7 @@ async def assert_no_findings(clusters, for_s=REPORTED_S):
             await trio.sleep(0.5)
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(("voters_max", "voters"), [(5, "abcd"), (3, "abc")], ids=["voter", "learner"])
 async def test_every_worker_reports_an_unlisted_pod_until_it_is_listed(autojump_clock, tmp_path, voters_max, voters):
     async with deployment(tmp_path) as pods:
@@ -38,6 +39,7 @@ async def test_every_worker_reports_an_unlisted_pod_until_it_is_listed(autojump_
         await until(lambda: not any(worker.doctor() for worker in pods.all), STALE_S + 1)
 
 
+@pytest.mark.slow
 async def test_a_failed_lookup_neither_raises_nor_clears_the_finding(autojump_clock, tmp_path):
     async with deployment(tmp_path, expect=2) as pods:
         await pods.begin("ab")
@@ -50,6 +52,7 @@ async def test_a_failed_lookup_neither_raises_nor_clears_the_finding(autojump_cl
         assert all_report(pods, "b")
 
 
+@pytest.mark.slow
 async def test_stale_answers_about_a_starting_or_stopping_pod_are_not_reported(autojump_clock, tmp_path):
     async with deployment(tmp_path, expect=2) as pods:
         await pods.begin("ab")
@@ -64,6 +67,7 @@ async def test_stale_answers_about_a_starting_or_stopping_pod_are_not_reported(a
         await assert_no_findings(pods.all, STALE_S)
 
 
+@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize(
     "arguments",
     [{"join": ["shop:7000", "a:7000"]}, {"join": "a:7000"}, {"learner": True, "expect": None}, {"ephemeral": False}],
@@ -78,6 +82,7 @@ async def test_a_member_that_need_not_be_listed_is_not_reported(autojump_clock, 
         await assert_no_findings(pods.all)
 
 
+@pytest.mark.slow
 async def test_an_ephemeral_member_of_a_durable_cluster_is_not_reported(autojump_clock, tmp_path):
     async with deployment(tmp_path, expect=1, ephemeral=False) as pods:
         await pods.begin("a")

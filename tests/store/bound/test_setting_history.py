@@ -103,6 +103,7 @@ async def test_a_write_that_changes_nothing_is_not_recorded(cluster, autojump_cl
     assert ([(None, 1, "first")], []) == (steps(stored(cluster), "author"), stored(cluster, "s/high"))
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("seed", range(examples(3)))
 async def test_the_records_match_any_sequence_of_changes(autojump_clock, tmp_path, seed):
     """Values repeat and return after deletions, across compactions and restarts."""
@@ -156,6 +157,7 @@ async def test_the_newest_records_outlast_compaction(cluster):
     assert [(None, "too large")] == steps(stored(cluster, "s/motd"))
 
 
+@pytest.mark.slow
 async def test_changes_without_a_recording_author_are_recorded_by_the_others(autojump_clock):
     """That is an expired lease, or a peer without the class. If that peer knows the author, it adds it."""
     async with running() as peers:
@@ -209,6 +211,7 @@ async def test_a_change_that_is_replayed_at_startup_has_no_time(autojump_clock, 
         assert [False, True] == ["time" in each for each in stored(peers["a"])]
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("seed", range(examples(2)))
 async def test_the_history_has_no_gaps_under_faults(autojump_clock, tmp_path, seed):
     """Peers write concurrently while calls are cancelled, the network splits and peers are killed."""
