@@ -691,8 +691,10 @@ def main() -> None:
     for path, text in list(modules()):
         path.write_text(text, "utf-8")
         written.append(str(path))
-    subprocess.run(["ruff", "check", "--quiet", "--fix", "--select", "I,F401", *written], check=False)
-    subprocess.run(["ruff", "format", "--quiet", *written], check=True)
+    subprocess.run(
+        [sys.executable, "-m", "ruff", "check", "--quiet", "--fix", "--select", "I,F401", *written], check=False
+    )
+    subprocess.run([sys.executable, "-m", "ruff", "format", "--quiet", *written], check=True)
 
 
 if __name__ == "__main__":
