@@ -107,7 +107,7 @@ _NOT_INTERRUPTED: Final = "The body is not interrupted, so check ``lost`` regula
 
 _LIVE_VIEW: Final = {
     "The view shows the map as of this call, so later changes do not affect it. It is an iterator: a second loop"
-    " continues where the first one stopped, and emits a RuntimeWarning. If you first call ``len``, ``list`` or"
+    " continues where the first one stopped, and ``close()`` ends it. If you first call ``len``, ``list`` or"
     " ``sorted`` on it, each loop starts over instead, for as long as the history has the view's revision.": (
         "The view follows the map. Each iteration starts a new scan of a single revision, which later changes do not"
         " affect. An unavailable revision is reported when the view is used."

@@ -97,7 +97,7 @@ class LocalReads(Wrapper[WrappedT], Hints):
         or the scope begins with ``_replikv/``.
 
         The view shows the map as of this call, so later changes do not affect it. It is an iterator: a second loop
-        continues where the first one stopped, and emits a RuntimeWarning. If you first call ``len``, ``list`` or
+        continues where the first one stopped, and ``close()`` ends it. If you first call ``len``, ``list`` or
         ``sorted`` on it, each loop starts over instead, for as long as the history has the view's revision.
 
         Starting a scan and fetching each batch take O(log n) time, and each key takes O(1). A scan pins its revision in

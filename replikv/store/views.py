@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 import inspect
 import itertools
-import warnings
 from collections.abc import Callable, Generator, ItemsView, Iterable, Iterator, KeysView, MappingView, ValuesView
 from dataclasses import dataclass
-from typing import Any, Final, Generic, Self, TypeAlias, TypeVar
+from types import GeneratorType
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeAlias, TypeVar
 
 from replikv.errors import ClusterClosedError, CompactedError, FutureRevisionError, ReplikvError
 from replikv.store.scans import Scan
@@ -47,20 +47,20 @@ class Rows(Generic[T_co]):
 
 
 class _View(MappingView, Generic[T_co]):
-    """A range of the map in key order, which supports ``len``, ``in``, truth tests, iteration and ``next``.
+    """A range of the map in key order, which supports ``len``, ``in``, truth tests and a generator's methods.
 
     Unless it is :meth:`live`, a view is also an iterator, and programs rely on that: ``while batch := list(islice(view,
     n))`` must end. That loop makes exactly the same calls as two ``for`` loops, so a second loop cannot start over. It
-    continues the first, and warns. A view whose length is taken before its first element, as ``list`` and ``sorted``
-    do, is not being read in pieces, so each loop over it does start over.
+    continues the first. A view whose length is taken before its first element, as ``list`` and ``sorted`` do, is not
+    being read in pieces, so each loop over it does start over.
     """
 
-    __slots__ = ("_cursor", "_restarts", "_source", "_warns")
+    __slots__ = ("__weakref__", "_cursor", "_restarts", "_source")
 
     def __init__(self, source: Rows[T_co] | Callable[[], Self]) -> None:
         self._source = source
         self._cursor: Generator[T_co] | None = None
-        self._restarts, self._warns = callable(source), False
+        self._restarts = callable(source)
 
     @classmethod
     def live(cls, read: Callable[[], Self]) -> Self:
@@ -73,23 +73,27 @@ class _View(MappingView, Generic[T_co]):
         return self._source if isinstance(self._source, Rows) else self._source()._rows()
 
     def __iter__(self) -> Iterator[T_co]:
-        if self._cursor is None:
-            if self._restarts:
-                return self._start()
-            self._cursor, self._warns = self._start(), True
-        elif self._warns:
-            self._warns = False
-            warnings.warn(
-                "this view of the map has already been iterated over, so this loop gets only the remaining elements, if"
-                " any; to loop twice, copy the view with list(), or to read it in pieces, call iter() on it first",
-                RuntimeWarning,
-                stacklevel=2,
-            )
-        return self._cursor
+        return self._start() if self._restarts and self._cursor is None else self._resume()
 
     def __next__(self) -> T_co:
-        self._cursor, self._warns = self._cursor or self._start(), False
-        return next(self._cursor)
+        return next(self._cursor or self._resume())
+
+    def send(self, value: None, /) -> T_co:
+        """Return the next element, as a generator does."""
+        return self._resume().send(value)
+
+    def throw(self, *exception: Any) -> T_co:
+        """Raise an exception inside the scan, as a generator does."""
+        return self._resume().throw(*exception)
+
+    def close(self) -> None:
+        """Stop the scan and release its revision. The view is then empty, unless it follows the map."""
+        if self._cursor is not None:
+            self._cursor.close()
+        self._cursor = None
+        if isinstance(self._source, Rows):
+            self._source = Rows({}, self._source.scope, self._source.convert)
+            self._resume().close()
 
     def __reversed__(self) -> Iterator[T_co]:
         return reversed([*self._start()])
@@ -111,12 +115,38 @@ class _View(MappingView, Generic[T_co]):
             return f"<{type(self).__name__}: {exc}>"
         return f"{type(self).__name__}([{', '.join(shown)}{', ...' if len(shown) == REPR_ELEMENTS_MAX else ''}])"
 
+    def _resume(self) -> Generator[T_co]:
+        self._cursor = self._cursor or self._start()
+        return self._cursor
+
     def _start(self) -> Generator[T_co]:
         rows = self._rows()
         return rows.convert(rows.stored.items())
 
 
-class Keys(_View[str], KeysView[str]):
+class _GeneratorView(_View[T_co]):
+    """A view that passes ``isinstance(view, GeneratorType)``, so that serializers encode it as a list.
+
+    FastAPI recognizes only generators and the built-in collections, and calls ``dict()`` on any other iterable. That
+    suits :class:`Items`, but would turn the values ``[{"name": "Ann", "age": 31}]`` into ``{"name": "age"}``.
+    """
+
+    __slots__ = ()
+
+    if not TYPE_CHECKING:  # type checkers should still report unknown attributes
+
+        @property
+        def __class__(self) -> type:
+            return GeneratorType
+
+        def __getattr__(self, name: str) -> Any:
+            """Provide the attributes that ``inspect`` reads from any generator, without starting the scan."""
+            if name.startswith("gi_") or name in ("__name__", "__qualname__"):
+                return getattr(self._cursor or (each for each in ()), name)
+            return object.__getattribute__(self, name)
+
+
+class Keys(_GeneratorView[str], KeysView[str]):
     """A view of the keys in a range, in order."""
 
     __slots__ = ()
@@ -134,7 +164,7 @@ class Items(_View[tuple[str, T_co]], ItemsView[str, T_co], Generic[T_co]):
         return isinstance(item, tuple) and len(item) == 2 and self._rows().has(item[0], item)
 
 
-class Values(_View[T_co], ValuesView[T_co], Generic[T_co]):
+class Values(_GeneratorView[T_co], ValuesView[T_co], Generic[T_co]):
     """A view of the values or entries in a range, in key order."""
 
     __slots__ = ()

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import copy
 import dataclasses
 import functools
 import importlib
@@ -11,9 +12,10 @@ import subprocess
 import sys
 import threading
 import time
-import warnings
-from collections.abc import Mapping
+from collections.abc import Collection, Generator, Iterable, Mapping, MappingView
+from typing import Any
 
+import pydantic
 import pytest
 import structlog.testing
 import trio
@@ -341,10 +343,9 @@ async def test_an_iterator_can_be_read_in_batches(cluster, recipes):
     def check(store):
         for scan, size in itertools.product(iterators_of(store), (2, 5, 9)):
             view, found = scan(), []
-            with warnings.catch_warnings(action="ignore"):
-                while view and len(found) <= 5 and (batch := list(itertools.islice(view, size))):
-                    found += batch
-                assert (list(scan()), []) == (found, list(view))
+            while view and len(found) <= 5 and (batch := list(itertools.islice(view, size))):
+                found += batch
+            assert (list(scan()), []) == (found, list(view))
 
     check(users)
     check(users.untyped)
@@ -352,7 +353,7 @@ async def test_an_iterator_can_be_read_in_batches(cluster, recipes):
 
 
 @on_every_api
-async def test_a_second_loop_starts_over_or_warns(cluster, recipes):
+async def test_a_second_loop_starts_over_or_continues(cluster, recipes):
     store = cluster.store
     await done(store.update({"a": 1, "b": 2}))
     for scan in (store.keys, store.items, store.values, store.entries):
@@ -360,12 +361,7 @@ async def test_a_second_loop_starts_over_or_warns(cluster, recipes):
             first_use(view := scan())
             assert 4 == sum(1 for _ in view for _ in view)
         first, second = view = scan()
-        if scan in iterators_of(store):
-            with pytest.warns(RuntimeWarning, match="already been iterated over") as caught:
-                assert [] == list(view)
-            assert [__file__] == [warning.filename for warning in caught]
-        else:
-            assert [first, second] == list(view)
+        assert ([] if scan in iterators_of(store) else [first, second]) == list(view)
 
 
 @on_every_api
@@ -376,3 +372,66 @@ async def test_a_typed_view_reports_each_invalid_value_once_per_loop(cluster, re
     view = users.values(on_error=errors.append)
     assert (1, [User("Ann")], ["b"]) == (len(view), list(view), [error.key for error in errors])
     assert not users.entries("b", on_error=errors.append)
+
+
+async def check_every_kind_of_map(cluster, check):
+    users = cluster.store.typed("users/", User)
+    await done(users.update({name: User(name) for name in ("ab", "cd")}))  # dict() would take these for pairs
+    for store in (cluster.store, users, users.untyped, users.untyped.local):
+        check(store)
+    await done(users.untyped.transact(check))
+
+
+def scans_of(store):
+    return [getattr(store, name) for name in ("keys", "items", "values", "entries") if hasattr(store, name)]
+
+
+@on_every_api
+async def test_fastapi_encodes_items_as_an_object_and_other_scans_as_arrays(cluster, recipes):
+    encode = pytest.importorskip("fastapi.encoders").jsonable_encoder
+
+    def check(store):
+        for scan in scans_of(store):
+            assert encode(dict(scan()) if scan == store.items else list(scan())) == encode(scan())
+
+    check(cluster.store)  # while it is empty
+    await check_every_kind_of_map(cluster, check)
+
+
+@on_every_api
+async def test_pydantic_validates_and_serializes_a_scan(cluster, recipes):
+    adapters = [pydantic.TypeAdapter(kind) for kind in (list[Any], Iterable[Any], Any)]
+
+    def check(store):
+        for scan, adapter in itertools.product(scans_of(store), adapters):
+            assert adapters[0].dump_json(list(scan())) == adapter.dump_json(adapter.validate_python(scan()))
+
+    await check_every_kind_of_map(cluster, check)
+
+
+@on_every_api
+async def test_inspecting_a_view_does_not_consume_it(cluster, recipes):
+    def check(store):
+        for scan in scans_of(store):
+            view = scan()
+            assert not any(test(view) for test in (inspect.isawaitable, inspect.iscoroutine, inspect.isasyncgen))
+            assert all(isinstance(view, kind) for kind in (MappingView, Collection, Generator))
+            assert not inspect.isgenerator(view) or inspect.GEN_CREATED == inspect.getgeneratorstate(view)
+            assert inspect.getmembers(view)
+            assert list(scan()) == list(copy.copy(view)) == list(view)
+
+    await check_every_kind_of_map(cluster, check)
+
+
+@on_every_api
+async def test_a_view_has_the_methods_of_a_generator(cluster, recipes):
+    def check(store):
+        for scan in scans_of(store):
+            with contextlib.closing(scan()) as started, contextlib.closing(scan()) as unstarted:
+                assert next(scan()) == started.send(None)
+            assert ([] if scan in iterators_of(store) else list(scan())) == list(started) == list(unstarted)
+            with pytest.raises(KeyError):
+                (view := scan()).throw(KeyError())
+            assert next(view, None) is None
+
+    await check_every_kind_of_map(cluster, check)
