@@ -17,6 +17,8 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from replikv.process.main_thread import MainStack
+
 __all__ = ["Sandbox", "current_sandbox", "open_sandbox"]
 
 VARIABLE: Final = "REPLIKV_TEST_SANDBOX"
@@ -63,17 +65,23 @@ def _roots_of_test_runner() -> list[Path]:
     they started in at the front of ``sys.path``, ahead of the standard library's zip file.
     """
     main = getattr(getattr(sys.modules.get("__main__"), "__spec__", None), "name", None)
-    if main != "unittest.__main__" and not (sys.argv[1:2] == ["test"] and _is_django_cli(main)):
+    is_django = sys.argv[1:2] == ["test"] and _is_django_cli()
+    if main != "unittest.__main__" and not is_django:
         return []
     front = itertools.takewhile(lambda entry: not entry.endswith(".zip"), sys.path)
-    # ``django-admin`` is a script in the virtual environment, so its working directory is not on the path.
-    return [*map(Path, front), *([Path.cwd()] if "django-admin" in sys.argv[0] else [])] or [Path.cwd()]
+    # A console script such as ``django-admin`` does not have its working directory on the path.
+    return [*map(Path, front), *([Path.cwd()] if is_django else [])] or [Path.cwd()]
 
 
-def _is_django_cli(main: str | None) -> bool:
-    """Return whether this is Django's CLI, which under a custom name is known only once it has loaded the command."""
-    is_standard = main == "django.__main__" or Path(sys.argv[0]).stem in {"manage", "django-admin"}
-    return ("django.core.management" if is_standard else "django.core.management.commands.test") in sys.modules
+def _is_django_cli() -> bool:
+    """Return whether this process runs Django's CLI, as opposed to a script that only calls ``django.setup()``."""
+    return "django.core.management" in sys.modules and (
+        MainStack().runs("django.core.management:execute")
+        or "django.core.management.commands.test" in sys.modules  # started by ``call_command``
+        # The stack shows nothing yet if the script imports the application before it calls Django.
+        or hasattr(sys.modules.get("__main__"), "execute_from_command_line")
+        or Path(sys.argv[0]).stem == "manage"
+    )
 
 
 def open_sandbox(roots: Iterable[Path], temporary: Iterable[Path] = ()) -> Callable[[], None]:

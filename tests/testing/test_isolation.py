@@ -393,6 +393,8 @@ def run_django(created_in, *arguments):
         ("bin/django-admin", "settings"),
         ("-m django", "ready"),
         ("renamed.py", "first use"),
+        ("renamed.py", "settings"),
+        ("-m renamed", "ready"),
     ],
 )
 def test_djangos_test_command_never_touches_the_development_cluster(command, created_in):
@@ -401,6 +403,35 @@ def test_djangos_test_command_never_touches_the_development_cluster(command, cre
         Path(name).write_text(MANAGE, "utf-8")
     Path("test_shop.py").write_text(DJANGO_TESTS, "utf-8")
     done = run_django(created_in, *command.split(), "test")
+    assert (0, True) == (done.returncode, "Ran 1 test" in done.stderr), done.stderr
+
+
+ENTRY_POINTS = {
+    "bin/shopctl": "from django.core import management; management.execute_from_command_line()",
+    "manage.py": "from django.core import management; import shop; management.execute_from_command_line()",
+    "early.py": "from django.core.management import *; import shop; execute_from_command_line()",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("server")
+@pytest.mark.parametrize("script", ENTRY_POINTS)
+def test_a_custom_django_entry_point_never_touches_the_development_cluster(script):
+    Path("bin").mkdir()
+    Path(script).write_text(ENTRY_POINTS[script], "utf-8")
+    Path("test_shop.py").write_text(DJANGO_TESTS, "utf-8")
+    done = run_django("ready", script, "test")
+    assert (0, True) == (done.returncode, "Ran 1 test" in done.stderr), done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("server")
+def test_a_console_script_outside_the_project_never_touches_the_development_cluster(tmp_path_factory):
+    script = tmp_path_factory.mktemp("bin") / "shopctl"
+    editable_install = f"import sys; sys.path.append(sys.path.pop(sys.path.index({str(Path.cwd())!r})))\n"
+    script.write_text(editable_install + ENTRY_POINTS["bin/shopctl"], "utf-8")
+    Path("test_shop.py").write_text(DJANGO_TESTS, "utf-8")
+    done = run_django("ready", str(script), "test")
     assert (0, True) == (done.returncode, "Ran 1 test" in done.stderr), done.stderr
 
 
