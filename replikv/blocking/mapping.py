@@ -41,8 +41,9 @@ class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]
     ) -> int:
         """Set several keys atomically and return the revision. Readers never see a partial update.
 
-        This accepts the same arguments as ``dict.update``, except that keys named "lease", "timeout_s" or "ttl_s" must
-        be passed in ``mapping``. An empty update changes nothing and returns this replica's latest revision.
+        This accepts the same arguments as ``dict.update``, except that keys named "lease" or "timeout_s" must be passed
+        in ``mapping``. There is no ``ttl_s`` option as in ``put``, so ``update(mapping, ttl_s=60)`` raises TypeError.
+        An empty update changes nothing and returns this replica's latest revision.
 
         Args:
             mapping: a mapping, or an iterable of key-value pairs.
@@ -57,7 +58,7 @@ class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]
             UnavailableError: the update was not applied, and is safe to retry.
             OutcomeUnknownError: the update may or may not have been applied.
         """
-        if "ttl_s" in values and (mapping != () or len(values) > 1):  # on its own, it can only be meant as a key
+        if values.keys() == {"ttl_s"} and mapping != ():
             raise TypeError(
                 "update() has no ttl_s option: pass lease=store.grant_lease(ttl_s) to make the keys expire, or put"
                 " 'ttl_s' in the mapping to store a key with that name"
