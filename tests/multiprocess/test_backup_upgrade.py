@@ -1,4 +1,4 @@
-"""Real processes of this release and of 0.2.0 share a backup location."""
+"""Real processes of the current package and of each release since 0.2.0 share a backup location."""
 
 import json
 import os
@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from releases import check_out
 from serving import separate_hosts, wait_for
+from support.releases import check_out, releases_since
 
 import replikv
 from replikv.offline.locations import list_backups, restore_to_location
@@ -24,9 +24,9 @@ def location(tmp_path):
     return tmp_path / "backups"
 
 
-@pytest.fixture
-def released(tmp_path):
-    return check_out("1f7432b", tmp_path / "released")
+@pytest.fixture(params=releases_since("1f7432b"))
+def released(request, tmp_path):
+    return check_out(request.param, tmp_path / "released")
 
 
 @pytest.fixture

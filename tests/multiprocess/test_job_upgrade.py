@@ -5,8 +5,8 @@ import signal
 from pathlib import Path
 
 import pytest
-from releases import check_out
 from serving import CLUSTER, SERVICE, long, open_project, separate_hosts, slow, stop, wait_for
+from support.releases import check_out
 
 import replikv
 

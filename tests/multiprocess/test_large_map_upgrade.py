@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from releases import check_out
 from support.ports import ports_in_a_row
+from support.releases import check_out
 
 import replikv
 from replikv.demo.ports import free_ports

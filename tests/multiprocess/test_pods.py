@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 from pods import PEER_PORT, Deployment, Pod, deployment_in, wait_until
-from releases import check_out
+from support.releases import check_out
 
 yaml = pytest.importorskip("yaml")
 pytest.importorskip("gunicorn")

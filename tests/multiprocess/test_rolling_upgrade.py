@@ -15,8 +15,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from releases import check_out
 from support.ports import ports_in_a_row
+from support.releases import check_out, releases_since
+from support.tiers import long
 
 import replikv
 from replikv.demo.ports import free_ports
@@ -126,12 +127,10 @@ def test_two_clusters_from_one_manifest_are_upgraded(tmp_path: Path, commit: str
     [
         ("2ebc7ca", "a"),
         ("ff5da4e", "ab"),
-        ("9b14919", "a"),
-        ("1f7432b", "a"),
-        pytest.param("2ebc7ca", "ab", marks=pytest.mark.long),
-        pytest.param("ff5da4e", "a", marks=pytest.mark.long),
-        pytest.param("9b14919", "ab", marks=pytest.mark.long),
-        pytest.param("1f7432b", "ab", marks=pytest.mark.long),
+        long("2ebc7ca", "ab"),
+        long("ff5da4e", "a"),
+        *[(commit, "a") for commit in releases_since("9b14919")],
+        *[long(commit, "ab") for commit in releases_since("9b14919")],
     ],
 )
 def test_a_mixed_cluster_survives_the_kill_of_each_member(tmp_path: Path, commit: str, upgraded: str) -> None:
@@ -157,9 +156,10 @@ def test_a_mixed_cluster_survives_the_kill_of_each_member(tmp_path: Path, commit
 
 
 @pytest.mark.slow
-def test_hosts_with_workers_are_upgraded_from_0_2_0_and_rolled_back(tmp_path):
+@pytest.mark.parametrize("commit", releases_since("1f7432b"))
+def test_hosts_with_workers_are_upgraded_and_rolled_back(tmp_path, commit):
     """Workers of both releases take turns with a lock, under leaders of both releases, and lose no write."""
-    released = check_out("1f7432b", tmp_path / "released")
+    released = check_out(commit, tmp_path / "released")
     members = {node: f"127.0.0.1:{ports_in_a_row(3)}" for node in "abc"}
     now, ever = {}, []
 

@@ -4,8 +4,8 @@ import json
 from pathlib import Path
 
 import pytest
-from releases import check_out
 from serving import CLUSTER, SETTINGS, open_project, separate_hosts, wait_for
+from support.releases import check_out
 
 import replikv
 

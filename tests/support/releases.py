@@ -1,0 +1,39 @@
+"""The list of releases, and their source from the history of the repository."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import zipfile
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+
+RELEASES = re.findall(r"^\w+", (ROOT / "tests/releases.txt").read_text("utf-8"), re.MULTILINE)
+"""The commit of every release, oldest first."""
+
+LATEST = RELEASES[-1]
+
+
+def releases_since(commit: str) -> list[str]:
+    """Return this release and all later ones."""
+    return RELEASES[RELEASES.index(commit) :]
+
+
+def check_out(commit: str, directory: Path) -> Path:
+    """Extract the package as of this commit into the directory, and return the directory.
+
+    If the commit is unavailable, as in an sdist or a shallow clone, the test fails in CI and is skipped elsewhere.
+    """
+    command = ["git", "archive", f"--output={directory}.zip", commit, "replikv"]
+    try:
+        subprocess.run(command, cwd=ROOT, check=True, capture_output=True)
+    except (OSError, subprocess.CalledProcessError):
+        stop = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
+        stop(f"cannot check out release {commit}; this needs Git and the full history (git fetch --unshallow)")
+    with zipfile.ZipFile(f"{directory}.zip") as archive:
+        archive.extractall(directory)
+    return directory
