@@ -1,0 +1,100 @@
+"""The files that each release's own code wrote stay usable. ``REPLIKV_REWRITE=1`` writes those of a new release."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import golden_release
+import pytest
+import trio
+from golden_release import ADDRESS, ADDRESS_PATH, CLIENT_NONCE, PEER_NONCE, TTL_S, VALUES, ZONES, Shop, peer
+from support.releases import check_out, releases_since
+
+from replikv import Cluster, MemoryNetwork, Settings
+from replikv.control.client import ControlClient
+from replikv.control.loopback import LoopbackAddress
+from replikv.offline.restore import import_map, restore
+
+LEASED = {"leased/snapshot": 1, "leased/log": 2}
+
+
+@pytest.fixture(params=releases_since("792d0ce"))
+def files(request, tmp_path):
+    """A copy of one release's golden files."""
+    golden = Path(__file__).with_name("golden") / f"release-{request.param}"
+    if not golden.exists():
+        assert os.environ.get("REPLIKV_REWRITE"), f"{golden} is missing; run this test with REPLIKV_REWRITE=1 and -n0"
+        source, written = check_out(request.param, tmp_path / "released"), tmp_path / "written"
+        written.mkdir()
+        command = [sys.executable, golden_release.__file__, source]
+        subprocess.run(command, cwd=written, env=os.environ | {"PYTHONPATH": str(source)}, check=True)
+        shutil.copytree(written, golden)
+    return shutil.copytree(golden, tmp_path / "copy")
+
+
+@pytest.fixture
+def facts(files):
+    """What the release reported about the cluster that wrote the files."""
+    return json.loads((files / "facts.json").read_bytes())
+
+
+def setting_history(directory):
+    with ControlClient(directory / "control.sock") as client:
+        return client.call("setting_history", key="settings/discount")["records"]
+
+
+async def test_a_cluster_restarts_with_its_values_zones_leases_and_setting_history(files, facts):
+    """Member a loads a snapshot, b replays its whole log, and c stays down."""
+    network = MemoryNetwork()
+    a, b = (peer(node, files, network) for node in "ab")
+    shop = a.bind("settings/", Shop())
+    async with a, b:
+        await a.wait_leader()
+        for cluster in (a, b):
+            await cluster.store.barrier()
+            assert VALUES == dict(cluster.store.items("data/"))
+            assert facts["revision"] <= cluster.store.revision
+            assert facts["origin"] == cluster.status().origin
+            assert ZONES == {node: member.zone for node, member in cluster.status().members.items()}
+            assert facts["leases"] == sorted(cluster.store.leases())
+
+        assert 20 == shop.discount
+        records = await trio.to_thread.run_sync(setting_history, files / "a")
+        assert [("ann", "sale")] == [(record["author"], record["comment"]) for record in records]
+
+        assert LEASED == dict(a.store.items("leased/"))
+        for lease in facts["leases"]:
+            assert lease in range(1 << 52, 1 << 53)  # chosen by a peer
+            assert TTL_S == await a.store.keep_alive(lease)
+            assert await a.store.revoke_lease(lease)
+        assert [] == list(a.store.keys("leased/"))
+
+
+async def test_the_latest_epoch_of_a_backup_location_is_restored(autojump_clock, files, facts):
+    assert {".backup", ".label", ".stopped"} <= {path.suffix for path in (files / "location").iterdir()}
+    async with Cluster("e", backup=files / "location", settings=Settings(cluster_name="shop")) as cluster:
+        assert VALUES | LEASED | {"settings/discount": 20, "restored": True} == dict(cluster.store)
+        assert facts["restored_revision"] < await cluster.store.put("later", 1)
+        assert [] == cluster.doctor()  # the name matches, and the backup is known to be final
+
+
+@pytest.mark.parametrize(("name", "leased"), [("one-off.backup", LEASED), ("export.jsonl", {})])
+async def test_a_backup_or_export_starts_a_new_cluster(files, name, leased):
+    if name == "one-off.backup":
+        restore(files / name, files / "new", "e")
+    else:
+        import_map((files / name).read_bytes().splitlines(keepends=True), files / "new", "e")
+    async with Cluster("e", data_dir=files / "new") as cluster:
+        await cluster.store.barrier()
+        assert VALUES | leased | {"settings/discount": 20} == dict(cluster.store)
+
+
+def test_the_control_address_file_and_handshake_are_unchanged(files):
+    assert ADDRESS == LoopbackAddress.read(files / "control-address")
+    assert (files / "control-address").read_bytes() == ADDRESS.encode(ADDRESS_PATH)
+    challenge, answer = (files / "control-handshake").read_bytes().splitlines(keepends=True)
+    assert challenge == ADDRESS.challenge(CLIENT_NONCE, PEER_NONCE)
+    assert answer == ADDRESS.answer(CLIENT_NONCE, challenge)
