@@ -1,0 +1,128 @@
+"""tools/compatibility.py, run on a miniature project with one release, and the handling of missing releases."""
+
+import os
+import shutil
+import subprocess
+import sysconfig
+import venv
+from pathlib import Path
+
+import pytest
+from support.releases import ROOT, check_out
+from support.tiers import slow
+
+pytestmark = [
+    pytest.mark.posix("uses the POSIX layout of a virtualenv"),
+    pytest.mark.skipif(not shutil.which("git"), reason="Git is not installed"),
+]
+
+RELEASED_TESTS = """
+import subprocess, sys
+import pytest
+from replikv import ANSWER
+
+def test_answer():
+    assert 1 == ANSWER
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", ["-c", "-Ic"])
+def test_child(flags):
+    subprocess.run([sys.executable, flags, "import replikv; assert 1 == replikv.ANSWER"], check=True)
+
+"""
+CONFIGURATION = 'slow = ["tests/test_old.py"]\n[excused.v1]\n'
+ANSWER_EXCUSED = '"tests/test_old.py::test_answer".wrong-result = "It is 2."\n'
+CHILD_EXCUSED = '"tests/test_old.py::test_child".wrong-result = "It is 2."\n'
+MODULE_EXCUSED = '"tests/test_old.py".internals = "ANSWER is private."\n'
+
+
+@pytest.fixture
+def project(tmp_path):
+    """A repository whose tests exist only in its release, with an editable install."""
+    files = {
+        "replikv/__init__.py": "ANSWER = 1",
+        "pytest.ini": "[pytest]\nmarkers =\n slow\n long",
+        "tests/releases.txt": "v0 0.1\nv1 0.2\n",
+        "tests/test_old.py": RELEASED_TESTS,
+        "tests/test_other.py": "import pytest\ndef test_other(): pass\n@pytest.mark.slow\ndef test_sweep(): 1 / 0",
+        "tools/compatibility.py": (ROOT / "tools/compatibility.py").read_text("utf-8"),
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text, "utf-8")
+    for command in ("init -q", "add .", "-c user.name=Ann -c user.email=ann@example.com commit -qm Release", "tag v1"):
+        subprocess.run(["git", *command.split()], cwd=tmp_path, env={"PATH": os.environ["PATH"]}, check=True)
+    (tmp_path / "tests/test_old.py").unlink()
+    venv.create(tmp_path / ".venv", symlinks=True)
+    packages = Path(sysconfig.get_path("purelib", "venv", {"base": tmp_path / ".venv"}))
+    (packages / "editable.pth").write_text(f"{tmp_path}\n{Path(pytest.__file__).parents[1]}\n", "utf-8")
+    return tmp_path
+
+
+def check(project, *arguments, package="ANSWER = 1", excused="", workers=0):
+    (project / "replikv/__init__.py").write_text(package, "utf-8")
+    (project / "tests/compatibility.toml").write_text(CONFIGURATION + excused, "utf-8")
+    environment = {
+        "PATH": os.environ["PATH"],
+        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+        "PYTEST_ADDOPTS": f"-p xdist.plugin -n{workers}" if workers else "",
+    }
+    command = [project / ".venv/bin/python", project / "tools/compatibility.py", *arguments]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    return done.returncode, done.stdout + done.stderr
+
+
+def test_a_changed_behaviour_fails_the_released_tests_and_their_child_processes(project):
+    status, output = check(project, package="ANSWER = 2")
+    assert "3 failed, 1 passed, 1 deselected" in output
+    assert 1 == status
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("package", "excused"), [("ANSWER = 2", ANSWER_EXCUSED + CHILD_EXCUSED), ("", MODULE_EXCUSED)])
+def test_excused_failures_are_accepted(project, package, excused):
+    status, output = check(project, package=package, excused=excused, workers=2)
+    assert 0 == status, output
+
+
+@pytest.mark.parametrize(
+    ("excused", "message"),
+    [
+        (ANSWER_EXCUSED, "XPASS(strict)"),
+        slow(MODULE_EXCUSED, "can be imported"),
+        slow('"tests/test_old.py::test_typo".wording = "Reworded."', "test_typo matches no test"),
+        slow('"tests/test_old.py::test_answer".flaky = "Sometimes fails."', "one kind of reason"),
+        slow('"tests/test_old.py::test_answer".wording = ""', "needs an explanation"),
+    ],
+    ids=["passes", "imports", "matches-nothing", "unknown-kind", "no-explanation"],
+)
+def test_a_stale_or_invalid_entry_is_an_error(project, excused, message):
+    status, output = check(project, excused=excused)
+    assert message in output
+    assert 0 != status
+
+
+@pytest.mark.slow
+def test_a_selection_ignores_the_entries_of_other_tests(project):
+    status, output = check(project, "tests/test_other.py", excused=ANSWER_EXCUSED)
+    assert 0 == status, output
+
+
+def test_an_environment_with_a_different_checkout_is_refused(project, tmp_path_factory):
+    status, output = check(shutil.copytree(project, tmp_path_factory.mktemp("other") / "copy", symlinks=True))
+    assert f"child processes would import {project / 'replikv'}" in output
+    assert 1 == status
+
+
+def test_a_missing_release_fails_the_check(project):
+    status, output = check(project, "--release", "v0")
+    assert "cannot check out release v0" in output
+    assert 1 == status
+
+
+@pytest.mark.parametrize(("ci", "outcome"), [("true", pytest.fail.Exception), ("", pytest.skip.Exception)])
+def test_a_missing_release_fails_an_upgrade_test_only_in_ci(tmp_path, monkeypatch, ci, outcome):
+    monkeypatch.setenv("CI", ci)
+    with pytest.raises((pytest.fail.Exception, pytest.skip.Exception)) as raised:
+        check_out("no-such-release", tmp_path / "released")
+    assert outcome is raised.type
