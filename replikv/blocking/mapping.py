@@ -89,7 +89,11 @@ class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]
         return cast("V", self._call(timeout_s, cast("Any", self._wrapped).setdefault, key, value, lease=lease))
 
     def clear(self) -> None:
-        """Delete all keys except those of locks and replikv's own. This is equivalent to ``delete_prefix("")``."""
+        """Delete all keys except those of locks and replikv's own. This is equivalent to ``delete_prefix("")``.
+
+        This is not atomic on a large or busy map. Keys that are created during the call may survive it, even if the
+        other keys of the same ``update`` are deleted.
+        """
         cast("Any", self).delete_prefix("")
 
     def popitem(self) -> tuple[str, V]:
@@ -100,7 +104,7 @@ class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]
         """
         missing = object()
         for key in reversed(cast("Any", self)):
-            if cast("Any", self._wrapped)._is_claim(key):
+            if cast("Any", self._wrapped)._survives_clear(key):
                 continue
             value = self.pop(key, missing)
             if value is not missing:  # otherwise another caller deleted it first

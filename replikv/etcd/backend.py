@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import itertools
+import random
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
 from typing import Any, Final, TypeVar
 
@@ -160,6 +161,16 @@ class Backend:
         A leader transfers leadership if its application appears CPU-bound. Serving clients should not have that effect.
         """
         self.peer.supervisor.driver.placement.operations += OPERATIONS_PER_SLICE
+
+    async def grant_lease(self, ttl_s: float) -> int:
+        """Grant a client's lease, with a random ID if every member supports that.
+
+        Clients name the keys of their elections after the lease. With a small sequential ID, ``clear()`` could not tell
+        such a key from one like ``users/1``. The ID is below 2**53, so that it is exact as a JSON number.
+        """
+        can_choose = self.peer.replica.cluster_settings.versions.commands >= 2
+        chosen = random.SystemRandom().randrange(1 << 49, 1 << 52) if can_choose else None
+        return await self.store.grant_lease(ttl_s, id=chosen)
 
     # -- responses -----------------------------------------------------------------------------------------------------
 

@@ -181,7 +181,7 @@ class _WaitQueue:
         self._backend.check_writable(self.prefix)
         self._backend.check_lease(lease)
         if not lease:
-            lease = await self._store.grant_lease(ORPHAN_TTL_S)
+            lease = await self._backend.grant_lease(ORPHAN_TTL_S)
         key = f"{self.prefix}{lease:x}"
         lease = decode_lease(lease)
         puts = [Put(key, "", lease)] if value is None else self._backend.values.puts(Put(key, value, lease))

@@ -72,8 +72,10 @@ class LeaseService:
         try:
             if request.id < 0:
                 lease = await self._grant_negative(request.id, ttl_s)
+            elif request.id:
+                lease = await self._store.grant_lease(ttl_s, id=request.id)
             else:
-                lease = await self._store.grant_lease(ttl_s, id=request.id or None)
+                lease = await self._backend.grant_lease(ttl_s)
         except LeaseExistsError:
             raise GrpcError(Status.FAILED_PRECONDITION, "etcdserver: lease already exists") from None
         return LeaseGrantResponse(header=self._backend.header(), id=lease, ttl=ttl_s)

@@ -5,12 +5,19 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from replikv.machine.leases import NUMBERS
 from replikv.machine.record import unpack_record
 from replikv.machine.replica import Replica
+from replikv.machine.values import encode_value
 
-__all__ = ["is_claim"]
+__all__ = ["is_claim", "survives_clear"]
 
 _LEASE_ID: Final = re.compile("[0-9a-f]{16}")
+_IN_RECIPE: Final = re.compile(r"(?<![A-Za-z])(locks|semaphores|barriers|elections)/[^/]+/[^/]+$")
+_EMPTY: Final = encode_value("", 16)
+
+DISTINCTIVE_ID_MIN: Final = 1 << 32
+"""The lease ID from which a key is unlikely to end in that ID by chance."""
 
 
 def is_claim(replica: Replica, key: str) -> bool:
@@ -32,3 +39,20 @@ def is_claim(replica: Replica, key: str) -> bool:
         return False
     signed = lease - (1 << 64) if lease >> 63 else lease
     return key.lower().endswith((f"/{signed:x}", f"/{signed}"))
+
+
+def survives_clear(replica: Replica, key: str) -> bool:
+    """Return whether a key is a claim, without knowing that its prefix belongs to a lock. Thread-safe.
+
+    An etcd client can give its lock any name, but ``users/1`` with lease 1 has the same form by chance. That form
+    therefore needs more evidence: a recipe's prefix, the empty value of an etcd lock, or a distinctive lease ID.
+    """
+    if not is_claim(replica, key) or (record := replica.keyspace.get(key)) is None:
+        return False
+    value, _, _, _, lease = unpack_record(record)
+    if _LEASE_ID.fullmatch(key[-16:]) and int(key[-16:], 16) in replica.map.leases.table:
+        return True
+    if value == _EMPTY or _IN_RECIPE.search(key):
+        return True
+    # The gateway chooses its clients' IDs at random, so a sequential ID in decimal was written by the application.
+    return lease >= DISTINCTIVE_ID_MIN and not (lease in NUMBERS and key.endswith(f"/{lease}"))

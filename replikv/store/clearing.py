@@ -15,7 +15,7 @@ import trio
 from replikv.machine.ranges import KeyRange
 from replikv.machine.reserved_keys import visible_parts
 from replikv.machine.txn import Comparison, Delete, RawTxn, Relation, Target, decode_transact_result, encode_transact
-from replikv.store.claim_keys import is_claim
+from replikv.store.claim_keys import survives_clear
 from replikv.store.replicator import Replicator
 
 __all__ = ["clear"]
@@ -63,6 +63,6 @@ def _next_batch(replicator: Replicator, prefix: str, parts: list[KeyRange]) -> t
         if len(batch) == limit or examined == 2 * limit or (batch and room < 0):
             return batch, key
         names_the_lock = prefix and "/" not in key[len(prefix) :]
-        if names_the_lock or not is_claim(replica, key):
+        if names_the_lock or not survives_clear(replica, key):
             batch.append(Delete(key))
     return batch, None

@@ -14,7 +14,7 @@ from replikv.machine.value_cache import fill_cell, reserve_cell
 from replikv.machine.values import decode_value
 from replikv.process.forks import ProcessLocal
 from replikv.store.arguments import RAISE, check_count, check_key, range_of
-from replikv.store.claim_keys import is_claim
+from replikv.store.claim_keys import is_claim, survives_clear
 from replikv.store.entry import Entry, entry_of
 from replikv.store.hints import Hints
 from replikv.store.replicator import Replicator
@@ -248,6 +248,9 @@ class LocalReads(Hints, ProcessLocal):
         events.
         """
         self._replicator.check_thread()
+
+    def _survives_clear(self, key: str) -> bool:
+        return survives_clear(self._replicator.replica, self._prefix + key)
 
     def _is_claim(self, key: str) -> bool:
         return is_claim(self._replicator.replica, self._prefix + key)

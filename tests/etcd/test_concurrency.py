@@ -145,3 +145,11 @@ async def test_a_second_campaign_of_a_leader_proclaims():
         second = await client.call("Election/Campaign", CampaignRequest(name=b"e", lease=lease, value=b"two"))
         assert first.leader == second.leader
         assert ["two"] == list(cluster.store.values("e/"))
+
+
+async def test_clearing_the_map_spares_locks_and_elections_of_any_name(autojump_clock):
+    async with Cluster("a") as cluster, connected(cluster) as client:
+        await client.call("Election/Campaign", CampaignRequest(name=b"primary", lease=await grant(client), value=b"a"))
+        await client.call("Election/Campaign", CampaignRequest(name=b"leaseless", value=b"a"))
+        await client.call("Lock/Lock", LockRequest(name=b"backup", lease=await grant(client)))
+        assert (0, 3) == (await cluster.store.delete_prefix(""), len(cluster.store))

@@ -102,3 +102,19 @@ async def test_clearing_continues_past_many_claims(store):
         lease = await store.grant_lease(60)
         await store.update({f"A{number}": 1, f"locks/x/{lease:016x}": 1, f"z{number}": 1}, lease=lease)
     assert (40, 20) == (await store.delete_prefix(""), len(store))
+
+
+@pytest.mark.parametrize("lease", [1, 10])
+async def test_clearing_tells_numbered_keys_from_the_claims_of_etcd_clients(store, lease):
+    await store.grant_lease(60, id=lease)
+    claims = {f"backup/{lease:x}": "", f"elections/x/{lease}": "a", f"shop/locks/x/{lease:x}": "a"}
+    own = {f"users/{lease}": {"name": "Ann"}, f"names/{lease:x}": "Ann", f"blocks/x/{lease}": None}
+    await store.update(claims | own, lease=lease)
+    assert (3, claims) == (await store.delete_prefix(""), dict(store.items()))
+
+
+async def test_clearing_deletes_a_key_that_the_application_names_after_its_lease(store):
+    await store.grant_lease(60, id=7)  # after a chosen ID, sequential ones are large
+    lease = await store.grant_lease(60)
+    await store.put(f"sessions/{lease}", "Ann", lease=lease)
+    assert 1 == await store.delete_prefix("")
