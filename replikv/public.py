@@ -37,6 +37,7 @@ from replikv.peer.requests.outcomes import Outcome
 from replikv.process.signals import stop_on_signal
 from replikv.settings import Settings
 from replikv.storage.backups import Backup
+from replikv.store.bound.credentials import NOT_SECRET
 from replikv.store.change import Change
 from replikv.store.contenders import Claim, Contenders
 from replikv.store.entry import ABSENT, Entry
@@ -55,6 +56,7 @@ from replikv.transport.tcp import TcpTransport
 __all__ = [
     "ABSENT",
     "KEEP",
+    "NOT_SECRET",
     "AddressError",
     "AuthenticationError",
     "Backup",

@@ -15,6 +15,7 @@ The peer runs in a background thread, so it keeps working while the application 
 from replikv import (
     ABSENT,
     KEEP,
+    NOT_SECRET,
     AddressError,
     AuthenticationError,
     Backup,
@@ -84,6 +85,7 @@ from replikv.aio.watches import Watch
 __all__ = [
     "ABSENT",
     "KEEP",
+    "NOT_SECRET",
     "AddressError",
     "AuthenticationError",
     "Backup",

@@ -213,7 +213,8 @@ class Operations:
 
         Each description has the object's ``prefix``, its ``keys``, the keys whose values are ``secrets``, and the
         ``spellings`` of the keys as environment variables. ``credentials`` maps each field's key to whether its name
-        marks it as a credential, and ``overwritten`` lists the keys whose stored values the class replaces.
+        marks it as a credential, or to None if that depends on its value. ``not_secret`` lists the keys marked with
+        ``NOT_SECRET``, and ``overwritten`` lists the keys whose stored values the class replaces.
         """
         return self._bindings.describe()
 

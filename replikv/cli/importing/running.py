@@ -80,7 +80,8 @@ def masked(bindings: list[dict[str, Any]], key: str, value: Any) -> Any:
     """Return a key's value with placeholders for the credentials of the bound settings."""
     for each in bindings:
         if key.startswith(each["prefix"]):
-            value = Credentials(each["prefix"], each.get("credentials", {})).masked(key, value)
+            credentials = Credentials(each["prefix"], each.get("credentials", {}), each.get("not_secret", ()))
+            value = credentials.masked(key, value)
     return value
 
 

@@ -12,10 +12,11 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from replikv.errors import ConfigurationError, SchemaError
 from replikv.machine.ranges import KeyRange
 from replikv.machine.values import decode_value
+from replikv.store.bound.annotations import notes_of
 from replikv.store.bound.attribution import current_attribution
 from replikv.store.bound.caches import guard_caches
 from replikv.store.bound.conversion import structured, unknown_fields
-from replikv.store.bound.credentials import Credentials, is_credential
+from replikv.store.bound.credentials import NOT_SECRET, Credentials, is_credential
 from replikv.store.bound.fields import (
     MISSING,
     Field,
@@ -83,7 +84,8 @@ class Binding:
         environment variable names."""
         self._add_fields(class_of(settings), settings, (), (), hidden=False)
         names = {self.key_of((*one.path[:-1], one.field.argument)): one for one in self.fields.values()} | self.fields
-        self.credentials = Credentials(self.prefix, {key: _is_credential(one) for key, one in names.items()})
+        exempt = [key for key, one in names.items() if _is_marked_not_secret(one.field)]
+        self.credentials = Credentials(self.prefix, {key: _is_credential(one) for key, one in names.items()}, exempt)
         self._first_secrets = list(self._secrets_of(settings))
         self.paths = self.select(fields)
         """Maps the key of each live field to its attribute path, in the order of ``fields``."""
@@ -253,7 +255,7 @@ class Binding:
         return tree
 
     def _is_hidden(self, key: str) -> bool:
-        return key in self.secrets or self.credentials.fields[key]
+        return key in self.secrets or self.credentials.fields[key] is not False
 
     def _public_part(self, path: tuple[str, ...]) -> tuple[str, ...]:
         """Cut the location of an error off where it enters a secret value, because it consists of that value's keys."""
@@ -358,6 +360,12 @@ class Binding:
         return [*self._first_secrets, *self._secrets_of(self.settings), *self._former_secrets.copy()]
 
 
-def _is_credential(one: BoundField) -> bool:
-    names = ("/".join(one.path), one.field.argument)
-    return not one.is_nested and any(map(is_credential, names)) and holds_text(one.field.type_with(one.initial))
+def _is_credential(one: BoundField) -> bool | None:
+    verdict = is_credential(one.field.argument) or is_credential("/".join(one.path))
+    return verdict is not False and not one.is_nested and holds_text(one.field.type_with(one.initial)) and verdict
+
+
+def _is_marked_not_secret(field: Field) -> bool:
+    # pydantic moves the outermost ``Annotated`` metadata to its own description of the field.
+    notes = [*notes_of(field.annotation), *getattr(field.declaration, "metadata", ())]
+    return any(note is NOT_SECRET for note in notes)

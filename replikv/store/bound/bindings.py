@@ -185,7 +185,8 @@ class Bindings:
         made = {effective.binding: effective.made for effective in self.effective_values()}
         return [
             {"prefix": one.prefix, "keys": [*one.paths], "secrets": [*one.secrets], "spellings": one.spellings}
-            | {"credentials": one.credentials.fields, "overwritten": [*one.overwritten(made.get(one, one.first))]}
+            | {"credentials": one.credentials.fields, "not_secret": one.credentials.not_secret}
+            | {"overwritten": [*one.overwritten(made.get(one, one.first))]}
             for one in self._all
         ]
 

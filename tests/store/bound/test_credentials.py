@@ -4,13 +4,15 @@ import dataclasses
 import datetime
 import json
 from pathlib import Path
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
+import attrs
+import msgspec
 import pydantic
 import pytest
 from pydantic import BaseModel, Field, SecretStr
 
-from replikv import Cluster, SchemaError
+from replikv import NOT_SECRET, Cluster, SchemaError
 from replikv.control.operations import Operations
 from replikv.store.bound.secrets import HIDDEN
 
@@ -58,6 +60,8 @@ async def values(peer):
 MASKED = [
     *[(name, str) for name in ("SECRET_KEY", "smtp_password", "DB_PASS", "apiKey", "apikey", "SENTRY_DSN", "salt")],
     *[(name, str) for name in ("github_token", "BASIC_AUTH", "webhook_signature", "STRIPE_API", "ssh_passphrase")],
+    *[(name, str) for name in ("API_KEY_PROD", "SECRET_KEY_BASE", "API_KEY_BACKEND", "BASIC_AUTH_BACKEND")],
+    *[(name, str) for name in ("auth_header", "primary_key", "resort_key", "secret_sort_key", "auth_backend_password")],
     ("token", bytes | None),
     ("api_keys", list[str]),
     ("api_keys", dict[str, int]),
@@ -78,6 +82,48 @@ SHOWN = [
 async def test_a_text_field_is_masked_if_its_name_suggests_a_credential(cluster, peer, name, annotation):
     cluster.bind("s/", dataclasses.make_dataclass("Shop", [(name, annotation, None)])())
     assert [(name, annotation) in MASKED] == [row["secret"] for row in await peer.settings()]
+
+
+@pytest.mark.parametrize("name", ["sort_key", "cache_key_prefix", "SESSION_COOKIE_NAME", "auth_backend", "apiBase"])
+async def test_a_harmless_name_is_shown_unless_its_value_may_contain_a_credential(cluster, peer, name):
+    cluster.bind("s/", dataclasses.make_dataclass("Shop", [(name, Any, None), ("options", Any, None)])())
+    shown = ["ldap", "https://example.com/v1", ["name", "age"]]
+    masked = ["https://hunter@example.com", "/v1?code=hunter", "/bot/" + "a1" * 16, {"pw": "hunter"}]
+    for value in shown + masked:
+        await cluster.store.update({f"s/{name}": value, "s/options": {name: value}})
+        expected = value if value in shown else HIDDEN
+        assert {name: expected, "options": {name: expected}} == await values(peer)
+
+
+@pytest.mark.parametrize(
+    ("base", "decorate"),
+    [
+        *[(object, decorate) for decorate in (dataclasses.dataclass, attrs.define, pydantic.dataclasses.dataclass)],
+        *[(base, lambda kind: kind) for base in (BaseModel, msgspec.Struct)],
+    ],
+)
+async def test_a_field_that_is_marked_not_secret_is_shown(cluster, peer, base, decorate):
+    @decorate
+    class Messaging(base):
+        key: Annotated[str, NOT_SECRET] = "a"
+        token: Annotated[str, NOT_SECRET] | None = "b"
+        columns: Annotated[list[dict[str, str]] | None, NOT_SECRET] = None
+        key_2: str = "hunter"
+
+    cluster.bind("s/", Messaging())
+    await cluster.store.update({"s/key": "c", "s/columns": [{"key": "d"}]})
+    assert {"key": "c", "token": "b", "columns": [{"key": "d"}], "key_2": HIDDEN} == await values(peer)
+    assert "c" == (await peer.get("s/key", masked=True))["value"]
+
+
+async def test_not_secret_covers_nested_fields_but_not_secrets_or_passwords_in_urls(cluster, peer):
+    class Section(BaseModel):
+        key: str = "a"
+        dsn: str = "db://ann:hunter@db"
+        declared: Annotated[SecretStr, NOT_SECRET] = SecretStr("hunter")
+
+    cluster.bind("s/", pydantic.create_model("Shop", keys=(Annotated[Section, NOT_SECRET], Section()))())
+    assert {"keys/key": "a", "keys/dsn": f"db://ann:{HIDDEN}@db", "keys/declared": HIDDEN} == await values(peer)
 
 
 async def test_credentials_are_masked_in_everything_that_is_displayed(cluster, peer, autojump_clock):
