@@ -9,10 +9,11 @@ Rules:
 3. A key is attached to at most one lease. The key's record refers to that lease, and the keyspace indexes keys by
    lease. Every lease that a record refers to is in this table.
 4. Every lease has a *number*, which is never reused. The number is also the lease's id, unless the caller chose a
-   different id. A chosen id can be reused once its lease is gone. The leader tracks expiry and revokes leases by
-   number, so its actions can never affect a later lease with the same id.
-5. Once any id has been chosen, numbers are allocated from ``NUMBERS``, a range that callers cannot choose from. An id
-   assigned by the cluster therefore never collides with a chosen one.
+   different id. A chosen id can be reused once its lease is gone. The leader tracks expiry by number, and its
+   revocations never affect a later lease with the same id (``peer/leases/revocations.py``).
+5. Once any id has been chosen, numbers are allocated from ``NUMBERS``, a range that callers cannot choose from, so that
+   an id assigned by the cluster does not collide with a chosen one. Restores skip numbers, and about a hundred of them
+   exhaust the range. Numbers then continue above it, where a collision takes a chosen id equal to the next number.
 
 The tables are dicts of integers, which Python's garbage collector does not traverse.
 """

@@ -46,7 +46,7 @@ covers a week at 1,600 commands per second, or 14 hours at 20,000. etcd recommen
 """
 
 _LEASE_IDS_SKIPPED_MAX: Final = 1 << 36
-"""Revisions can jump much further than this, which would move lease ids out of their range (``leases.NUMBERS``)."""
+"""Revisions can jump much further than this, which would exhaust ``leases.NUMBERS`` in a single restore."""
 
 _OK: Final = bytes([ResultStatus.OK])
 _FAILED: Final = bytes([ResultStatus.FAILED])

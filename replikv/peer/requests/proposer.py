@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from replikv.errors import InternalError
@@ -20,13 +20,14 @@ from replikv.machine.commands import encode_compact, encode_revoke
 from replikv.machine.envelope import HEADER_BYTES, CommandKind, Envelope, pack_commands, unpack_commands
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.replica import Replica
+from replikv.peer.leases.revocations import revoke_operands
 from replikv.peer.leases.server import LeaseServer
 from replikv.peer.network.fragments import FragmentSender
 from replikv.peer.network.protocol import Forwarded, Refusal, encode_forwarded, encode_refusal
 from replikv.peer.network.sizes import SizeLimits
 from replikv.peer.requests.proposals import Proposals
 from replikv.process.logs import get_logger
-from replikv.raft.entries import NO_NODE
+from replikv.raft.entries import NO_NODE, EntryKind
 from replikv.raft.errors import ProposalDroppedError
 from replikv.raft.node import RawNode
 from replikv.raft.roles import Role
@@ -192,7 +193,7 @@ class Proposer:
         if (floor := self._compactor.floor(self._replica.keyspace)) is not None:
             batches.append(self._floor_command(floor))
         if revocations := self._lease_server.take_revocations(1 + entry_bytes_max // REVOKE_BYTES):
-            batches.append(self._revoke_commands(revocations))
+            self._add_revocations(revocations, batches)
         if self._ticks >= self._paused_until_ticks:
             while self._proposals.waiting and (local := self._local_batch()) is not None:
                 batches.append(local)
@@ -229,10 +230,21 @@ class Proposer:
                 return
             self._outstanding[self._batch] = (self._ticks, local.dropped)
 
-    def _revoke_commands(self, leases: list[int]) -> Batch:
-        """Build the leader's commands that revoke leases. They are idempotent, so they need no session."""
-        commands = [Envelope(CommandKind.MAP, 0, 0, 0, encode_revoke(lease)).encode() for lease in leases]
-        return Batch(pack_commands(commands), lambda: self._lease_server.dropped(leases))
+    def _add_revocations(self, numbers: list[int], batches: list[Batch]) -> None:
+        """Append the leader's commands that revoke leases. They are idempotent, so they need no session."""
+        operands = revoke_operands(numbers, self._replica.map.leases, self._unapplied(batches))
+        if postponed := [number for number in numbers if number not in operands]:
+            self._lease_server.dropped(postponed)
+        if proposed := [number for number in numbers if number in operands]:
+            commands = [Envelope(CommandKind.MAP, 0, 0, 0, encode_revoke(operands[each])).encode() for each in proposed]
+            batches.append(Batch(pack_commands(commands), lambda: self._lease_server.dropped(proposed)))
+
+    def _unapplied(self, batches: list[Batch]) -> Iterator[bytes]:
+        """Yield the packed commands of the log entries that are not fully applied, and then those of ``batches``."""
+        log = self._node.raft.log
+        entries = log.entries(max(log.applied + 1, log.first_index()))
+        yield from (entry.data for entry in entries if entry.kind != EntryKind.MEMBERSHIP)
+        yield from (batch.commands for batch in batches)
 
     def _floor_command(self, floor: int) -> Batch:
         """Build the leader's command that compacts the history. It is idempotent, so it needs no session."""
