@@ -165,7 +165,7 @@ class Peer:
 
     def can_record_leases(self) -> bool:
         """Implement :meth:`Replicator.can_record_leases`."""
-        return self.supervisor.notes.is_ready
+        return self.access.is_open and self.supervisor.notes.is_ready
 
     async def hold_lease(self, lease: int) -> None:
         """Implement :meth:`Replicator.hold_lease`."""

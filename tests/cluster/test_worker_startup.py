@@ -12,6 +12,7 @@ from support.workers import Total, starter
 from replikv import Cluster, Hello, MemoryNetwork, MemoryTransport, Settings, TcpTransport
 from replikv.peer.membership.readiness import STARTING_TIMEOUTS, HostPeer
 from replikv.peer.snapshots.references import LOG_BYTES_MIN
+from replikv.process.callers import without_waiting
 from replikv.storage.filesystem import OsFileSystem
 
 VALUE_BYTES = LOG_BYTES_MIN // 16
@@ -137,6 +138,22 @@ async def test_a_worker_that_starts_without_a_quorum_reads_the_snapshot_file(
     await trio.sleep(20)
     assert await worker.store.increment("count") == 1
     assert 0 < sent_bytes(logs, "c.2") < VALUE_BYTES
+
+
+async def test_a_worker_that_starts_without_a_quorum_leads_once_it_is_back(autojump_clock, start, network):
+    workers = await start_together(start, "abc")
+    await workers["c.1"].store.put("key", 1, ttl_s=600)
+    await trio.sleep(2)
+    network.partition(HOST_C, OTHER_HOSTS)
+    await trio.sleep(8)
+    worker = await start("c")
+    with trio.fail_after(0.1), without_waiting(), pytest.raises(TimeoutError):  # as with timeout_s=0 on threads
+        await worker.wait_leader()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(worker.lead, "feed", lambda: worker.store.increment("terms"))
+        await trio.sleep(12)
+        network.heal()
+    assert worker.store["terms"] == 1
 
 
 @pytest.mark.slow

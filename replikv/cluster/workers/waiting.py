@@ -29,8 +29,10 @@ from replikv.peer.monitoring.status import Member, Status
 from replikv.peer.peer import Peer
 from replikv.peer.snapshots.channel import TransferError
 from replikv.peer.snapshots.references import ReferenceLoader
+from replikv.process.callers import check_may_wait
 from replikv.process.sigpipe import NO_SIGNAL
 from replikv.process.threads import run_in_thread
+from replikv.storage.base import Identity
 
 __all__ = ["start_worker"]
 
@@ -73,6 +75,13 @@ class WaitingPeer:
             return partial(self._after_join, math.inf if unlimited else self._peer.settings.request_budget_s, member)
         return member
 
+    @property
+    def identity(self) -> Identity:
+        """Implement :attr:`Peer.identity`. Until the peer has joined, it has no incarnation or addresses."""
+        if self._waits and self.copied is not None:
+            return Identity(self.copied.cluster_id, self._peer.node_id, incarnation="", address="", listen="")
+        return self._peer.identity
+
     def check_open(self) -> None:
         """Implement :meth:`Replicator.check_open`."""
         if not self._waits:
@@ -100,6 +109,8 @@ class WaitingPeer:
 
     async def _after_join(self, wait_s: float, function: Callable[..., Awaitable[Any]], *args: Any, **more: Any) -> Any:
         self._peer.check_thread()
+        if wait_s == math.inf:
+            check_may_wait()
         with trio.move_on_after(max(0.0, wait_s)):
             await self._settled.wait()
         if self._waits:
