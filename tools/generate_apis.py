@@ -409,8 +409,8 @@ class Writer:
         doc = self.docstring(f"{name}.{member}", function.__doc__, self.method_timeout(function)) + "\n"
         doc += self.fast_path(name, member)
         body = f"{self.def_line(member, function)}\n{doc}    return {self.forwarding_call(name, member, function)}"
-        if (value := self.context_value(function)) is not None and not is_watch(value):
-            body = f"@{self.use('replikv.process.unentered', 'must_enter')}\n{body}"
+        if decorator := getattr(static, "checked_by", None):
+            body = f"@{self.use(decorator.__module__, decorator.__name__)}\n{body}"
         return "\n\n".join([*overloads, body])
 
     def fast_path(self, name: str, member: str) -> str:

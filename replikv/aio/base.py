@@ -20,7 +20,6 @@ from replikv.bridge.entries import BlockEntry, OpenBlocks
 from replikv.bridge.wrappers import BaseWrapper
 from replikv.errors import ConfigurationError, OutcomeUnknownError, UnavailableError
 from replikv.process.loop_thread import asyncio_task
-from replikv.process.unentered import discardable
 
 if TYPE_CHECKING:
     from replikv import etcd, recipes  # noqa: F401  # named in the quoted base classes below
@@ -73,7 +72,6 @@ class Wrapper(BaseWrapper[Caller, WrappedT]):
         self, manager: Callable[[], AbstractAsyncContextManager[Any]], wrap: Callable[[Caller, Any], Any] | None = None
     ) -> AbstractAsyncContextManager[Any]:
         """Adapt one of the trio object's context managers for asyncio. ``wrap`` converts the value that it yields."""
-        self._mark_used()
         return AsyncioBlock(self._caller, manager, wrap)
 
 
@@ -114,7 +112,6 @@ class ContextManagerRecipe(RecipeWrapper[WrappedT], Generic[WrappedT, T]):
     if not TYPE_CHECKING:  # type checkers already reject a plain ``with``
 
         def __enter__(self) -> Never:
-            self._mark_used()
             raise TypeError(
                 f"a replikv.aio {type(self).__name__} needs 'async with': in a plain function, use cluster.blocking,"
                 " as in 'with cluster.blocking.lock(name)'"
@@ -239,4 +236,4 @@ class QueueBase(RecipeWrapper["recipes.Queue"]):
         return self
 
     async def __anext__(self) -> AbstractAsyncContextManager[Any]:
-        return discardable(self.take())
+        return self.take()

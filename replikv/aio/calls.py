@@ -274,7 +274,7 @@ class Caller(BaseCaller):
 class _AsyncioCall(Call):
     """A call from an asyncio task, which waits for the result on a future."""
 
-    __slots__ = ("ended", "error", "mailbox", "value", "waiter")
+    __slots__ = ("ended", "mailbox", "waiter")
 
     ended: bool
     mailbox: Mailbox
@@ -283,6 +283,7 @@ class _AsyncioCall(Call):
     def answer(self, value: Any, error: BaseException | None) -> None:
         self.value = value
         self.error = error
+        self.answered = True
         self.mailbox.deliver(self._wake)
 
     def _wake(self) -> None:
@@ -434,7 +435,10 @@ class AsyncioBlock(MustEnter, AbstractAsyncContextManager[T], Generic[T]):
         caller: Caller,
         manager: Callable[[], AbstractAsyncContextManager[Any]],
         wrap: Callable[[Caller, Any], T] | None = None,
+        *,
+        stall_timeout_s: float = math.inf,
     ) -> None:
+        self._stall_timeout_s = stall_timeout_s
         self._caller = caller
         self._manager = manager
         self._wrap = wrap
@@ -452,7 +456,7 @@ class AsyncioBlock(MustEnter, AbstractAsyncContextManager[T], Generic[T]):
         block = self._block = Block(mailbox.peer_loop, self._manager, lambda: mailbox.deliver(self._lose))
         self._entry, self._cancellation, self._lost = BlockEntry("task"), None, False
         try:
-            value = await mailbox.call(block.enter, (self._entry,))
+            value = await mailbox.call(block.enter, (self._entry,), stall_timeout_s=self._stall_timeout_s)
             if (expiry := block.expiry()) is not None:  # the lease expired while this asyncio loop was blocked
                 raise expiry
         except BaseException as exc:

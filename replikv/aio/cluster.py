@@ -15,7 +15,7 @@ from replikv.aio.base import Wrapper
 from replikv.aio.lifecycle import ClusterBase
 from replikv.aio.store import Lease
 from replikv.cluster.callbacks import CallbackFunction
-from replikv.process.unentered import must_enter
+from replikv.process.unentered import must_enter_if_tested
 
 __all__ = ["Cluster", "Leadership"]
 T = TypeVar("T")
@@ -359,6 +359,9 @@ class Cluster(ClusterBase):
         integers that you can store anywhere. Query each token only once, because outcomes are not retained
         indefinitely. If the call is cancelled, it may still prevent a pending command from being applied.
 
+        If the call gave up because its peer's thread was stalled, only that process can resolve the token. Others get
+        OutcomeUnknownError, and the command may still be applied when the stalled peer resumes.
+
         Raises:
             OutcomeUnknownError: The outcome is no longer available: it was already queried, the originating peer has
                 since sent thousands of other commands, or that peer's session was evicted because many other peers have
@@ -393,7 +396,7 @@ class Cluster(ClusterBase):
         """
         return await self._wait(self._wrapped.wait_ready)
 
-    @must_enter
+    @must_enter_if_tested
     def leading(self, name: str, *, ttl_s: float = 10.0) -> AbstractAsyncContextManager[Leadership]:
         """Return a context manager that holds a named leadership, which only one process can hold at a time.
 

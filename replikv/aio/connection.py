@@ -7,14 +7,12 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Generic, TypeVar
 
-from replikv.process.unentered import MustEnter
-
 __all__ = ["Connection"]
 
 ClusterT = TypeVar("ClusterT")
 
 
-class Connection(MustEnter, Generic[ClusterT]):
+class Connection(Generic[ClusterT]):
     """Supports a plain ``with`` as well, because the commands of an asyncio application are often synchronous."""
 
     def __init__(
@@ -28,7 +26,6 @@ class Connection(MustEnter, Generic[ClusterT]):
         self._async_stack = contextlib.AsyncExitStack()
 
     def __enter__(self) -> ClusterT:
-        self._mark_used()
         self._stack.enter_context(self._connect())
         return self._cluster
 
@@ -38,7 +35,6 @@ class Connection(MustEnter, Generic[ClusterT]):
         self._stack.__exit__(kind, error, traceback)
 
     async def __aenter__(self) -> ClusterT:
-        self._mark_used()
         await self._async_stack.enter_async_context(self._connect_async())
         return self._cluster
 

@@ -25,7 +25,6 @@ from replikv.errors import ClusterClosedError
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import asyncio_task
 from replikv.process.signals import polling_for_signals
-from replikv.process.unentered import must_enter
 from replikv.store.leadership import LeadershipRound
 
 if TYPE_CHECKING:
@@ -107,7 +106,6 @@ class ClusterBase(Wrapper[replikv.Cluster]):
             self._pair_with(cluster.Cluster._from_trio(self._wrapped, caller))
         return cast("blocking.Cluster", self._blocking)
 
-    @must_enter
     def connect(self, *, timeout_s: float = 10.0) -> Connection[Self]:
         """Use the existing cluster from a command or a script, for settings, the map and locks.
 
@@ -141,7 +139,8 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         with self._lifecycle.connecting(timeout_s):
             mailbox = self._caller.open()
             try:
-                async with AsyncioBlock(self._caller, self._run.connection(mailbox.peer_loop)):
+                connection = self._run.connection(mailbox.peer_loop)
+                async with AsyncioBlock(self._caller, connection, stall_timeout_s=timeout_s):
                     yield
             finally:
                 self._caller.close(mailbox)
@@ -170,9 +169,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         """
         from replikv.aio.recipes import Lock  # noqa: PLC0415  # avoids a circular import
 
-        lock = Lock(self.store, name, ttl_s=ttl_s, owner=owner)
-        lock._wrapped._expect_use("lock", at_exit=False)
-        return lock
+        return Lock(self.store, name, ttl_s=ttl_s, owner=owner)
 
     async def lead(
         self,

@@ -8,12 +8,10 @@ from collections.abc import Iterator
 
 from replikv.aio.calls import Cancellation
 from replikv.process.signals import SignalHandlers, polling_for_signals
-from replikv.process.unentered import must_enter
 
 __all__ = ["stop_on_signal"]
 
 
-@must_enter
 @contextlib.contextmanager
 def stop_on_signal(*signals: int) -> Iterator[Cancellation]:
     """Run a ``with`` block until a termination signal arrives from systemd, Docker, Kubernetes or Ctrl-C.

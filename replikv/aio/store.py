@@ -27,7 +27,6 @@ from replikv import (
 from replikv.aio.base import LeaseBase, Wrapper, unwrap
 from replikv.aio.watches import Watch
 from replikv.bridge.blocks import in_context
-from replikv.process.unentered import must_enter
 from replikv.store import reads
 from replikv.store.arguments import RAISE
 from replikv.store.change import Kind
@@ -385,9 +384,9 @@ class Store(LocalReads[replikv.Store]):
     async def delete_prefix(self, prefix: str) -> int:
         """Delete every key that starts with ``prefix``, and return the number of keys deleted.
 
-        An empty prefix clears the map or scope, but spares the keys of locks and similar claims that are in use. It may
-        also miss keys that are created during the call. Internal keys are deleted only if the prefix or the scope
-        begins with ``_replikv/``.
+        An empty prefix clears the map or scope, but spares the keys of locks and similar claims that are in use. On a
+        busy map this is not atomic: keys that are created during the call may survive it. Internal keys are deleted
+        only if the prefix or the scope begins with ``_replikv/``.
 
         Up to ``settings.operations_per_command_max`` keys are deleted atomically. Larger ranges are deleted in key
         order in several atomic batches, each with its own revision. If a batch fails, the earlier batches remain in
@@ -654,7 +653,6 @@ class Store(LocalReads[replikv.Store]):
             on_error=self._caller.relay(on_error),
         )
 
-    @must_enter
     def lease(self, ttl_s: float = 10.0, *, lazy: bool = False) -> AbstractAsyncContextManager[Lease]:
         """Return a context manager that holds a lease. Its keys are deleted when the block exits or the process dies.
 
@@ -687,7 +685,8 @@ class Store(LocalReads[replikv.Store]):
                 a leader change.
             lazy: Grant the lease together with the first write that attaches a key to it, which saves a round trip. If
                 the grant fails, the lease counts as lost and the block raises the grant's error. Until that write
-                returns, do not rely on the lease, pass its ID to another process, or use it in :meth:`transact`.
+                returns, do not rely on the lease, pass its ID to another process, or use it in :meth:`transact`. An
+                error from the block is about the lease, and does not mean that the write had no effect.
         """
         return self._block(lambda: self._wrapped.lease(ttl_s, lazy=lazy), Lease)
 
@@ -1165,7 +1164,6 @@ class Contenders(Wrapper[replikv.Contenders]):
         """Return the entry for a claim's key. Raise LeaseExpiredError if the claim has been lost."""
         return self._for_read().entry_of(unwrap(claim, replikv.Claim))
 
-    @must_enter
     def join(self, value: Any = None, *, kind: str = "") -> AbstractAsyncContextManager[Claim]:
         """Return a context manager that joins the back of the queue and yields the new :class:`Claim`.
 
@@ -1183,7 +1181,6 @@ class Contenders(Wrapper[replikv.Contenders]):
         """
         return self._block(lambda: self._wrapped.join(value, kind=kind), Claim)
 
-    @must_enter
     def guard(self, claim: Claim) -> AbstractAsyncContextManager[Subscription]:
         """Return a context manager that monitors a claim's key, and yields the subscription that watches it.
 

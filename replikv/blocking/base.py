@@ -17,7 +17,6 @@ from replikv.bridge.changes import Inbox, next_item
 from replikv.bridge.entries import BlockEntry, OpenBlocks
 from replikv.bridge.wrappers import BaseWrapper
 from replikv.errors import ConfigurationError, ReplikvError
-from replikv.process.unentered import discardable
 
 if TYPE_CHECKING:
     from replikv import etcd, recipes  # noqa: F401  # named in the quoted base classes below
@@ -94,7 +93,6 @@ class Wrapper(BaseWrapper[Caller, WrappedT]):
 
         If ``wrap`` is given, it converts the value that the context manager yields.
         """
-        self._mark_used()
         return ThreadBlock(self._caller, timeout_s, manager, wrap)
 
 
@@ -255,7 +253,7 @@ class QueueBase(RecipeWrapper["recipes.Queue"]):
         return self
 
     def __next__(self) -> AbstractContextManager[Any]:
-        return discardable(self.take())
+        return self.take()
 
 
 class GatewayBase(Wrapper["etcd.EtcdGateway"]):

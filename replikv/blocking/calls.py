@@ -210,7 +210,7 @@ async def _call_without_waiting(function: Callable[..., Awaitable[T]], /, *args:
 class _ThreadCall(Call):
     """A call whose caller blocks on a lock that is released when the call finishes."""
 
-    __slots__ = ("_running", "answered", "error", "value")
+    __slots__ = ("_running",)
 
     def __init__(
         self,
@@ -220,11 +220,8 @@ class _ThreadCall(Call):
         stall_timeout_s: float,
     ) -> None:
         super().__init__(function, args, kwargs, stall_timeout_s)
-        self.error: BaseException | None = None
         self._running = threading.Lock()
         self._running.acquire()
-        self.answered = False
-        """Whether ``value`` and ``error`` hold the result."""
 
     def answer(self, value: Any, error: BaseException | None) -> None:
         self.value = value
@@ -263,7 +260,9 @@ class ThreadBlock(MustEnter, AbstractContextManager[T], Generic[T]):
         wrap: Callable[[Caller, Any, threading.Event], T] | None = None,
         *,
         lost: threading.Event | None = None,
+        stall_timeout_s: float = math.inf,
     ) -> None:
+        self._stall_timeout_s = stall_timeout_s
         self._caller = caller
         self._timeout_s = timeout_s
         self._manager = manager
@@ -281,7 +280,7 @@ class ThreadBlock(MustEnter, AbstractContextManager[T], Generic[T]):
         block: Block = Block(caller.peer_loop, self._manager, lost.set)
         self._block = block
         try:
-            value = caller.call(self._timeout_s, block.enter, (self._entry,))
+            value = caller.call(self._timeout_s, block.enter, (self._entry,), stall_timeout_s=self._stall_timeout_s)
             if (expiry := block.expiry()) is not None:  # the lease expired before this thread resumed
                 raise expiry
             self._entry.begin()

@@ -15,7 +15,7 @@ from replikv.blocking.base import HeldWrapper
 from replikv.blocking.lifecycle import ClusterBase
 from replikv.blocking.store import Lease
 from replikv.cluster.callbacks import CallbackFunction
-from replikv.process.unentered import must_enter
+from replikv.process.unentered import must_enter_if_tested
 
 __all__ = ["Cluster", "Leadership"]
 T = TypeVar("T")
@@ -367,6 +367,9 @@ class Cluster(ClusterBase):
         indefinitely. If the call times out or is interrupted, it may still prevent a pending command from being
         applied.
 
+        If the call gave up because its peer's thread was stalled, only that process can resolve the token. Others get
+        OutcomeUnknownError, and the command may still be applied when the stalled peer resumes.
+
         ``timeout_s`` is the maximum number of seconds to wait before raising TimeoutError.
 
         Raises:
@@ -408,7 +411,7 @@ class Cluster(ClusterBase):
         """
         return self._wait(timeout_s, self._wrapped.wait_ready)
 
-    @must_enter
+    @must_enter_if_tested
     def leading(
         self, name: str, *, ttl_s: float = 10.0, timeout_s: float | None = None
     ) -> AbstractContextManager[Leadership]:

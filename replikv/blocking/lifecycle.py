@@ -31,7 +31,6 @@ from replikv.process.expiring import STEP_S
 from replikv.process.logs import get_logger
 from replikv.process.servers import Role, current_role, uwsgi
 from replikv.process.signals import polling_for_signals
-from replikv.process.unentered import must_enter
 from replikv.store.leadership import LeadershipRound
 
 if TYPE_CHECKING:
@@ -201,7 +200,6 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
             twin._pair_with(cast("Cluster", self))
         return cast("aio.Cluster", self._aio)
 
-    @must_enter
     @contextlib.contextmanager
     def connect(self, *, timeout_s: float = 10.0) -> Iterator[Self]:
         """Use the existing cluster from a command or a script, for settings, the map and locks.
@@ -233,7 +231,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         with lifecycle.connecting(timeout_s):
             try:
                 caller.open(user)
-                with self._block(None, self._run.connection(caller.peer_loop)):
+                with ThreadBlock(caller, None, self._run.connection(caller.peer_loop), stall_timeout_s=timeout_s):
                     yield self
             finally:
                 caller.close(user)
@@ -280,9 +278,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         from replikv.blocking.recipes import Lock  # noqa: PLC0415  # avoids a circular import
 
         self._start_on_first_use(timeout_s)
-        lock = Lock(self.store, name, ttl_s=ttl_s, owner=owner, timeout_s=timeout_s)
-        lock._wrapped._expect_use("lock", at_exit=False)
-        return lock
+        return Lock(self.store, name, ttl_s=ttl_s, owner=owner, timeout_s=timeout_s)
 
     def lead(self, name: str, function: Callable[[Leadership], T] | Callable[[], T], *, ttl_s: float = 10.0) -> T:
         """Run a function whenever this process holds the named leadership, restarting it on re-election.

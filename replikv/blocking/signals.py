@@ -7,7 +7,6 @@ import weakref
 from collections.abc import Callable, Iterator
 
 from replikv.process.signals import SignalHandlers
-from replikv.process.unentered import must_enter
 
 __all__ = ["stop_on_signal"]
 
@@ -16,7 +15,6 @@ class _Stopped(SystemExit):
     """Raised in the main thread to exit the block. As a SystemExit, it passes through ``except Exception`` handlers."""
 
 
-@must_enter
 @contextlib.contextmanager
 def stop_on_signal(*signals: int) -> Iterator[None]:
     """Run a ``with`` block until a termination signal arrives from systemd, Docker, Kubernetes or Ctrl-C.

@@ -29,7 +29,6 @@ from replikv.blocking.base import HeldWrapper, LeaseBase, Wrapper, unwrap
 from replikv.blocking.mapping import Map
 from replikv.blocking.watches import Watch
 from replikv.bridge.blocks import in_context
-from replikv.process.unentered import must_enter
 from replikv.store import reads
 from replikv.store.arguments import RAISE
 from replikv.store.change import Kind
@@ -415,9 +414,9 @@ class Store(LocalReads[replikv.Store, Any]):
     def delete_prefix(self, prefix: str, *, timeout_s: float | None = None) -> int:
         """Delete every key that starts with ``prefix``, and return the number of keys deleted.
 
-        An empty prefix clears the map or scope, but spares the keys of locks and similar claims that are in use. It may
-        also miss keys that are created during the call. Internal keys are deleted only if the prefix or the scope
-        begins with ``_replikv/``.
+        An empty prefix clears the map or scope, but spares the keys of locks and similar claims that are in use. On a
+        busy map this is not atomic: keys that are created during the call may survive it. Internal keys are deleted
+        only if the prefix or the scope begins with ``_replikv/``.
 
         Up to ``settings.operations_per_command_max`` keys are deleted atomically. Larger ranges are deleted in key
         order in several atomic batches, each with its own revision. If a batch fails, the earlier batches remain in
@@ -713,7 +712,6 @@ class Store(LocalReads[replikv.Store, Any]):
             on_error=self._caller.relay(on_error),
         )
 
-    @must_enter
     def lease(
         self, ttl_s: float = 10.0, *, lazy: bool = False, timeout_s: float | None = None
     ) -> AbstractContextManager[Lease]:
@@ -749,7 +747,8 @@ class Store(LocalReads[replikv.Store, Any]):
                 a leader change.
             lazy: Grant the lease together with the first write that attaches a key to it, which saves a round trip. If
                 the grant fails, the lease counts as lost and the block raises the grant's error. Until that write
-                returns, do not rely on the lease, pass its ID to another process, or use it in :meth:`transact`.
+                returns, do not rely on the lease, pass its ID to another process, or use it in :meth:`transact`. An
+                error from the block is about the lease, and does not mean that the write had no effect.
             timeout_s: The maximum number of seconds to wait when entering the ``with`` block before raising
                 TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to
                 respond.
@@ -1291,7 +1290,6 @@ class Contenders(Wrapper[replikv.Contenders]):
         """Return the entry for a claim's key. Raise LeaseExpiredError if the claim has been lost."""
         return self._for_read().entry_of(unwrap(claim, replikv.Claim))
 
-    @must_enter
     def join(
         self, value: Any = None, *, kind: str = "", timeout_s: float | None = None
     ) -> AbstractContextManager[Claim]:
@@ -1315,7 +1313,6 @@ class Contenders(Wrapper[replikv.Contenders]):
         """
         return self._block(timeout_s, lambda: self._wrapped.join(value, kind=kind), Claim)
 
-    @must_enter
     def guard(self, claim: Claim, *, timeout_s: float | None = None) -> AbstractContextManager[Subscription]:
         """Return a context manager that monitors a claim's key, and yields the subscription that watches it.
 

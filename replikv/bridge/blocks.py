@@ -16,8 +16,10 @@ import trio
 
 from replikv.bridge.entries import BlockEntry
 from replikv.bridge.loop import PeerLoop
+from replikv.cluster.tokens import LateResult, local_token
 from replikv.errors import ClusterClosedError, OutcomeUnknownError, ReplikvError, UnavailableError
-from replikv.process.callers import current_user, may_wait, without_waiting
+from replikv.peer.requests.outcomes import Outcome
+from replikv.process.callers import current_user, may_wait, repeatable, without_waiting
 from replikv.store.leases import Lease, held_leases
 
 __all__ = ["Block", "BodyEnd", "in_context", "run_as"]
@@ -92,6 +94,7 @@ class Block:
         self._end: BodyEnd | None = None
         self._body_error: BaseException | None = None
 
+    @repeatable
     async def enter(self, user: BlockEntry | None = None) -> Any:
         """Enter the context manager on behalf of a task or thread, and return the value that it yields.
 
@@ -164,18 +167,27 @@ class Block:
         try:
             yield needs_result
         except (UnavailableError, OutcomeUnknownError, ClusterClosedError) as exc:
-            if exc is self._error or (needs_result and not isinstance(exc, UnavailableError)):
+            if exc is self._error or (needs_result and isinstance(exc, ClusterClosedError)):
                 raise
-            if needs_result:  # the loop stalled before it ran ``wait_ended``, but ``leave`` has already been called
+            if needs_result:  # the loop is stalled, but ``leave`` has already been called
                 stall = self.peer_loop.stall_detector.stall(math.inf)
                 raise OutcomeUnknownError(
-                    f"the with block has exited, but its cleanup has not finished: {stall}", (0, 0)
+                    f"the with block has exited, but its cleanup has not finished: {stall}",
+                    local_token(self._late_result),
                 ) from None
             if expiry is not None:
                 raise expiry from None
         finally:
             if error is not None:
                 error.__traceback__ = traceback  # drop the peer loop's frames
+
+    def _late_result(self) -> LateResult:
+        """Return how the context manager exited, for a caller that could not wait for it."""
+        if not self._ended.is_set():
+            return None
+        if isinstance(self._error, UnavailableError):
+            return Outcome(False, reason=str(self._error))
+        return self._error or Outcome(True)
 
     async def wait_ended(self) -> bool:
         """After :meth:`leave`, wait for the context manager to exit, and return whether it exited without an exception.

@@ -7,7 +7,7 @@ Calls and results cross between threads in batches. Waking a loop costs more tha
 several pending calls wakes it. Each call reuses an idle task left over from an earlier call, if there is one.
 
 Callers never rely on this loop to enforce a timeout. If a caller's timeout expires while the loop is stalled, the
-caller abandons its call.
+caller abandons its call. A write that has begun continues when the loop resumes, so that its outcome can be reported.
 """
 
 from __future__ import annotations
@@ -27,14 +27,18 @@ import trio
 
 from replikv.bridge.puts import begin_put
 from replikv.bridge.switching import LATE_S, SwitchIntervalTuner
+from replikv.cluster.cluster import Cluster
 from replikv.cluster.lifecycle import Lifecycle
+from replikv.cluster.tokens import LateResult, local_token
 from replikv.errors import ClusterClosedError, ConfigurationError, OutcomeUnknownError, ReplikvError, UnavailableError
+from replikv.peer.requests.outcomes import Outcome
 from replikv.peer.snapshots.continuous import ContinuousBackup
+from replikv.process.callers import is_repeatable
 from replikv.process.clock import RealClock
 from replikv.process.exits import call_at_exit, call_before_thread_pools_close
 from replikv.process.forked import forked_error
 from replikv.process.forks import register_at_fork
-from replikv.process.results import Result, Returned, Sleeper, capture
+from replikv.process.results import Returned, Sleeper
 from replikv.process.servers import uwsgi
 from replikv.process.stalls import STALL_S, StallDetector, current_stall_detector
 from replikv.store.store import Store
@@ -76,7 +80,22 @@ class Cancellable(Protocol):
 class Call:
     """A call to an async function in the peer loop. Subclasses deliver the result to the caller."""
 
-    __slots__ = ("_stalls", "abandoned", "args", "cancelled", "deadline", "function", "kwargs", "scope", "taken")
+    __slots__ = (
+        "_stalls",
+        "abandoned",
+        "answered",
+        "args",
+        "cancelled",
+        "deadline",
+        "error",
+        "function",
+        "kwargs",
+        "scope",
+        "taken",
+        "value",
+    )
+
+    value: Any
 
     def __init__(
         self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], stall_timeout_s: float
@@ -88,6 +107,9 @@ class Call:
         self.deadline = time.monotonic() + stall_timeout_s
         """The time after which the caller stops waiting for a stalled loop."""
         self.abandoned = False
+        self.answered = False
+        """Whether ``value`` and ``error`` hold the result."""
+        self.error: BaseException | None = None
         self._stalls = 0
         # Whether the peer loop has dequeued the call.
         self.taken = False
@@ -103,6 +125,21 @@ class Call:
         """Deliver the finished call's value or error to the caller. Must not raise."""
         raise NotImplementedError
 
+    @property
+    def is_repeatable(self) -> bool:
+        """Whether the method is ``repeatable``. If a wrapper calls the method, it is among the arguments."""
+        return any(map(is_repeatable, (self.function, *self.args)))
+
+    def late_result(self) -> LateResult:
+        """Return how the call ended after it was abandoned."""
+        if not self.answered:
+            return None
+        if self.error is None:
+            return Outcome(True, self.value if getattr(self.function, "__func__", None) is Cluster.propose else b"")
+        if isinstance(self.error, OutcomeUnknownError | ClusterClosedError | CallCancelledError):
+            return self.error
+        return Outcome(False, reason=str(self.error))
+
 
 class _SyncCall(Call):
     """A call to a synchronous function. The ``ended`` lock is held until the result is available."""
@@ -111,13 +148,17 @@ class _SyncCall(Call):
         super().__init__(function, (), NO_ARGUMENTS, stall_timeout_s)
         self.ended = threading.Lock()
         self.ended.acquire()
-        self.result: Result[Any]
 
     def run(self) -> None:
         self.taken = True
-        if not self.abandoned:
-            self.result = capture(self.function)
-            self.ended.release()
+        try:
+            if self.abandoned:
+                raise _never_started()
+            self.value = self.function()
+        except BaseException as exc:
+            self.error = exc
+        self.answered = True
+        self.ended.release()
 
 
 class _AwaitedCall(Call):
@@ -328,9 +369,10 @@ class PeerLoop:
             return None
         call.abandoned = True  # set before reading ``taken``; the loop sets ``taken`` before reading this flag
         taken, stall = call.taken, self.stall_detector.stall(math.inf)
+        if taken and not call.is_repeatable:
+            token = (0, 0) if call.cancelled else local_token(call.late_result)  # a cancelled caller sees no error
+            return OutcomeUnknownError(f"no response, but a write may still take effect: {stall}", token)
         self.cancel(call)
-        if taken:
-            return OutcomeUnknownError(f"no response, but a write may still take effect: {stall}", (0, 0))
         return UnavailableError(f"no response: {stall}; nothing was changed, so it is safe to try again")
 
     def yield_gil(self) -> None:
@@ -364,7 +406,9 @@ class PeerLoop:
             self.check_running()
             if (error := self.abandon_if_stalled(call)) is not None:
                 raise error
-        return cast("T", call.result.unwrap())
+        if call.error is not None:
+            raise call.error
+        return cast("T", call.value)
 
     def check_running(self) -> None:
         """Raise ClusterClosedError if the loop has stopped.
@@ -472,6 +516,8 @@ class PeerLoop:
 
     async def _run_call(self, call: Call, scope: trio.CancelScope) -> None:
         if call.abandoned:
+            if not call.answered:
+                self._answer(call, None, _never_started())
             return
         value: Any = None
         error: BaseException | None = None
@@ -496,6 +542,10 @@ class PeerLoop:
         sleeper: Sleeper[Call] = Sleeper()
         self._idle.append(sleeper)
         return await sleeper.sleep(lambda: self._idle.remove(sleeper))
+
+
+def _never_started() -> UnavailableError:
+    return UnavailableError("the call was abandoned before it started")
 
 
 def _check_select() -> None:

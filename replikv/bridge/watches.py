@@ -37,7 +37,6 @@ class BaseWatch(BaseWrapper[CallerT, Watch[C_co]], Generic[CallerT, C_co]):
 
     def _prepare(self) -> None:
         """Check the caller, and make sure that the watch is closed when it is garbage collected."""
-        self._mark_used()
         self._caller.check()
         if self._finalize is None:
             # ``__del__`` would run even for a closed watch, and swallow exceptions raised by signal handlers.
@@ -63,7 +62,6 @@ class BaseWatch(BaseWrapper[CallerT, Watch[C_co]], Generic[CallerT, C_co]):
     def close(self) -> None:
         """Close the watch, so that iterating over it raises trio.ClosedResourceError. Idempotent and thread-safe."""
         self._is_closed = True
-        self._mark_used()
         self._peer_loop.call_soon(self._wrapped._close)
         self._changes.items.clear()
         if self._finalize is not None:
@@ -97,6 +95,6 @@ class BaseWatch(BaseWrapper[CallerT, Watch[C_co]], Generic[CallerT, C_co]):
         arrives once it has caught up. Requests made before it arrives are merged into one.
 
         You can call this while the watch is being iterated over. Raises trio.ClosedResourceError if the watch is
-        closed, and ClusterClosedError if the cluster is.
+        closed. If the cluster is closed, this call or the next iteration raises ClusterClosedError.
         """
         self._call_sync(self._wrapped.request_progress)

@@ -10,7 +10,6 @@ from replikv.bridge.loop import PeerLoop
 from replikv.bridge.switching import LATE_S
 from replikv.process.forks import ProcessLocal
 from replikv.process.stalls import StallDetector
-from replikv.process.unentered import WarnsIfUnused
 from replikv.settings import Settings
 
 __all__ = ["BaseCaller", "BaseWrapper"]
@@ -83,14 +82,8 @@ class BaseWrapper(ProcessLocal, Generic[C, WrappedT]):
             self._caller.peer_loop.yield_gil()
         return self._wrapped
 
-    def _mark_used(self) -> None:
-        """Keep the trio object from warning that it was never used, even if this call fails before it gets there."""
-        if isinstance(self._wrapped, WarnsIfUnused):
-            self._wrapped._mark_used()
-
     def _call_sync(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a synchronous function in the peer loop and wait for its result."""
         caller = self._caller
-        self._mark_used()
         caller.check()
         return caller.peer_loop.call_sync(lambda: function(*args, **kwargs), caller.settings.request_timeout_s)

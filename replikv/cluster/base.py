@@ -14,7 +14,6 @@ from replikv.cluster.runner import Runner
 from replikv.cluster.states import Use
 from replikv.process.forked import exit_child
 from replikv.process.forks import ProcessLocal
-from replikv.process.unentered import must_enter
 
 __all__ = ["ClusterBase"]
 
@@ -99,7 +98,6 @@ class ClusterBase(ProcessLocal):
             async with self:
                 yield
 
-    @must_enter
     @contextlib.asynccontextmanager
     async def connect(self, *, timeout_s: float = 10.0) -> AsyncGenerator[Self]:
         """Use the existing cluster from a command or a script, for settings, the map and locks.

@@ -18,6 +18,7 @@ from replikv.cluster.instances import created_from_env, instances
 from replikv.cluster.lifecycle import Lifecycle
 from replikv.cluster.runner import Runner
 from replikv.cluster.states import State
+from replikv.cluster.tokens import resolve_token
 from replikv.errors import (
     ClusterClosedError,
     ConfigurationError,
@@ -37,8 +38,9 @@ from replikv.peer.monitoring.status import Status
 from replikv.peer.peer import Peer
 from replikv.peer.requests.outcomes import Outcome
 from replikv.peer.snapshots.backup import back_up
+from replikv.process.callers import repeatable
 from replikv.process.logs import get_logger
-from replikv.process.unentered import must_enter
+from replikv.process.unentered import must_enter_if_tested
 from replikv.raft.membership import ChangeKind, MemberChange
 from replikv.settings import Settings
 from replikv.storage.backups import Backup
@@ -465,6 +467,7 @@ class Cluster(ClusterBase):
         peer.check_open()
         return peer.replica.cluster_settings.versions.machine
 
+    @repeatable
     async def outcome(self, token: tuple[int, int]) -> Outcome:
         """After an OutcomeUnknownError, find out whether the command was applied. Pass ``error.token``.
 
@@ -475,6 +478,9 @@ class Cluster(ClusterBase):
         integers that you can store anywhere. Query each token only once, because outcomes are not retained
         indefinitely. If the call is cancelled, it may still prevent a pending command from being applied.
 
+        If the call gave up because its peer's thread was stalled, only that process can resolve the token. Others get
+        OutcomeUnknownError, and the command may still be applied when the stalled peer resumes.
+
         Raises:
             OutcomeUnknownError: The outcome is no longer available: it was already queried, the originating peer has
                 since sent thousands of other commands, or that peer's session was evicted because many other peers have
@@ -483,9 +489,7 @@ class Cluster(ClusterBase):
             ConfigurationError: ``token`` is not a command token. Membership changes have no token; check
                 ``status().members`` instead.
         """
-        peer = self._open_peer()
-        session, sequence = check_token(token)
-        return await peer.outcome((session, sequence))
+        return await resolve_token(self._open_peer(), token)
 
     async def wait_leader(self) -> str:
         """Wait until there is a leader and this replica has caught up, and return the leader's node ID.
@@ -511,7 +515,7 @@ class Cluster(ClusterBase):
         """
         await self._open_peer().wait_ready()
 
-    @must_enter
+    @must_enter_if_tested
     def leading(self, name: str, *, ttl_s: float = 10.0) -> AbstractAsyncContextManager[Leadership]:
         """Return a context manager that holds a named leadership, which only one process can hold at a time.
 
@@ -566,7 +570,7 @@ class Cluster(ClusterBase):
         """Return a named distributed lock for use with ``async with``. Shorthand for ``Lock(cluster.store, name)``."""
         from replikv.recipes import Lock  # noqa: PLC0415  # the recipes import this class
 
-        return Lock(self.store, name, ttl_s=ttl_s, owner=owner)._expect_use("lock", at_exit=False)
+        return Lock(self.store, name, ttl_s=ttl_s, owner=owner)
 
     async def transfer_leadership(self, to: str | None = None) -> None:
         """Transfer Raft leadership to the voter ``to``, and return once that voter is the leader.
@@ -721,15 +725,3 @@ def _new_host(config: ClusterConfig, worker: Runner) -> Lifecycle:
     host = Cluster.__new__(Cluster)
     ClusterBase.__init__(host, Runner(config, host, _new_host, worker))
     return host._lifecycle
-
-
-def check_token(token: object) -> tuple[int, int]:
-    """Return a token's session and sequence number. Raise ConfigurationError if it is not a valid command token."""
-    if isinstance(token, tuple | list) and len(token) == 2:
-        session, sequence = token
-        if type(session) is int and type(sequence) is int and 0 < session < 1 << 63 and 0 < sequence < 1 << 62:
-            return session, sequence
-    raise ConfigurationError(
-        f"{token!r} is not a command token; pass OutcomeUnknownError.token, which is a pair of integers. Membership"
-        " changes have no token; check status().members instead"
-    )

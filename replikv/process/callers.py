@@ -4,13 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
-from typing import Final, Protocol
+from types import MethodType
+from typing import Final, Protocol, TypeVar
 
 import trio
 
-__all__ = ["check_may_wait", "current_user", "holder_and_enclosing", "may_wait", "running_loop", "without_waiting"]
+__all__ = [
+    "check_may_wait",
+    "current_user",
+    "holder_and_enclosing",
+    "is_repeatable",
+    "may_wait",
+    "repeatable",
+    "running_loop",
+    "without_waiting",
+]
+
+F = TypeVar("F", bound=Callable[..., object])
 
 
 class User(Protocol):
@@ -32,6 +44,19 @@ current_user: Final[ContextVar[User | None]] = ContextVar("current_user", defaul
 
 _not_waiting: Final[set[trio.lowlevel.Task]] = set()
 """The tasks that serve a call with ``timeout_s=0``. A context variable would leak into the tasks that they start."""
+
+_repeatable: Final[set[object]] = set()
+
+
+def repeatable(method: F) -> F:
+    """Mark a method as always safe to retry, so that a caller that gives up on a stalled peer gets UnavailableError."""
+    _repeatable.add(method)
+    return method
+
+
+def is_repeatable(candidate: object) -> bool:
+    """Return whether an object is a bound method that is marked as :func:`repeatable`."""
+    return type(candidate) is MethodType and candidate.__func__ in _repeatable
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:

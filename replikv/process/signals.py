@@ -14,7 +14,6 @@ import trio
 from replikv.errors import ConfigurationError
 from replikv.process.forks import register_at_fork
 from replikv.process.loop_thread import check_trio
-from replikv.process.unentered import must_enter
 
 __all__ = ["SignalHandlers", "polling_for_signals", "stop_on_signal"]
 
@@ -26,7 +25,6 @@ STOP_SIGNALS: Final = tuple(
 WAKE_INTERVAL_S: Final = 0.5
 
 
-@must_enter
 @contextlib.contextmanager
 def stop_on_signal(*signals: int) -> Iterator[trio.CancelScope]:
     """Run a ``with`` block until a stop signal arrives, such as from systemd, Docker, Kubernetes or Ctrl-C.

@@ -13,7 +13,7 @@ import trio
 
 from replikv import Claim, Contenders, Entry, Store
 from replikv.process.callers import check_may_wait, current_user, holder_and_enclosing, may_wait
-from replikv.process.unentered import WarnsIfUnused, must_enter
+from replikv.process.unentered import must_enter_untested
 from replikv.recipes.arguments import check_seconds
 
 __all__ = ["Acquirable", "Holders"]
@@ -106,7 +106,7 @@ class Holders:
                 yield claim
 
 
-class Acquirable(WarnsIfUnused):
+class Acquirable:
     """Base class for locks and semaphores, which admit the first ``limit`` contenders in the queue."""
 
     def __init__(self, store: Store, prefix: str, limit: int, ttl_s: float, owner: Any) -> None:
@@ -116,7 +116,6 @@ class Acquirable(WarnsIfUnused):
         self._owner = owner
 
     async def __aenter__(self) -> Claim:
-        self._mark_used()
         return await self._holders.enter(self._holders.hold(self._blockers, self._owner))
 
     async def __aexit__(
@@ -124,7 +123,7 @@ class Acquirable(WarnsIfUnused):
     ) -> bool | None:
         return await self._holders.pop_block().__aexit__(kind, error, traceback)
 
-    @must_enter
+    @must_enter_untested
     def acquire_nowait(self) -> AbstractAsyncContextManager[Claim]:
         """Return a context manager that acquires the lock or semaphore, or raises trio.WouldBlock if it is taken.
 
@@ -139,12 +138,10 @@ class Acquirable(WarnsIfUnused):
         This does not wait for other holders, but it does wait for the cluster to respond. A failed attempt may briefly
         join the queue, which can cause a concurrent attempt to fail too.
         """
-        self._mark_used()
         return self._holders.hold(self._blockers, self._owner, nowait=True)
 
     def owners(self) -> list[Any]:
         """Return the ``owner`` value of each current holder in order of arrival, according to the local replica."""
-        self._mark_used()
         return [entry.value for entry in self._holders.contenders.all()[: self._limit]]
 
     def _blockers(self, ahead: Sequence[Entry]) -> Sequence[Entry]:

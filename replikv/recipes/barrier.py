@@ -112,7 +112,7 @@ class Barrier:
 
     async def _pass(self, claim: Claim) -> Passage:
         while True:
-            with contextlib.suppress(CompactedError):  # reopen the watch and check again
+            with claim.lease._acquiring(), contextlib.suppress(CompactedError):  # reopen the watch and check again
                 async with self._store.watch(self._contenders.prefix, previous=False) as changes:
                     while True:
                         own_entry = self._contenders.entry_of(claim)

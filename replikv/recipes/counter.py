@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from replikv import Store
+from replikv.process.callers import repeatable
 from replikv.recipes.names import recipe_prefix
 
 __all__ = ["Counter"]
@@ -39,6 +40,7 @@ class Counter:
         """Add ``by`` to the counter, and return the new value. Raise EncodingError if ``by`` is not an int."""
         return await self._store.increment(self._key, by)
 
+    @repeatable
     async def get(self) -> int:
         """Return the counter's value, using a linearizable read.
 

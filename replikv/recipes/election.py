@@ -10,8 +10,8 @@ from typing import Any
 import trio
 
 from replikv import Claim, CompactedError, Contenders, LeaseExpiredError, Put, Store
-from replikv.process.callers import check_may_wait
-from replikv.process.unentered import must_enter
+from replikv.process.callers import check_may_wait, repeatable
+from replikv.process.unentered import must_enter_if_tested
 from replikv.recipes.acquiring import Holders
 from replikv.recipes.names import recipe_prefix
 
@@ -130,7 +130,7 @@ class Election:
         self._store = store
         self._holders = Holders(store, recipe_prefix(store, "elections", name), ttl_s)
 
-    @must_enter
+    @must_enter_if_tested
     @contextlib.asynccontextmanager
     async def campaign(self, value: Any = None) -> AsyncGenerator[Elected]:
         """Return a context manager that waits to be elected, publishes ``value``, and resigns on exit.
@@ -155,6 +155,7 @@ class Election:
         """
         return Leaders(self._store, self._holders.contenders)
 
+    @repeatable
     async def leader(self) -> Leader | None:
         """Return the current leader, or None if there is none, using a linearizable read.
 

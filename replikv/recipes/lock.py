@@ -63,7 +63,6 @@ class Lock(Acquirable):
         By the time this returns, someone who joined the queue later may hold the lock. A cancelled call has no side
         effects.
         """
-        self._mark_used()
         await self._store.barrier()
         waiting_for = self._holders.contenders.all()
         newest = waiting_for[-1].create_revision if waiting_for else 0

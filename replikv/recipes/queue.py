@@ -63,7 +63,7 @@ from replikv import (
 )
 from replikv.process.callers import current_user, may_wait
 from replikv.process.logs import get_logger
-from replikv.process.unentered import discardable, must_enter
+from replikv.process.unentered import must_enter_untested
 from replikv.recipes.arguments import check_count, check_seconds
 from replikv.recipes.changes import wait_changed
 from replikv.recipes.names import recipe_prefix
@@ -329,7 +329,6 @@ class Queue:
 
     # -- consumers -----------------------------------------------------------------------------------------------------
 
-    @must_enter
     @contextlib.asynccontextmanager
     async def take(self) -> AsyncGenerator[Any]:
         """Return a context manager that waits for an item, yields it, and acknowledges it if the block exits cleanly.
@@ -357,7 +356,7 @@ class Queue:
         async with self.receive() as delivery:
             yield delivery.item
 
-    @must_enter
+    @must_enter_untested
     @contextlib.asynccontextmanager
     async def take_nowait(self) -> AsyncGenerator[Any]:
         """Like :meth:`take`, but raise trio.WouldBlock if no item is available.
@@ -368,12 +367,11 @@ class Queue:
         async with self.receive_nowait() as delivery:
             yield delivery.item
 
-    @must_enter
     def receive(self) -> AbstractAsyncContextManager[Delivery]:
         """Like :meth:`take`, but yield a :class:`Delivery`, which adds the item's number, count and fence."""
         return self._receive(wait=True)
 
-    @must_enter
+    @must_enter_untested
     def receive_nowait(self) -> AbstractAsyncContextManager[Delivery]:
         """Like :meth:`take_nowait`, but yield a :class:`Delivery` instead of the bare item."""
         return self._receive(wait=False)
@@ -392,7 +390,7 @@ class Queue:
     async def __anext__(self) -> AbstractAsyncContextManager[Any]:
         self._store.check_thread()
         await trio.lowlevel.checkpoint()
-        return discardable(self.take())
+        return self.take()
 
     @contextlib.asynccontextmanager
     async def _receive(self, *, wait: bool) -> AsyncGenerator[Delivery]:
@@ -419,7 +417,8 @@ class Queue:
                             if (user := current_user.get()) is None or user.has_begun:
                                 await self._fail(delivery, claim, exc)
                             else:
-                                await self._give_back([plan], lease)
+                                with lease.cleanup(), contextlib.suppress(ReplikvError):
+                                    await self._give_back([plan])
                             raise
                         return
             finally:
@@ -502,15 +501,13 @@ class Queue:
         for plan in reversed(plans[:-1]):
             command = Txn(plan.txn.compares, plan.txn.then, [command])
         try:
-            result = await self._store.txn(command.compares, command.then, command.otherwise)
+            with lease._acquiring(undo=lambda: self._give_back(plans)):
+                result = await self._store.txn(command.compares, command.then, command.otherwise)
         except (ValueTooLargeError, QuotaExceededError):
             if len(plans) == 1:
                 raise
             self._candidates = len(plans) // 2  # the command exceeded a limit, so use fewer candidates
             return None
-        except (trio.Cancelled, OutcomeUnknownError):
-            await self._give_back(plans, lease)
-            raise
         for plan in plans:
             if result.succeeded:
                 self._candidates = max(1, self._candidates // 2) if plan is plans[0] else self._candidates
@@ -547,10 +544,9 @@ class Queue:
         undo = Txn([Compare.lease(claim, "==", lease.id)], [Delete(claim), restore])
         return _Plan(number, value, count + 1, Txn(compares, claiming), undo)
 
-    async def _give_back(self, plans: list[_Plan], lease: Lease) -> None:
+    async def _give_back(self, plans: list[_Plan]) -> None:
         """Revert a claim whose item never reached the caller. If that fails, the claim counts, as after a crash."""
-        with lease.cleanup(), contextlib.suppress(ReplikvError):
-            await self._store.txn((), [plan.undo for plan in plans if plan.undo])
+        await self._store.txn((), [plan.undo for plan in plans if plan.undo])
 
     # -- failures ------------------------------------------------------------------------------------------------------
 

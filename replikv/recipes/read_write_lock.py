@@ -7,7 +7,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, Final
 
 from replikv import Claim, Contenders, Entry, Store
-from replikv.process.unentered import must_enter
+from replikv.process.unentered import must_enter_untested
 from replikv.recipes.acquiring import Holders
 from replikv.recipes.names import recipe_prefix
 
@@ -50,17 +50,15 @@ class ReadWriteLock:
         self._holders = Holders(store, recipe_prefix(store, "read-write-locks", name), ttl_s)
         self._owner = owner
 
-    @must_enter
     def read(self) -> AbstractAsyncContextManager[Claim]:
         """Return a context manager that holds the lock in shared mode, which excludes writers."""
         return self._holders.hold(self._writer_ahead, self._owner, kind=READ)
 
-    @must_enter
     def write(self) -> AbstractAsyncContextManager[Claim]:
         """Return a context manager that holds the lock in exclusive mode, which excludes readers and other writers."""
         return self._holders.hold(Contenders.nearest, self._owner, kind=WRITE)
 
-    @must_enter
+    @must_enter_untested
     def read_nowait(self) -> AbstractAsyncContextManager[Claim]:
         """Like :meth:`read`, but raise trio.WouldBlock if a writer holds or is waiting for the lock.
 
@@ -68,7 +66,7 @@ class ReadWriteLock:
         """
         return self._holders.hold(self._writer_ahead, self._owner, kind=READ, nowait=True)
 
-    @must_enter
+    @must_enter_untested
     def write_nowait(self) -> AbstractAsyncContextManager[Claim]:
         """Like :meth:`write`, but raise trio.WouldBlock if anyone else holds or is waiting for the lock."""
         return self._holders.hold(Contenders.nearest, self._owner, kind=WRITE, nowait=True)

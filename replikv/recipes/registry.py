@@ -34,7 +34,6 @@ from replikv import (
     UnavailableError,
 )
 from replikv.process.logs import get_logger
-from replikv.process.unentered import must_enter
 from replikv.recipes.arguments import check_seconds
 from replikv.recipes.changes import wait_changed
 from replikv.recipes.names import check_store, recipe_prefix
@@ -92,7 +91,6 @@ class ServiceRegistry:
 
     # -- for servers ---------------------------------------------------------------------------------------------------
 
-    @must_enter
     @contextlib.asynccontextmanager
     async def register(
         self, service: str, address: str, *, metadata: dict[str, Any] | None = None
@@ -250,7 +248,8 @@ class Registration:
             try:
                 async with self._store.lease(self._ttl_s) as lease:
                     if not begun:
-                        await self._put_key(lease)
+                        with lease._acquiring():
+                            await self._put_key(lease)
                         begun = True
                         task_status.started()
                     await self._restore_key_when_deleted(lease)
@@ -390,7 +389,6 @@ class Balancer:
         """Mark an endpoint as healthy, so that it can be picked again immediately even after a reported failure."""
         self._failed.pop(_name(endpoint), None)
 
-    @must_enter
     @contextlib.asynccontextmanager
     async def endpoint(self) -> AsyncGenerator[Endpoint]:
         """Return a context manager that yields the next endpoint, waiting until one is available.

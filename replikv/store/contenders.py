@@ -37,7 +37,6 @@ from replikv.errors import (
 )
 from replikv.process.callers import check_may_wait, holder_and_enclosing
 from replikv.process.logs import get_logger
-from replikv.process.unentered import must_enter
 from replikv.store.arguments import check_text
 from replikv.store.change import Change, Kind
 from replikv.store.entry import Entry
@@ -150,7 +149,6 @@ class Contenders:
 
     # -- joining and waiting -------------------------------------------------------------------------------------------
 
-    @must_enter
     @contextlib.asynccontextmanager
     @trio.lowlevel.enable_ki_protection
     async def join(self, value: Any = None, *, kind: str = "") -> AsyncGenerator[Claim]:
@@ -170,7 +168,8 @@ class Contenders:
         """
         async with self._store.lease(self._ttl_s, lazy=True) as lease:
             key = f"{self._prefix}{check_text('kind', kind)}{lease.id:016x}"
-            claim = Claim(key, await self._store.put(key, value, lease=lease), lease)
+            with lease._acquiring():
+                claim = Claim(key, await self._store.put(key, value, lease=lease), lease)
             holder, _ = holder_and_enclosing()
             _joined.setdefault(holder, []).append(claim)
             try:
@@ -181,7 +180,6 @@ class Contenders:
                 if not _joined[holder]:
                     del _joined[holder]
 
-    @must_enter
     @contextlib.asynccontextmanager
     async def guard(self, claim: Claim) -> AsyncGenerator[Subscription]:
         """Return a context manager that monitors a claim's key, and yields the subscription that watches it.
@@ -249,6 +247,11 @@ class Contenders:
         result is empty. A cancelled call has no side effects.
         """
         self._store.check_thread()
+        # An application can build a Claim itself, around a lease that it renews.
+        with claim.lease._acquiring() if isinstance(claim.lease, Lease) else contextlib.nullcontext():  # type: ignore[redundant-expr]
+            await self._wait_turn(claim, rule)
+
+    async def _wait_turn(self, claim: Claim, rule: Rule) -> None:
         await trio.lowlevel.checkpoint()
         own = {(each.key, each.token) for holder in holder_and_enclosing()[1] for each in _joined.get(holder, ())}
         while entries := rule(ahead := self.ahead_of(claim)):

@@ -14,7 +14,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import math
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, Literal, Protocol, TypeAlias, runtime_checkable
@@ -24,22 +24,20 @@ import trio
 from replikv.errors import (
     ClusterClosedError,
     ConfigurationError,
-    LeaseExistsError,
     LeaseExpiredError,
     OutcomeUnknownError,
     ReplikvError,
     UnavailableError,
 )
-from replikv.machine.commands import decode_grant_chosen_result
 from replikv.machine.keyvalue import no_lease
 from replikv.peer.requests.detached import DetachedProposal
 from replikv.process.forked import forked_error
 from replikv.process.forks import ProcessLocal, register_at_fork
 from replikv.process.stalls import current_stall_detector
-from replikv.store.arguments import refusal
+from replikv.store.grants import granted
 from replikv.store.replicator import Replicator
 
-__all__ = ["KEEP", "HeldLease", "Keep", "Lease", "LeaseStatus", "granted", "held_leases", "lease_id", "until_answered"]
+__all__ = ["KEEP", "HeldLease", "Keep", "Lease", "LeaseStatus", "held_leases", "lease_id", "until_answered"]
 
 MARGIN: Final = 0.1
 """The safety margin, as a fraction of the TTL, in case the holder's clock runs slower than the leader's."""
@@ -47,6 +45,12 @@ RENEWALS: Final = 3
 """The number of keep-alive requests sent per TTL.
 
 With three, as in etcd, a lease survives even if one request is lost and another is late.
+"""
+WITHDRAWAL_S: Final = 0.25
+"""How long a caller that gave up acquiring something waits for its claim to be revoked.
+
+This covers a healthy cluster's round trips, so that the caller's next attempt does not find its own claim. It is also
+the most by which an outage can extend the caller's timeout.
 """
 
 
@@ -106,6 +110,7 @@ class Lease(ProcessLocal):
         "__weakref__",
         "_confirmed",
         "_ended",
+        "_gave_up",
         "_grant",
         "_held",
         "_keep_alive_scope",
@@ -119,6 +124,7 @@ class Lease(ProcessLocal):
         "_sent",
         "_span_s",
         "_stall_detector",
+        "_undo",
         "id",
         "ttl_s",
     )
@@ -160,6 +166,9 @@ class Lease(ProcessLocal):
         self._overdue = False
         # Why the lease was lost, if known.
         self._loss: ReplikvError | None = None
+        # Whether the last acquisition was interrupted, and the write that reverts it; see ``_acquiring``.
+        self._gave_up = False
+        self._undo: Callable[[], Awaitable[object]] | None = None
         register_at_fork(self)
 
     def _after_fork_in_child(self) -> None:
@@ -241,6 +250,20 @@ class Lease(ProcessLocal):
         """
         return trio.CancelScope(deadline=self._replicator.shutdown_deadline.deadline(), shield=True)
 
+    @contextlib.contextmanager
+    def _acquiring(self, undo: Callable[[], Awaitable[object]] | None = None) -> Iterator[None]:
+        """Surround a step towards acquiring something with this lease, such as waiting for a lock.
+
+        If the step is cancelled or times out, the lease's block exits within ``WITHDRAWAL_S``. ``undo`` is an
+        idempotent write that then precedes the revocation.
+        """
+        self._gave_up, self._undo = False, None
+        try:
+            yield
+        except (trio.Cancelled, UnavailableError, OutcomeUnknownError):
+            self._gave_up, self._undo = True, undo
+            raise
+
     # -- used by the context manager -----------------------------------------------------------------------------------
 
     @contextlib.asynccontextmanager
@@ -288,6 +311,7 @@ class Lease(ProcessLocal):
         await self._confirmed.wait()
         await trio.lowlevel.checkpoint_if_cancelled()  # a failed grant cancels the body
         if self._loss is not None:
+            await trio.lowlevel.checkpoint()  # a body in another thread learns of the loss before its write returns
             raise self._loss
 
     async def _confirm(self) -> None:
@@ -368,45 +392,53 @@ class Lease(ProcessLocal):
         """Revoke the lease after the body has finished. If revocation times out, the lease is left to expire."""
         self._keep_alive_scope.cancel()
         if self._propose_grant:
-            await self._withdraw()
+            self._ended = True
+            if self._grant is not None and self._grant.attempts:
+                await self._withdraw(waiting_since=self._sent)
+            else:  # nothing has left this process
+                if self._grant is not None:
+                    self._grant.withdraw()
+                self._replicator.lease_revoked(self.id)
             return
         if self._ended or isinstance(self._loss, LeaseExpiredError) or trio.current_time() >= self._expires:
             return
         self._ended = True
+        if self._gave_up:
+            await self._withdraw(waiting_since=trio.current_time())
+            return
         with self.cleanup(), contextlib.suppress(ReplikvError):
             await self._revoke(self.id)
             self._replicator.shutdown_deadline.answered()
 
-    async def _withdraw(self) -> None:
-        """Release a lazy lease that was never confirmed, and whose first write may be in the log.
+    async def _withdraw(self, *, waiting_since: float) -> None:
+        """Revoke a lease whose caller gave up, and wait until the cluster has been silent for ``WITHDRAWAL_S``.
 
-        Such a write can commit long after its caller gave up, at the end of an outage. Its key would then block a lock
-        for a full TTL, so revocation continues in the background until the cluster responds.
+        The caller's write can commit long afterwards, at the end of an outage. Its key would then block a lock for a
+        full TTL, so revocation continues in the background until the cluster responds.
         """
-        grant, done = self._grant, trio.Event()
-        self._ended = True
-        if grant is None or not grant.attempts:  # nothing has left this process
-            if grant is not None:
-                grant.withdraw()
-            self._replicator.lease_revoked(self.id)
-            return
+        replicator, grant, done = self._replicator, self._grant, trio.Event()
 
         @trio.lowlevel.enable_ki_protection
         async def revoke() -> None:
             try:
                 with contextlib.suppress(ReplikvError):
-                    with contextlib.suppress(OutcomeUnknownError):
-                        await granted(self.id, grant)  # or else the revocation could overtake the grant
+                    if grant is not None:
+                        with contextlib.suppress(OutcomeUnknownError):
+                            await granted(self.id, grant)  # or else the revocation could overtake the grant
+                    if self._undo is not None:
+                        with contextlib.suppress(ReplikvError):
+                            await until_answered(self._undo)
                     await until_answered(partial(self._revoke, self.id))
-                    self._replicator.shutdown_deadline.answered()
+                    replicator.shutdown_deadline.answered()
             finally:
+                replicator.lease_holders.revocation_ended(self.id)
                 done.set()
 
         with contextlib.suppress(ClusterClosedError):
-            self._replicator.start_soon(revoke, f"revocation of lease {self.id}")
-            if trio.current_time() < grant.deadline:  # after a timeout, the caller has waited long enough
-                with self.cleanup():
-                    await done.wait()
+            replicator.start_soon(revoke, f"revocation of lease {self.id}")
+            replicator.lease_holders.revocation_started(self.id)
+            with self.cleanup(), trio.move_on_at(waiting_since + WITHDRAWAL_S):
+                await done.wait()
 
     def _error(self) -> ReplikvError | None:
         """Return the error to raise when the body exits without an exception, or None if the lease was not lost.
@@ -442,15 +474,6 @@ def held_leases() -> dict[trio.lowlevel.Task, list[Lease]]:
     except LookupError:
         _held.set({})
         return _held.get()
-
-
-async def granted(lease: int, grant: DetachedProposal) -> None:
-    """Wait for the grant of a lease whose ID this peer chose, and raise an error unless it succeeded."""
-    result = await grant.wait()
-    if result[0]:
-        raise refusal(result)
-    if not decode_grant_chosen_result(result[1:]):
-        raise LeaseExistsError(f"another process chose the lease ID {lease} at the same moment; try again")
 
 
 async def until_answered(call: Callable[[], Awaitable[object]]) -> None:

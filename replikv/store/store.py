@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import struct
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, TypeVar, TypeVarTuple
 
@@ -16,13 +16,14 @@ from replikv.errors import (
     EncodingError,
     LeaseExistsError,
     LeaseExpiredError,
+    OutcomeUnknownError,
     ReplikvError,
     ValueTooLargeError,
     with_cli_message,
 )
 from replikv.machine import commands
 from replikv.machine.commands import encode_key, encode_put
-from replikv.machine.envelope import CommandKind, ResultStatus
+from replikv.machine.envelope import CommandKind
 from replikv.machine.keyvalue import no_lease
 from replikv.machine.leases import ID_MAX, NUMBERS, TTL_MS_MAX
 from replikv.machine.ranges import KeyRange
@@ -30,13 +31,14 @@ from replikv.machine.record import mod_revision_of, value_of
 from replikv.machine.reserved_keys import RESERVED_PREFIX, hides_reserved
 from replikv.machine.txn import TransactResult, decode_transact_result, encode_transact
 from replikv.machine.values import decode_value, encode_value
-from replikv.process.unentered import must_enter
+from replikv.process.callers import repeatable
 from replikv.store.arguments import RAISE, check_count, check_key, check_mapping, check_text, refusal, short_repr
 from replikv.store.change import Change, Kind
 from replikv.store.clearing import clear
 from replikv.store.entry import ABSENT, Absent
 from replikv.store.equality import equals_itself, same_values
-from replikv.store.leases import KEEP, HeldLease, Keep, Lease, LeaseStatus, granted, lease_id
+from replikv.store.grants import granted, not_granted, propose_behind
+from replikv.store.leases import KEEP, HeldLease, Keep, Lease, LeaseStatus, lease_id
 from replikv.store.reads import LocalReads
 from replikv.store.replicator import Propose, Replicator
 from replikv.store.transact import Transaction, run_transaction
@@ -183,11 +185,16 @@ class Store(LocalReads):
         if lease := self._choose_lease_id():
             grant = self._replicator.propose_detached(MAP, commands.encode_grant_chosen(lease, ttl_ms))
             try:
-                result = await self._propose_behind([partial(granted, lease, grant)], encode_put(key, value, lease))
+                result = await propose_behind(
+                    self._propose, [partial(granted, lease, grant)], encode_put(key, value, lease)
+                )
             finally:
                 grant.withdraw()
         else:
-            lease = await self.grant_lease(ttl_s)
+            try:
+                lease = await self.grant_lease(ttl_s)
+            except OutcomeUnknownError as exc:
+                raise not_granted() from exc
             result = await self._propose(MAP, encode_put(key, value, lease))
         if result[0]:
             with contextlib.suppress(ReplikvError):
@@ -332,8 +339,8 @@ class Store(LocalReads):
         """Delete every key that starts with ``prefix``, and return the number of keys deleted.
 
         An empty prefix clears the map or scope, but spares the keys of locks and similar claims that are in
-        use. It may also miss keys that are created during the call. Internal keys are deleted only if the prefix or
-        the scope begins with ``_replikv/``.
+        use. On a busy map this is not atomic: keys that are created during the call may survive it. Internal keys are
+        deleted only if the prefix or the scope begins with ``_replikv/``.
 
         Up to ``settings.operations_per_command_max`` keys are deleted atomically. Larger ranges are deleted in key
         order in several atomic batches, each with its own revision. If a batch fails, the earlier batches remain in
@@ -439,6 +446,7 @@ class Store(LocalReads):
 
     # -- linearizable reads and history --------------------------------------------------------------------------------
 
+    @repeatable
     async def get(self, key: str, default: Any = None, *, revision: int | None = None) -> Any:
         """Return a key's value, or ``default`` if the key is missing. The read is linearizable on any peer.
 
@@ -476,6 +484,7 @@ class Store(LocalReads):
         await self._hub.reach(check_count("revision", revision, 0))
         return commands.decode_compact_result(await self._run(commands.encode_compact(revision)))
 
+    @repeatable
     async def barrier(self) -> None:
         """Wait until this replica has applied everything that was committed before the call.
 
@@ -557,7 +566,7 @@ class Store(LocalReads):
         """
         selection = select(self._prefix, prefix, key, start, stop, kinds)
         options = WatchOptions(selection, self._prefix, buffer, previous, progress, coalesce)
-        return Watch(self._hub, options, since, snapshot)._expect_use("watch")
+        return Watch(self._hub, options, since, snapshot)
 
     def subscribe(
         self,
@@ -620,7 +629,6 @@ class Store(LocalReads):
 
     # -- leases --------------------------------------------------------------------------------------------------------
 
-    @must_enter
     @contextlib.asynccontextmanager
     @trio.lowlevel.enable_ki_protection
     async def lease(self, ttl_s: float = 10.0, *, lazy: bool = False) -> AsyncGenerator[Lease]:
@@ -656,6 +664,7 @@ class Store(LocalReads):
             lazy: Grant the lease together with the first write that attaches a key to it, which saves a round trip. If
                 the grant fails, the lease counts as lost and the block raises the grant's error. Until that write
                 returns, do not rely on the lease, pass its ID to another process, or use it in :meth:`transact`.
+                An error from the block is about the lease, and does not mean that the write had no effect.
         """
         self.check_thread()
         ttl_ms, sent, replicator = self._ttl_ms(ttl_s), trio.current_time(), self._replicator
@@ -699,6 +708,7 @@ class Store(LocalReads):
             raise LeaseExistsError(f"lease {id} already exists; choose another ID, or revoke that lease first")
         return id
 
+    @repeatable
     async def keep_alive(self, lease: HeldLease | int) -> float:
         """Renew a lease for its full TTL, and return that TTL in seconds.
 
@@ -737,6 +747,7 @@ class Store(LocalReads):
         self._replicator.lease_revoked(number)
         return begun
 
+    @repeatable
     async def time_to_live(self, lease: HeldLease | int) -> LeaseStatus:
         """Return a lease's remaining time, as measured by the leader, and its keys. This does not renew the lease.
 
@@ -852,13 +863,4 @@ class Store(LocalReads):
     def _propose_leased(self, payload: bytes, leases: Iterable[int]) -> Awaitable[bytes]:
         """Propose a command that attaches keys to these leases, preceded by the grants of those that are lazy."""
         ungranted = self._replicator.lease_holders.ungranted
-        return self._propose_behind([ungranted[lease]() for lease in leases if lease in ungranted], payload)
-
-    async def _propose_behind(self, grants: Sequence[Callable[[], Awaitable[None]]], payload: bytes) -> bytes:
-        """Propose a command that depends on pending grants, and wait for them too."""
-        result = await self._propose(MAP, payload)
-        for wait in grants:
-            await wait()
-        if grants and result[0] == ResultStatus.NO_LEASE:  # the command overtook a grant, and changed nothing
-            return await self._propose(MAP, payload)
-        return result
+        return propose_behind(self._propose, [ungranted[lease]() for lease in leases if lease in ungranted], payload)

@@ -36,7 +36,6 @@ from replikv.peer.persister import Persister
 from replikv.peer.supervisor import Supervisor, own_identity
 from replikv.peer.system import System
 from replikv.process.exception_groups import is_cancellation, sole_error
-from replikv.process.unentered import must_enter
 from replikv.raft.stable import Write
 from replikv.settings import Settings
 from replikv.storage.base import Storage
@@ -139,7 +138,6 @@ class Peers(Mapping[str, Cluster]):
 
     # -- faults --------------------------------------------------------------------------------------------------------
 
-    @must_enter
     @contextlib.contextmanager
     def partition(self, *groups: Collection[str]) -> Iterator[None]:
         """Partition the network into groups of peers for the duration of the ``with`` block.
@@ -153,7 +151,6 @@ class Peers(Mapping[str, Cluster]):
         with self.network.partitioned(*groups, self.keys() - named):
             yield
 
-    @must_enter
     @contextlib.asynccontextmanager
     async def kill(self, *node_ids: str) -> AsyncIterator[None]:
         """Kill peers as if by ``kill -9``, and restart them when the ``async with`` block exits.
@@ -172,7 +169,6 @@ class Peers(Mapping[str, Cluster]):
         finally:
             await self._start_all(node_ids)
 
-    @must_enter
     @contextlib.asynccontextmanager
     async def stop(self, *node_ids: str) -> AsyncIterator[None]:
         """Shut peers down gracefully, one at a time, and restart them on exit, as :meth:`kill` does.
@@ -186,7 +182,6 @@ class Peers(Mapping[str, Cluster]):
         finally:
             await self._start_all(node_ids)
 
-    @must_enter
     @contextlib.contextmanager
     def slow_disk(self, node_id: str, write_s: float) -> Iterator[None]:
         """Make each of a peer's disk writes take ``write_s`` seconds within the ``with`` block.

@@ -26,7 +26,6 @@ from replikv import Settings, StateMachine, aio, blocking
 from replikv.aio.calls import AsyncioBlock
 from replikv.aio.calls import Caller as AsyncioCaller
 from replikv.blocking.calls import Caller, ThreadBlock
-from replikv.process.unentered import must_enter
 from replikv.testing.peers import Peers
 
 __all__ = ["AsyncioPeers", "ThreadPeers"]
@@ -68,17 +67,14 @@ class _WrappedPeers(Mapping[str, ClusterT], Generic[ClusterT, ContextT]):
     def __len__(self) -> int:
         return len(self._peers)
 
-    @must_enter
     def partition(self, *groups: Collection[str]) -> ContextT:
         """Return a context manager that partitions the network into these groups of peers."""
         return self._wrap_context(lambda: _as_async(self._peers.partition(*groups)))
 
-    @must_enter
     def slow_disk(self, node_id: str, write_s: float) -> ContextT:
         """Return a context manager that makes a peer's disk writes take ``write_s`` seconds (``math.inf`` to hang)."""
         return self._wrap_context(lambda: _as_async(self._peers.slow_disk(node_id, write_s)))
 
-    @must_enter
     def kill(self, *node_ids: str) -> ContextT:
         """Return a context manager that kills peers as if by ``kill -9`` and restarts them on exit.
 
@@ -86,7 +82,6 @@ class _WrappedPeers(Mapping[str, ClusterT], Generic[ClusterT, ContextT]):
         """
         return self._wrap_context(partial(self._peers.kill, *node_ids))
 
-    @must_enter
     def stop(self, *node_ids: str) -> ContextT:
         """Return a context manager that shuts peers down gracefully and restarts them on exit.
 

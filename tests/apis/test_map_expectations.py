@@ -8,10 +8,9 @@ import functools
 import importlib
 import inspect
 import itertools
-import subprocess
-import sys
 import threading
 import time
+import warnings
 from collections.abc import Collection, Generator, Iterable, Mapping, MappingView
 from typing import Any
 
@@ -142,6 +141,14 @@ async def test_clearing_spares_claims_and_internal_keys(cluster, recipes):
     assert 1 == await done(store.scoped("_replikv/").delete_prefix(""))
 
 
+def test_clear_and_popitem_remove_a_key_whose_number_is_that_of_its_lease(cluster):
+    users, lease = cluster.store.typed("users/", User), cluster.store.grant_lease(600)
+    for remove in (cluster.store.clear, cluster.store.popitem, users.clear, users.popitem):
+        users.put(str(lease), User("Ann"), lease=lease)
+        remove()
+        assert [] == list(cluster.store)
+
+
 @pytest.mark.parametrize(("scope", "prefix"), [("", "locks/"), ("", "locks/x/"), ("locks/x/", "")])
 def test_only_naming_a_lock_breaks_it(cluster, scope, prefix):
     with pytest.raises(LeaseExpiredError), cluster.lock("x") as held:  # noqa: PT012  # raised on exit
@@ -185,31 +192,44 @@ def test_the_registry_lists_the_endpoints_of_etcd_clients(cluster):
 
 
 @on_every_api
-async def test_a_context_manager_cannot_be_mistaken_for_its_action(cluster, recipes):
-    store, partial = cluster.store, functools.partial
-    shared, queue = recipes.ReadWriteLock(store, "x"), recipes.Queue(store, "x")
-    registry = recipes.ServiceRegistry(store)
-    calls = [
-        *(cluster.lock("x").acquire_nowait, recipes.Semaphore(store, "x", 2).acquire_nowait),
-        *(shared.read, shared.write, shared.read_nowait, shared.write_nowait),
-        *(queue.take, queue.take_nowait, queue.receive, queue.receive_nowait),
-        *(partial(registry.register, "x", "x:1"), registry.balancer("x").endpoint),
-        *(store.lease, partial(cluster.leading, "x"), recipes.Election(store, "x").campaign, cluster.connect),
-    ]
-    for call in calls:
+async def test_a_nowait_call_cannot_be_mistaken_for_its_action(cluster, recipes):
+    shared, queue = recipes.ReadWriteLock(cluster.store, "x"), recipes.Queue(cluster.store, "x")
+    for call in (
+        *(cluster.lock("x").acquire_nowait, recipes.Semaphore(cluster.store, "x", 2).acquire_nowait),
+        *(shared.read_nowait, shared.write_nowait, queue.take_nowait, queue.receive_nowait),
+    ):
         with pytest.raises(TypeError, match="neither true nor false"):
             bool(call())
-    for call in (*calls, store.watch, partial(cluster.lock, "x")):
         with pytest.warns(RuntimeWarning, match="had no effect") as caught:
             call()
         assert [__file__] == [warning.filename for warning in caught]
 
 
-@pytest.mark.parametrize(("ending", "warns"), [("pass", True), ("raise KeyboardInterrupt", False)])
-def test_a_context_manager_that_is_kept_unentered_warns_at_exit_unless_interrupted(ending, warns):
-    program = f"from replikv.blocking import Cluster; kept = Cluster('a').connect(); {ending}"
-    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    assert warns == ("connect() had no effect" in result.stderr)
+@on_every_api
+async def test_a_leadership_that_is_tested_but_never_entered_warns(cluster, recipes):
+    for call in (cluster.leading, recipes.Election(cluster.store, "x").campaign):
+        with pytest.warns(RuntimeWarning, match="had no effect") as caught:
+            bool(call("x"))
+        assert [__file__] == [warning.filename for warning in caught]
+
+
+@on_every_api
+async def test_other_context_managers_can_be_optional_or_unused(cluster, recipes):
+    store, partial = cluster.store, functools.partial
+    shared, queue = recipes.ReadWriteLock(store, "x"), recipes.Queue(store, "x")
+    await done(queue.put_many([1, 2]))
+    with warnings.catch_warnings(record=True, action="always", category=RuntimeWarning) as caught:
+        for call in (
+            *(partial(cluster.lock, "x"), shared.read, shared.write, queue.take, queue.receive),
+            *(store.lease, store.watch, store.typed("users/", User).watch),
+            *(partial(cluster.leading, "x"), recipes.Election(store, "x").campaign),
+            partial(recipes.ServiceRegistry(store).register, "x", "x:1"),
+        ):
+            call()
+            async with entered(call() or contextlib.nullcontext()) as value:
+                assert value is not None
+        assert cluster.connect()
+    assert [] == caught
 
 
 def test_a_context_manager_still_works_as_a_decorator(cluster):
@@ -302,6 +322,13 @@ async def test_update_has_no_ttl_option(cluster, recipes):
         with pytest.raises(TypeError, match="ttl_s"):
             await done(store.update({"a": value}, ttl_s=60))
     assert [] == list(cluster.store)
+
+
+def test_update_stores_ttl_s_among_other_keywords(cluster):
+    cluster.store.update(size=100, ttl_s=60)
+    assert {"size": 100, "ttl_s": 60} == dict(cluster.store)
+    cluster.store.update({"name": "a"}, size=1, ttl_s=2)
+    assert {"name": "a", "size": 1, "ttl_s": 2} == dict(cluster.store)
 
 
 # -- views -------------------------------------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ from replikv import (
     Cluster,
     Compare,
     LeaseExistsError,
+    LeaseExpiredError,
     OutcomeUnknownError,
     Put,
     QuotaExceededError,
@@ -349,3 +350,29 @@ async def test_the_cluster_assigns_the_ids_while_a_member_supports_only_command_
             assert (1, 2) == (held.lease.id, cluster.store.entry("key").lease)
         assert 1 == cluster.status().commands_version
         await peers.converge()
+
+
+@pytest.mark.parametrize("loss", [LeaseExpiredError, QuotaExceededError])
+async def test_an_applied_transaction_returns_even_if_its_lazy_lease_is_lost(autojump_clock, nursery, loss):
+    """The transaction runs outside the lease's block, as it does for a thread, so the loss does not cancel it."""
+    results = []
+
+    async def write(lease):
+        paid = [Put("paid", 1)]
+        is_first = Compare.version("other", "==", 0)
+        results.append(await cluster.store.txn([is_first], [*paid, Put("key", 1, lease)], paid))
+
+    async with running(leases_max=1) as peers:
+        cluster = await slow_follower(peers)
+        if loss is QuotaExceededError:
+            await cluster.store.put("other", 1, ttl_s=TTL_S)
+        with pytest.raises(loss):  # noqa: PT012  # the block raises
+            async with cluster.store.lease(ttl_s=1.0, lazy=True) as lease:
+                nursery.start_soon(write, lease)
+                await trio.sleep(1.5 * DELAY_S)
+                peers.network.isolate(id_of(cluster))
+                await trio.sleep(3.0)
+                peers.network.heal()
+                await trio.sleep(10.0)
+        await trio.sleep(1.0)
+        assert [cluster.store.entry("paid").mod_revision] == [result.revision for result in results]

@@ -11,7 +11,7 @@ import replikv
 from replikv import recipes
 from replikv.aio.base import IteratorWrapper, RecipeWrapper, unwrap
 from replikv.aio.store import Claim, Store
-from replikv.process.unentered import must_enter
+from replikv.process.unentered import must_enter_if_tested
 from replikv.recipes import Leader
 
 __all__ = ["Elected", "Election", "Leaders"]
@@ -45,7 +45,7 @@ class Election(RecipeWrapper[recipes.Election]):
         made = recipes.Election(unwrap(store, replikv.Store), name, ttl_s=ttl_s)
         super().__init__(store._caller, made)
 
-    @must_enter
+    @must_enter_if_tested
     def campaign(self, value: Any = None) -> AbstractAsyncContextManager[Elected]:
         """Return a context manager that waits to be elected, publishes ``value``, and resigns on exit.
 

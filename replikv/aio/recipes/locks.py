@@ -11,7 +11,7 @@ import replikv
 from replikv import recipes
 from replikv.aio.base import ContextManagerRecipe, RecipeWrapper, unwrap
 from replikv.aio.store import Claim, Store
-from replikv.process.unentered import must_enter
+from replikv.process.unentered import must_enter_untested
 from replikv.recipes import acquiring
 
 __all__ = ["Lock", "ReadWriteLock", "Semaphore"]
@@ -23,7 +23,7 @@ class Acquirable(ContextManagerRecipe[WrappedT, Claim]):
 
     __slots__ = ()
 
-    @must_enter
+    @must_enter_untested
     def acquire_nowait(self) -> AbstractAsyncContextManager[Claim]:
         """Return a context manager that acquires the lock or semaphore, or raises trio.WouldBlock if it is taken.
 
@@ -173,17 +173,15 @@ class ReadWriteLock(RecipeWrapper[recipes.ReadWriteLock]):
         made = recipes.ReadWriteLock(unwrap(store, replikv.Store), name, ttl_s=ttl_s, owner=owner)
         super().__init__(store._caller, made)
 
-    @must_enter
     def read(self) -> AbstractAsyncContextManager[Claim]:
         """Return a context manager that holds the lock in shared mode, which excludes writers."""
         return self._block(self._wrapped.read, Claim)
 
-    @must_enter
     def write(self) -> AbstractAsyncContextManager[Claim]:
         """Return a context manager that holds the lock in exclusive mode, which excludes readers and other writers."""
         return self._block(self._wrapped.write, Claim)
 
-    @must_enter
+    @must_enter_untested
     def read_nowait(self) -> AbstractAsyncContextManager[Claim]:
         """Like :meth:`read`, but raise trio.WouldBlock if a writer holds or is waiting for the lock.
 
@@ -191,7 +189,7 @@ class ReadWriteLock(RecipeWrapper[recipes.ReadWriteLock]):
         """
         return self._block(self._wrapped.read_nowait, Claim)
 
-    @must_enter
+    @must_enter_untested
     def write_nowait(self) -> AbstractAsyncContextManager[Claim]:
         """Like :meth:`write`, but raise trio.WouldBlock if anyone else holds or is waiting for the lock."""
         return self._block(self._wrapped.write_nowait, Claim)

@@ -12,7 +12,7 @@ import replikv
 from replikv import Compare, Operation, recipes
 from replikv.aio.base import QueueBase, RecipeWrapper, unwrap
 from replikv.aio.store import Store
-from replikv.process.unentered import must_enter
+from replikv.process.unentered import must_enter_untested
 from replikv.recipes import DeadItem, QueueStatistics
 
 __all__ = ["Delivery", "Queue"]
@@ -114,7 +114,6 @@ class Queue(QueueBase):
         """
         return await self._call(self._wrapped.put_many, items)
 
-    @must_enter
     def take(self) -> AbstractAsyncContextManager[Any]:
         """Return a context manager that waits for an item, yields it, and acknowledges it if the block exits cleanly.
 
@@ -140,7 +139,7 @@ class Queue(QueueBase):
         """
         return self._block(self._wrapped.take)
 
-    @must_enter
+    @must_enter_untested
     def take_nowait(self) -> AbstractAsyncContextManager[Any]:
         """Like :meth:`take`, but raise trio.WouldBlock if no item is available.
 
@@ -149,12 +148,11 @@ class Queue(QueueBase):
         """
         return self._block(self._wrapped.take_nowait)
 
-    @must_enter
     def receive(self) -> AbstractAsyncContextManager[Delivery]:
         """Like :meth:`take`, but yield a :class:`Delivery`, which adds the item's number, count and fence."""
         return self._block(self._wrapped.receive, Delivery)
 
-    @must_enter
+    @must_enter_untested
     def receive_nowait(self) -> AbstractAsyncContextManager[Delivery]:
         """Like :meth:`take_nowait`, but yield a :class:`Delivery` instead of the bare item."""
         return self._block(self._wrapped.receive_nowait, Delivery)

@@ -12,7 +12,7 @@ from replikv import recipes
 from replikv.blocking.base import ContextManagerRecipe, RecipeWrapper, unwrap
 from replikv.blocking.calls import ThreadBlock
 from replikv.blocking.store import Claim, Store
-from replikv.process.unentered import must_enter
+from replikv.process.unentered import must_enter_untested
 from replikv.recipes import acquiring
 
 __all__ = ["Lock", "ReadWriteLock", "Semaphore"]
@@ -24,7 +24,7 @@ class Acquirable(ContextManagerRecipe[WrappedT, Claim]):
 
     __slots__ = ()
 
-    @must_enter
+    @must_enter_untested
     def acquire_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Claim]:
         """Return a context manager that acquires the lock or semaphore, or raises trio.WouldBlock if it is taken.
 
@@ -196,7 +196,6 @@ class ReadWriteLock(RecipeWrapper[recipes.ReadWriteLock]):
         made = recipes.ReadWriteLock(unwrap(store, replikv.Store), name, ttl_s=ttl_s, owner=owner)
         super().__init__(store._caller, made)
 
-    @must_enter
     def read(self, *, timeout_s: float | None = None) -> AbstractContextManager[Claim]:
         """Return a context manager that holds the lock in shared mode, which excludes writers.
 
@@ -205,7 +204,6 @@ class ReadWriteLock(RecipeWrapper[recipes.ReadWriteLock]):
         """
         return self._block(timeout_s, self._wrapped.read, Claim)
 
-    @must_enter
     def write(self, *, timeout_s: float | None = None) -> AbstractContextManager[Claim]:
         """Return a context manager that holds the lock in exclusive mode, which excludes readers and other writers.
 
@@ -214,7 +212,7 @@ class ReadWriteLock(RecipeWrapper[recipes.ReadWriteLock]):
         """
         return self._block(timeout_s, self._wrapped.write, Claim)
 
-    @must_enter
+    @must_enter_untested
     def read_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Claim]:
         """Like :meth:`read`, but raise trio.WouldBlock if a writer holds or is waiting for the lock.
 
@@ -225,7 +223,7 @@ class ReadWriteLock(RecipeWrapper[recipes.ReadWriteLock]):
         """
         return self._block(timeout_s, self._wrapped.read_nowait, Claim)
 
-    @must_enter
+    @must_enter_untested
     def write_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Claim]:
         """Like :meth:`write`, but raise trio.WouldBlock if anyone else holds or is waiting for the lock.
 

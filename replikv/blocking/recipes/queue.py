@@ -12,7 +12,7 @@ import replikv
 from replikv import Compare, Operation, recipes
 from replikv.blocking.base import HeldWrapper, QueueBase, unwrap
 from replikv.blocking.store import Store
-from replikv.process.unentered import must_enter
+from replikv.process.unentered import must_enter_untested
 from replikv.recipes import DeadItem, QueueStatistics
 
 __all__ = ["Delivery", "Queue"]
@@ -121,7 +121,6 @@ class Queue(QueueBase):
         """
         return self._call(timeout_s, self._wrapped.put_many, items)
 
-    @must_enter
     def take(self, *, timeout_s: float | None = None) -> AbstractContextManager[Any]:
         """Return a context manager that waits for an item, yields it, and acknowledges it if the block exits cleanly.
 
@@ -154,7 +153,7 @@ class Queue(QueueBase):
         """
         return self._block(timeout_s, self._wrapped.take)
 
-    @must_enter
+    @must_enter_untested
     def take_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Any]:
         """Like :meth:`take`, but raise trio.WouldBlock if no item is available.
 
@@ -166,7 +165,6 @@ class Queue(QueueBase):
         """
         return self._block(timeout_s, self._wrapped.take_nowait)
 
-    @must_enter
     def receive(self, *, timeout_s: float | None = None) -> AbstractContextManager[Delivery]:
         """Like :meth:`take`, but yield a :class:`Delivery`, which adds the item's number, count and fence.
 
@@ -175,7 +173,7 @@ class Queue(QueueBase):
         """
         return self._block(timeout_s, self._wrapped.receive, Delivery)
 
-    @must_enter
+    @must_enter_untested
     def receive_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Delivery]:
         """Like :meth:`take_nowait`, but yield a :class:`Delivery` instead of the bare item.
 

@@ -11,7 +11,6 @@ import replikv
 from replikv import recipes
 from replikv.blocking.base import HeldWrapper, IteratorWrapper, RecipeWrapper, unwrap
 from replikv.blocking.store import Store
-from replikv.process.unentered import must_enter
 from replikv.recipes import Endpoint
 
 __all__ = ["Balancer", "EndpointWatch", "Registration", "ServiceRegistry"]
@@ -49,7 +48,6 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
         made = recipes.ServiceRegistry(unwrap(store, replikv.Store), ttl_s=ttl_s)
         super().__init__(store._caller, made)
 
-    @must_enter
     def register(
         self, service: str, address: str, *, metadata: dict[str, Any] | None = None, timeout_s: float | None = None
     ) -> AbstractContextManager[Registration]:
@@ -192,7 +190,6 @@ class Balancer(RecipeWrapper[recipes.Balancer]):
         """Mark an endpoint as healthy, so that it can be picked again immediately even after a reported failure."""
         return self._call_sync(self._wrapped.report_success, endpoint)
 
-    @must_enter
     def endpoint(self, *, timeout_s: float | None = None) -> AbstractContextManager[Endpoint]:
         """Return a context manager that yields the next endpoint, waiting until one is available.
 

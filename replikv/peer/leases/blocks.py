@@ -41,6 +41,8 @@ class LeaseHolders:
         self._id_offsets = itertools.count(id_offset)
         # Maps each lease to the function that cancels its ``async with`` block.
         self._stops: dict[int, Callable[[], None]] = {}
+        # The leases that are being revoked in the background. Their blocks may have exited.
+        self._revoking: set[int] = set()
         self._stopping = False
         self._aborted = False
         # Set and replaced when a block exits, or when the peer can no longer revoke leases.
@@ -63,18 +65,27 @@ class LeaseHolders:
         if self._stops.pop(lease, None) is not None:
             self._notify()
 
+    def revocation_started(self, lease: int) -> None:
+        """Make a shutdown wait for a revocation that runs in the background."""
+        self._revoking.add(lease)
+
+    def revocation_ended(self, lease: int) -> None:
+        """Undo :meth:`revocation_started`."""
+        self._revoking.discard(lease)
+        self._notify()
+
     @property
     def running(self) -> frozenset[int]:
         """The leases whose holders are still running."""
         return frozenset(self._stops)
 
     async def cancel_all(self, deadline: float) -> None:
-        """Cancel all holders, and wait until they have exited, the deadline passes, or :meth:`abort` is called."""
+        """Cancel all holders, and wait for their leases to be revoked, until the deadline or :meth:`abort`."""
         self._stopping = True
         for stop in list(self._stops.values()):
             stop()
         with trio.CancelScope(deadline=deadline):
-            while self._stops and not self._aborted:
+            while (self._stops or self._revoking) and not self._aborted:
                 await self._changed.wait()
 
     def abort(self) -> None:

@@ -33,7 +33,7 @@ class Outcome:
     """Whether the command took effect. If not, it never will."""
     result: bytes = b""
     """The value that ``propose`` would have returned, if the command was applied. For a map command, this is the
-    encoded result described in ``docs/format.md``."""
+    encoded result described in ``docs/format.md``, or empty if the call gave up on a stalled peer."""
     reason: str = ""
     """The reason why the command was not applied, if it was not."""
 

@@ -64,7 +64,8 @@ async def claim_run(job: Job, cluster: Cluster, ttl_s: float) -> AsyncGenerator[
     """
     store, error = cluster.store, None
     async with store.lease(ttl_s, lazy=True) as lease:
-        attempt, run = await _claim(job, cluster, lease)
+        with lease._acquiring():
+            attempt, run = await _claim(job, cluster, lease)
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_enforce_timeout, store, attempt)

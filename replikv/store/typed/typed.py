@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 from replikv.errors import ConfigurationError, SchemaError
 from replikv.machine.record import Record, value_of
 from replikv.machine.values import decode_value
+from replikv.process.callers import repeatable
 from replikv.store.arguments import RAISE, check_mapping
 from replikv.store.change import Change, Kind
 from replikv.store.entry import ABSENT, Absent, Entry, entry_of
@@ -296,6 +297,7 @@ class TypedStore(LocalReads, Generic[T]):
     async def get(self, key: str, default: None = None, *, revision: int | None = None) -> T | None: ...
     @overload
     async def get(self, key: str, default: D, *, revision: int | None = None) -> T | D: ...
+    @repeatable
     async def get(self, key: str, default: Any = None, *, revision: int | None = None) -> Any:
         """Return a key's value, or ``default`` if the key is missing. The read is linearizable; see :meth:`Store.get`.
 
@@ -304,6 +306,7 @@ class TypedStore(LocalReads, Generic[T]):
         plain = await self._store.get(key, _MISSING, revision=revision)
         return default if plain is _MISSING else self._schema.decode(key, plain)
 
+    @repeatable
     async def barrier(self) -> None:
         """Wait until this replica has applied everything that was committed before the call.
 
@@ -337,7 +340,7 @@ class TypedStore(LocalReads, Generic[T]):
         _check_on_error(on_error)
         selection = select(self._prefix, prefix, key, start, stop, kinds)
         options = WatchOptions(selection, self._prefix, buffer, previous, progress, coalesce)
-        return TypedWatch(self._store._hub, options, since, snapshot, self._narrow, on_error)._expect_use("watch")
+        return TypedWatch(self._store._hub, options, since, snapshot, self._narrow, on_error)
 
     def subscribe(
         self,

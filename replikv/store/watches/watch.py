@@ -29,7 +29,6 @@ from replikv.machine.record import Record, is_live, mod_revision_of
 from replikv.machine.reserved_keys import visible_parts
 from replikv.process.callers import check_may_wait
 from replikv.process.forks import ProcessLocal
-from replikv.process.unentered import WarnsIfUnused
 from replikv.store.arguments import check_count
 from replikv.store.change import Change
 from replikv.store.entry import entry_of
@@ -86,7 +85,7 @@ class LaggedPastHistoryError(LaggedError, CompactedError):
     """A watch fell behind, and the history no longer has its changes. ``revision`` is that of a LaggedError."""
 
 
-class Watch(WarnsIfUnused, ProcessLocal, Generic[C_co]):
+class Watch(ProcessLocal, Generic[C_co]):
     """An async iterator of changes, used as ``async with store.watch(...) as changes``.
 
     Iteration only stops with an error: LaggedError, CompactedError, ClusterClosedError, or trio.ClosedResourceError
@@ -186,7 +185,6 @@ class Watch(WarnsIfUnused, ProcessLocal, Generic[C_co]):
 
     @trio.lowlevel.enable_ki_protection
     async def __aenter__(self) -> Self:
-        self._mark_used()
         self._check_thread()
         since, _ = self._beginning
         with trio.CancelScope() as scope:
@@ -362,7 +360,6 @@ class Watch(WarnsIfUnused, ProcessLocal, Generic[C_co]):
 
     @trio.lowlevel.enable_ki_protection
     def _close(self) -> None:
-        self._mark_used()
         self._closed, self._ready = True, None
         self._end(closed_error())
         self._baseline = None
@@ -400,7 +397,6 @@ class Watch(WarnsIfUnused, ProcessLocal, Generic[C_co]):
         A batch from the history never ends partway through a revision.
         """
         if not self._is_open:
-            self._mark_used()
             raise RuntimeError("this watch is not open; use 'async with store.watch(...) as changes'")
         try:
             self._hub.check_open()

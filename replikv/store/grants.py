@@ -1,0 +1,54 @@
+"""Writes that are proposed right behind the grant of their lease, so that both share a consensus round."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+
+from replikv.errors import LeaseExistsError, OutcomeUnknownError, ReplikvError, UnavailableError
+from replikv.machine.commands import decode_grant_chosen_result
+from replikv.machine.envelope import CommandKind, ResultStatus
+from replikv.peer.requests.detached import DetachedProposal
+from replikv.store.arguments import refusal
+from replikv.store.replicator import Propose
+
+__all__ = ["granted", "not_granted", "propose_behind"]
+
+
+async def granted(lease: int, grant: DetachedProposal) -> None:
+    """Wait for the grant of a lease whose ID this peer chose, and raise an error unless it succeeded."""
+    result = await grant.wait()
+    if result[0]:
+        raise refusal(result)
+    if not decode_grant_chosen_result(result[1:]):
+        raise LeaseExistsError(f"another process chose the lease ID {lease} at the same moment; try again")
+
+
+async def propose_behind(propose: Propose, grants: Sequence[Callable[[], Awaitable[None]]], payload: bytes) -> bytes:
+    """Propose a map command that depends on pending grants, and wait for them too.
+
+    Invariant: errors describe the command, not a grant. If the command was applied, its result is returned even if a
+    lease has been lost since, which the lease's block reports.
+    """
+    result = await propose(CommandKind.MAP, payload)
+    for wait in grants:
+        try:
+            await wait()
+        except LeaseExistsError:
+            raise  # the keys are attached to another process's lease, which must not pass for a success
+        except OutcomeUnknownError as exc:
+            if result[0]:
+                raise not_granted() from exc
+        except ReplikvError:
+            if result[0]:
+                raise
+    if grants and result[0] == ResultStatus.NO_LEASE:  # the command overtook a grant, and changed nothing
+        return await propose(CommandKind.MAP, payload)
+    return result
+
+
+def not_granted() -> UnavailableError:
+    """Return the error for a write whose grant timed out. The grant's token says nothing about the write."""
+    return UnavailableError(
+        "not applied: the cluster did not confirm the key's lease in time; no key was changed, so it is safe to try"
+        " again"
+    )
