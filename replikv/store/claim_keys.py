@@ -31,14 +31,7 @@ def is_claim(replica: Replica, key: str) -> bool:
     if record is None:
         return False
     _, _, _, version, lease = unpack_record(record)
-    if _LEASE_ID.fullmatch(key[-16:]):
-        named = int(key[-16:], 16)
-        if named in replica.map.leases.table and (named == lease or version > 1):
-            return True
-    if not lease:
-        return False
-    signed = lease - (1 << 64) if lease >> 63 else lease
-    return key.lower().endswith((f"/{signed:x}", f"/{signed}"))
+    return _has_replikv_form(replica, key, version, lease) or _has_etcd_form(key, lease)
 
 
 def survives_clear(replica: Replica, key: str) -> bool:
@@ -47,12 +40,29 @@ def survives_clear(replica: Replica, key: str) -> bool:
     An etcd client can give its lock any name, but ``users/1`` with lease 1 has the same form by chance. That form
     therefore needs more evidence: a recipe's prefix, the empty value of an etcd lock, or a distinctive lease ID.
     """
-    if not is_claim(replica, key) or (record := replica.keyspace.get(key)) is None:
+    record = replica.keyspace.get(key)
+    if record is None:
         return False
-    value, _, _, _, lease = unpack_record(record)
-    if _LEASE_ID.fullmatch(key[-16:]) and int(key[-16:], 16) in replica.map.leases.table:
+    value, _, _, version, lease = unpack_record(record)
+    if _has_replikv_form(replica, key, version, lease):
         return True
+    if not _has_etcd_form(key, lease):
+        return False
     if value == _EMPTY or _IN_RECIPE.search(key):
         return True
     # The gateway chooses its clients' IDs at random, so a sequential ID in decimal was written by the application.
     return lease >= DISTINCTIVE_ID_MIN and not (lease in NUMBERS and key.endswith(f"/{lease}"))
+
+
+def _has_replikv_form(replica: Replica, key: str, version: int, lease: int) -> bool:
+    if not _LEASE_ID.fullmatch(key[-16:]):
+        return False
+    named = int(key[-16:], 16)
+    return named in replica.map.leases.table and (named == lease or version > 1)
+
+
+def _has_etcd_form(key: str, lease: int) -> bool:
+    if not lease:
+        return False
+    signed = lease - (1 << 64) if lease >> 63 else lease
+    return key.lower().endswith((f"/{signed:x}", f"/{signed}"))
