@@ -362,7 +362,9 @@ class Binding:
 
 def _is_credential(one: BoundField) -> bool | None:
     verdict = is_credential(one.field.argument) or is_credential("/".join(one.path))
-    return verdict is not False and not one.is_nested and holds_text(one.field.type_with(one.initial)) and verdict
+    if verdict is False or one.is_nested or not holds_text(one.field.type_with(one.initial)):
+        return False
+    return verdict
 
 
 def _is_marked_not_secret(field: Field) -> bool:
