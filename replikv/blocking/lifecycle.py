@@ -85,7 +85,7 @@ class _ClusterBlock(ThreadBlock[object]):
                 cluster = super().__enter__()
         finally:
             _starting.lifecycle = None
-        self._lifecycle.starts_on_first_use = False
+        self._lifecycle.forbid_implicit_start()
         return cluster
 
     def abandon(self) -> None:
@@ -136,13 +136,13 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
     @classmethod
     def _from_env(cls, wrapped: replikv.Cluster) -> Self:
         wrapper = cls._from_trio(wrapped)
-        wrapper._lifecycle.starts_on_first_use = True
+        wrapper._lifecycle.allow_implicit_start()
         wrapper._pass_on_to_children()
         created_from_env(wrapper)
         return wrapper
 
     def _pass_on_to_children(self) -> None:
-        self._lifecycle.has_heirs = True
+        self._lifecycle.pass_on_to_children()
         inherited_clusters.add(self)
 
     def _start_on_first_use(self, timeout_s: float | None = None) -> None:
@@ -156,7 +156,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
     def _continue_in_child(self) -> None:
         """Reset the cluster in a forked child, so that the child becomes a separate worker."""
         lifecycle, caller = self._lifecycle, self._caller
-        if not lifecycle.is_running and not (lifecycle.is_heir and lifecycle.starts_on_first_use):
+        if not lifecycle.is_wanted:
             return
         _inherited.append((lifecycle.continue_in_child(), self._starts, self._blocks))
         caller.forget_parent()
@@ -171,7 +171,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
 
     def _start_in_uwsgi_worker(self) -> None:
         """Perform the ``start()`` call that uWSGI's master had to postpone."""
-        self._lifecycle.is_heir = True
+        self._lifecycle.become_heir()
         try:
             self._start_on_first_use()
         except (ReplikvError, OSError) as exc:
@@ -420,7 +420,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         If the peer has failed, this raises the peer's error. It raises WrongThreadError if an event loop is running in
         the calling thread.
         """
-        self._lifecycle.starts_on_first_use = False
+        self._lifecycle.forbid_implicit_start()
         self._leave([*self._blocks])
 
     def _leave(self, blocks: list[ThreadBlock[Any]]) -> None:
@@ -472,7 +472,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         """
         user = threading.current_thread()
         try:
-            self._lifecycle.starts_on_first_use = False
+            self._lifecycle.forbid_implicit_start()
             self._caller.open(user)
             self._caller.call(None, self._run.run, (self._caller.peer_loop, lambda: None))
         finally:

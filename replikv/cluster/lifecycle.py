@@ -80,12 +80,7 @@ class Lifecycle:
         self._users: list[User] = []
         # The most recent run, which is None exactly in the states NEW and CANCELLED.
         self._run: _Run | None = None
-        self.starts_on_first_use = False
-        """Whether the threads API starts the cluster when it is used. An explicit start or close turns this off."""
-        self.has_heirs = False
-        """Whether a forked child restarts the cluster."""
-        self.is_heir = False
-        """Whether this process is such a child."""
+        self._starts_on_first_use = self._has_heirs = self._is_heir = False
 
     # -- state ---------------------------------------------------------------------------------------------------------
 
@@ -311,6 +306,26 @@ class Lifecycle:
     # -- implicit starts -----------------------------------------------------------------------------------------------
 
     @property
+    def starts_on_first_use(self) -> bool:
+        """Whether the threads API starts the cluster when it is used."""
+        return self._starts_on_first_use
+
+    @property
+    def has_heirs(self) -> bool:
+        """Whether a forked child restarts the cluster."""
+        return self._has_heirs
+
+    @property
+    def is_heir(self) -> bool:
+        """Whether this process is a forked child that restarts its parent's cluster."""
+        return self._is_heir
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether the application believes that the cluster is running, even if this child has yet to restart it."""
+        return self.is_running or (self._is_heir and self._starts_on_first_use)
+
+    @property
     def is_automatic(self) -> bool:
         """Whether the application may start this cluster while it is being imported, or leave that to replikv."""
         return self.runner.config.from_env or self._mode is Mode.ISOLATED
@@ -318,13 +333,13 @@ class Lifecycle:
     @property
     def starts_on_read(self) -> bool:
         """Whether even ``status()`` counts as a first use, because the application believes that it has started."""
-        return self.is_heir or self._mode is Mode.ISOLATED
+        return self._is_heir or self._mode is Mode.ISOLATED
 
     def use_for_start(self, *, is_first_use: bool = False) -> Use:
         """Return the kind of user that ``start()`` or a first use adds in the threads API."""
         if not self.runner.config.from_env:
             return Use.BLOCK
-        is_brief = is_first_use and (self.jobs.has_unfenced_run or (not self.is_heir and is_command()))
+        is_brief = is_first_use and (self.jobs.has_unfenced_run or (not self._is_heir and is_command()))
         return Use.COMMAND if is_brief else Use.SERVICE
 
     def needs_start(self, *, has_async_users: bool) -> bool:
@@ -332,10 +347,36 @@ class Lifecycle:
         is_connecting = any(not user.is_inherited for user in self._connections)
         return self._mode is Mode.ISOLATED or not (is_connecting or has_async_users)
 
+    def allow_implicit_start(self) -> None:
+        """Let the next use start the cluster."""
+        self._starts_on_first_use = True
+
+    def forbid_implicit_start(self) -> None:
+        """Record that the cluster was started or closed, after which only the application can start it again."""
+        self._starts_on_first_use = False
+
+    @contextlib.contextmanager
+    def resuming_afterwards(self) -> Iterator[None]:
+        """Surround a test that shuts the cluster down. If it was usable before, the next use afterwards starts it."""
+        was_usable = self._starts_on_first_use or self.is_running
+        try:
+            yield
+        finally:
+            self._starts_on_first_use = was_usable
+
+    def pass_on_to_children(self) -> None:
+        """Record that forked children will restart the cluster."""
+        self._has_heirs = True
+
     def postpone_start(self) -> None:
         """Record that the application asked for a start which only a forked child can perform."""
         self.registrations.unstarted_warning.disarm()
-        self.starts_on_first_use = True
+        self.allow_implicit_start()
+
+    def become_heir(self) -> None:
+        """Record that this process is a forked child, and takes over its parent's request to run the cluster."""
+        assert self._has_heirs
+        self._is_heir = True
 
     def continue_in_child(self) -> object:
         """Let a forked child start the cluster on first use. Returns the parent's state, which must be kept alive."""
@@ -343,7 +384,8 @@ class Lifecycle:
         # The children of a command must not create a cluster or run jobs either.
         self._users = [replace(user, is_inherited=True) for user in self._connections]
         self._state, self._run = State.NEW, None
-        self.is_heir = self.starts_on_first_use = True
+        self.become_heir()
+        self.allow_implicit_start()
         return inherited
 
     def isolate(self, *, is_isolated: bool) -> None:
@@ -478,7 +520,7 @@ class Lifecycle:
             return
         if self._mode is Mode.CONNECTION and not self._connections:
             self._mode = Mode.MEMBER
-        self.jobs.is_standby = (self.is_heir or is_multiprocessing_child()) and run.server.role is not Role.WORKER
+        self.jobs.is_standby = (self._is_heir or is_multiprocessing_child()) and run.server.role is not Role.WORKER
         self.jobs.follow(self._reason_to_hold_jobs)
 
     def _reason_to_hold_jobs(self) -> Hold | None:

@@ -84,12 +84,11 @@ class isolated:  # noqa: N801  # used like a function, as contextlib.suppress is
 
     def _isolate_wrapper(self, cluster: blocking.Cluster) -> None:
         lifecycle = cluster._lifecycle
-        starts_on_first_use = lifecycle.starts_on_first_use or lifecycle.is_running
-        self._undo.callback(setattr, lifecycle, "starts_on_first_use", starts_on_first_use)
+        self._undo.enter_context(lifecycle.resuming_afterwards())
         _shut_down(cluster)
         self._replace(lifecycle)
         self._undo.callback(_shut_down, cluster)
-        lifecycle.starts_on_first_use = True
+        lifecycle.allow_implicit_start()
 
     def _replace(self, lifecycle: Lifecycle) -> None:
         was_isolated = lifecycle.mode is Mode.ISOLATED
