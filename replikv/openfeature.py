@@ -152,11 +152,10 @@ class ReplikvProvider(AbstractProvider):
         if self._lifecycle.starts_on_first_use and not self._failed_to_start:
             return None
         try:
-            store = self._trio_cluster.store
-            _ = self._prefix in store
+            _ = self._prefix in self._trio_cluster.store._pinned()
         except ClusterClosedError as exc:
             return str(exc)
-        return "the cluster has stopped" if store is self._closing_store else None
+        return "the cluster has stopped" if self._lifecycle.runner.store is self._closing_store else None
 
     def _report_status(self) -> None:
         """Emit an event if the SDK's status is out of date. Thread-safe."""

@@ -195,7 +195,7 @@ class ClusterCollector(Collector):
             return []
         now = job_state.time_of_day()
         try:
-            return [sample for job in job_statuses(cluster.store) for sample in _samples_of(job, now)]
+            return [sample for job in job_statuses(cluster.store._pinned()) for sample in _samples_of(job, now)]
         except ReplikvError:  # the cluster closed during the scrape
             return []
 

@@ -136,9 +136,12 @@ THREADS: Final = Wording(
             **_STATE_MACHINE,
         },
         "Cluster.from_env": {
-            "docs/clustering.md.": (
-                "docs/clustering.md.\n\nUnless you start it explicitly, the cluster starts on the first use of the"
-                " map, a lock or a leadership. It restarts automatically in a forked child process."
+            "``lazy`` concerns clusters that start on first use: those of the threads API, and those in an isolated"
+            " test. With ``lazy=True``, obtaining the store or a lock does not start such a cluster.": (
+                "Unless you start it explicitly, the cluster starts on the first use of the map, a lock or a"
+                " leadership. It restarts automatically in a forked child process.\n\nBy default, even accessing"
+                " ``cluster.store`` or calling ``cluster.lock()`` counts as a use. Pass ``lazy=True`` if you keep such"
+                " objects in module globals, so that importing the module starts nothing."
             ),
         },
         "Cluster.on_change": {

@@ -408,6 +408,8 @@ class Writer:
         ]
         doc = self.docstring(f"{name}.{member}", function.__doc__, self.method_timeout(function)) + "\n"
         doc += self.fast_path(name, member)
+        if member == "subscribe":  # before the start, the call would fail without reaching the trio method's advice
+            doc += "    self._wrapped._check_can_subscribe()\n"
         body = f"{self.def_line(member, function)}\n{doc}    return {self.forwarding_call(name, member, function)}"
         if decorator := getattr(static, "checked_by", None):
             body = f"@{self.use(decorator.__module__, decorator.__name__)}\n{body}"

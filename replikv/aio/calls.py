@@ -24,7 +24,7 @@ from replikv.bridge.loop import NO_ARGUMENTS, POLL_INTERVAL_S, Call, PeerLoop
 from replikv.bridge.wrappers import BaseCaller
 from replikv.errors import ConfigurationError, ReplikvError, WrongThreadError
 from replikv.process.callers import running_loop
-from replikv.process.forked import forked_error, unstarted_error
+from replikv.process.forked import forked_error
 from replikv.process.logs import get_logger
 from replikv.process.sigpipe import without_sigpipe
 from replikv.process.unentered import MustEnter
@@ -189,11 +189,6 @@ class Caller(BaseCaller):
         """Implement :attr:`BaseCaller.has_users`."""
         return any(mailbox.users for mailbox in self._mailboxes.values())
 
-    def ensure_started(self) -> None:
-        """Implement :meth:`BaseCaller.ensure_started`. Only the blocking API starts a cluster on first use."""
-        if self.twin is not None:
-            self.twin.ensure_started()
-
     def forget_parent(self) -> None:
         """Implement :meth:`BaseCaller.forget_parent`."""
         self.has_opened, self._mailboxes, self._opening = False, {}, threading.Lock()
@@ -219,9 +214,9 @@ class Caller(BaseCaller):
         opened in this loop. While the blocking API has the cluster open, any loop can use it.
         """
         if self.twin is not None:
-            self.twin.ensure_started()
+            self.twin.on_use(None)
         if not self.has_opened:
-            raise unstarted_error()
+            raise self.closed_error()
         if self.peer_loop.forked:
             raise forked_error()
         mailbox = self._mailboxes.get(running_loop())

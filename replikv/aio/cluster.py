@@ -154,6 +154,7 @@ class Cluster(ClusterBase):
         machine: StateMachine | None = None,
         settings: Settings | None = None,
         secret: str | bytes | Sequence[str | bytes] | None = None,
+        lazy: bool = False,
     ) -> Self:
         """Create a cluster for any number of worker processes, configured from ``REPLIKV_*`` environment variables.
 
@@ -164,6 +165,9 @@ class Cluster(ClusterBase):
         single-host cluster. The default directory is the project's ``.replikv``, which is also found from a
         subdirectory; pytest, ``python -m unittest`` and ``manage.py test`` use a temporary one instead. For the
         variables, see docs/clustering.md.
+
+        ``lazy`` concerns clusters that start on first use: those of the threads API, and those in an isolated test.
+        With ``lazy=True``, obtaining the store or a lock does not start such a cluster.
 
         Raises:
             ConfigurationError: A variable has an invalid value. The message names the variable.
@@ -185,6 +189,7 @@ class Cluster(ClusterBase):
                 machine=machine,
                 settings=settings,
                 secret=secret,
+                lazy=lazy,
             )
         )
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import os
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from types import TracebackType
@@ -36,7 +37,8 @@ __all__ = ["ClusterBase"]
 
 T = TypeVar("T")
 
-_pairing: Final = threading.Lock()
+_pairing: Final[dict[int, threading.Lock]] = {}
+"""One mutex per process, because another thread may be holding the parent's during a fork."""
 
 
 class ClusterBase(Wrapper[replikv.Cluster]):
@@ -49,7 +51,9 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         super().__init__(caller or Caller(self._lifecycle.settings), wrapped)
         self._run = SharedRun(self._lifecycle, "await Cluster.shutdown_all()")
         self._blocking: blocking.Cluster | None = None
+        self._caller.closed_error = self._lifecycle.closed_error
         if caller is None:
+            self._lifecycle.api = "asyncio"
             instances.add(self)
         self._blocks: OpenBlocks[AsyncioBlock[object]] = OpenBlocks()
         # The task that runs the peer after ``start``.
@@ -72,9 +76,10 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         return wrapper
 
     def _pair_with(self, other: blocking.Cluster) -> None:
-        with _pairing:
+        with _pairing.setdefault(os.getpid(), threading.Lock()):
             if self._blocking is None and other._aio is None:  # another thread may have been faster
                 self._caller.pair_with(other._caller)
+                self._lifecycle.runner.link.start = other._start_on_first_use
                 self._blocking, other._aio = other, cast("Cluster", self)
 
     def _for_read(self) -> replikv.Cluster:
@@ -147,8 +152,9 @@ class ClusterBase(Wrapper[replikv.Cluster]):
 
     @property
     def store(self) -> Store:
-        """The replicated map. Accessing it before the cluster has started raises ClusterClosedError."""
-        self._caller.ensure_started()
+        """The replicated map. It is available at any time, but using it requires a running cluster."""
+        if self._blocking is not None:
+            self._blocking._start_on_access()
         return Store(self._caller, self._wrapped.store)
 
     def lock(self, name: str, *, ttl_s: float = 10.0, owner: Any = None) -> Lock:
@@ -156,16 +162,13 @@ class ClusterBase(Wrapper[replikv.Cluster]):
 
         This is shorthand for ``replikv.aio.recipes.Lock(cluster.store, name)``. The lock is fair and provides fencing
         tokens. If it is lost, the task that holds it is cancelled and the ``async with`` block raises
-        LeaseExpiredError.
+        LeaseExpiredError. You can create the lock before the cluster starts, and share it between tasks.
 
         Args:
             name: the name of the lock, which must be the same in every process and must not contain a slash.
             ttl_s: how long the cluster waits before releasing the lock of a holder that has died. A shorter TTL gives
                 faster failover, but makes it more likely that a brief network failure loses the lock.
             owner: plain data that describes the holder to other processes; see ``Lock.owners``.
-
-        Raises:
-            ClusterClosedError: the cluster has not been started.
         """
         from replikv.aio.recipes import Lock  # noqa: PLC0415  # avoids a circular import
 
@@ -183,7 +186,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         Only one process leads at a time, independently of the Raft leader. This call waits for the leadership without a
         timeout. If the leadership is lost, the function is cancelled, as in :meth:`leading`, and is called again once
         this process is re-elected. The call finishes only when the function returns or raises on its own: the process
-        then resigns, and the function's result or exception is passed on.
+        then resigns, and the function's result or exception is passed on. An exception is also logged.
 
         Args:
             name: the name of the leadership, which all candidates share.

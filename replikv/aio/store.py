@@ -151,6 +151,9 @@ class Store(LocalReads[replikv.Store]):
     or reading it never affects a replica. The map's *revision* increases by one with each command that changes
     something.
 
+    A store belongs to its cluster, and so do the scopes, typed maps and recipes that you create from it. They can be
+    module globals: you can create them before the cluster starts, and they keep working after it restarts.
+
     Local reads, such as ``store[key]`` and :meth:`items`, are served from this process's replica. They may lag behind
     the latest committed state, but they always reflect the operations that this process has completed.
 
@@ -622,7 +625,8 @@ class Store(LocalReads[replikv.Store]):
         Deletions can be missed only if the subscription covers more than 256 keys, including recently deleted ones, and
         falls more than 64 MiB of changes behind the history. The CompactedError then says so.
 
-        The subscription lasts until you call its ``cancel()`` method or the cluster shuts down.
+        The subscription lasts until you call its ``cancel()`` method or the cluster shuts down, and a forked child does
+        not inherit it. To register a callback at import time, use :meth:`Cluster.on_change`.
 
         SystemExit or KeyboardInterrupt in either function is logged, and stops the program if the function runs in your
         event loop. If such an exception cannot stop the program, as in a separate thread, it aborts only that call, and
@@ -636,6 +640,7 @@ class Store(LocalReads[replikv.Store]):
             ConfigurationError: In the same cases as :meth:`watch`.
             ClusterClosedError: The cluster is not running.
         """
+        self._wrapped._check_can_subscribe()
         return self._call_sync(
             self._wrapped.subscribe,
             self._caller.relay(callback),
@@ -1026,6 +1031,7 @@ class TypedStore(LocalReads[replikv.TypedStore[T]], Generic[T]):
         If a change's value does not match the schema, ``on_error`` receives a SchemaError. Like every subscription
         error, it is also logged.
         """
+        self._wrapped._check_can_subscribe()
         return self._call_sync(
             self._wrapped.subscribe,
             self._caller.relay(callback),

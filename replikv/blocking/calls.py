@@ -27,7 +27,7 @@ from replikv.errors import (
 )
 from replikv.process.callers import running_loop, without_waiting
 from replikv.process.expiring import STEP_S
-from replikv.process.forked import forked_error, unstarted_error
+from replikv.process.forked import forked_error
 from replikv.process.loop_thread import in_trio
 from replikv.process.servers import uwsgi
 from replikv.process.threads import try_in_thread
@@ -46,8 +46,6 @@ class Caller(BaseCaller):
     def __init__(self, settings: Settings | None = None) -> None:
         super().__init__(settings)
         self._users: set[object] = set()
-        self.on_use: Callable[[float | None], None] = lambda _: None
-        """Starts the cluster if it starts on first use. Takes a timeout."""
         # The cancel scopes of calls that run until the cluster closes.
         self._cancel_on_close: list[trio.CancelScope] = []
 
@@ -55,10 +53,6 @@ class Caller(BaseCaller):
     def has_users(self) -> bool:
         """Implement :attr:`BaseCaller.has_users`."""
         return bool(self._users)
-
-    def ensure_started(self) -> None:
-        """Implement :meth:`BaseCaller.ensure_started`."""
-        self.on_use(None)
 
     def forget_parent(self) -> None:
         """Implement :meth:`BaseCaller.forget_parent`."""
@@ -97,7 +91,7 @@ class Caller(BaseCaller):
         """Raise ClusterClosedError before :meth:`open` or in a forked child, and WrongThreadError in an event loop."""
         self.on_use(timeout_s)
         if not self.has_opened:
-            raise unstarted_error()
+            raise self.closed_error()
         if self.peer_loop.forked:
             raise forked_error()
         self.check_thread()
@@ -297,7 +291,7 @@ class ThreadBlock(MustEnter, AbstractContextManager[T], Generic[T]):
     def abandon(self) -> None:
         """Leave the block, if it was entered, after an exception has interrupted ``__enter__`` or ``__exit__``."""
         block, self._block = self._block, None
-        if block is not None:
+        if block is not None and not block.peer_loop.forked:
             self._entry.end()
             block.leave(BodyEnd.CANCELLED)
             if block.is_entered:

@@ -154,6 +154,7 @@ class Cluster(ClusterBase):
         machine: StateMachine | None = None,
         settings: Settings | None = None,
         secret: str | bytes | Sequence[str | bytes] | None = None,
+        lazy: bool = False,
     ) -> Self:
         """Create a cluster for any number of worker processes, configured from ``REPLIKV_*`` environment variables.
 
@@ -167,6 +168,9 @@ class Cluster(ClusterBase):
 
         Unless you start it explicitly, the cluster starts on the first use of the map, a lock or a leadership. It
         restarts automatically in a forked child process.
+
+        By default, even accessing ``cluster.store`` or calling ``cluster.lock()`` counts as a use. Pass ``lazy=True``
+        if you keep such objects in module globals, so that importing the module starts nothing.
 
         Raises:
             ConfigurationError: A variable has an invalid value. The message names the variable.
@@ -188,6 +192,7 @@ class Cluster(ClusterBase):
                 machine=machine,
                 settings=settings,
                 secret=secret,
+                lazy=lazy,
             )
         )
 

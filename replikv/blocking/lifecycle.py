@@ -114,10 +114,13 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         self._lifecycle = wrapped._lifecycle
         super().__init__(caller or Caller(self._lifecycle.settings), wrapped)
         self._caller.on_use = self._start_on_first_use
+        self._caller.closed_error = self._lifecycle.closed_error
         self._run = SharedRun(self._lifecycle, "Cluster.shutdown_all()")
         self._aio: aio.Cluster | None = None
         self._reset()
         if caller is None:
+            self._lifecycle.api = "threads"
+            self._lifecycle.runner.link.start = self._start_on_first_use
             instances.add(self)
 
     def _reset(self) -> None:
@@ -152,6 +155,12 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
             twin = self._caller.twin
             if lifecycle.needs_start(has_async_users=twin is not None and twin.has_users):
                 self._start(lifecycle.use_for_start(is_first_use=True), timeout_s)
+
+    def _start_on_access(self, timeout_s: float | None = None) -> None:
+        """Treat obtaining the store as a first use, unless the cluster is lazy or cannot start in this process."""
+        lifecycle = self._lifecycle
+        if lifecycle.starts_on_first_use and not lifecycle.runner.config.lazy and not uwsgi.forks_without_hooks():
+            self._start_on_first_use(timeout_s)
 
     def _continue_in_child(self) -> None:
         """Reset the cluster in a forked child, so that the child becomes a separate worker."""
@@ -238,12 +247,12 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
 
     @property
     def store(self) -> Store:
-        """The replicated map.
+        """The replicated map. It is available at any time, but using it requires a running cluster.
 
-        A cluster created by :meth:`from_env` starts on first access. For any other cluster, accessing the map before
-        the cluster has started raises ClusterClosedError.
+        A cluster created by :meth:`from_env` starts when this property is first accessed or, with ``lazy=True``, when
+        the map is first used.
         """
-        self._start_on_first_use()
+        self._start_on_access()
         return Store(self._caller, self._wrapped.store)
 
     @property
@@ -261,7 +270,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
 
         This is shorthand for ``replikv.blocking.recipes.Lock(cluster.store, name)``. The lock is fair and provides
         fencing tokens. If it is lost, the ``lost`` event of the held lock is set, and the ``with`` block raises
-        LeaseExpiredError on exit.
+        LeaseExpiredError on exit. You can create the lock before the cluster starts, and share it between threads.
 
         Args:
             name: the name of the lock, which must be the same in every process and must not contain a slash.
@@ -271,13 +280,10 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
             timeout_s: how long the ``with`` statement waits for the lock before raising TimeoutError. None means no
                 limit, and 0 acquires the lock only if it is free. It also limits the startup of a cluster that starts
                 on first use.
-
-        Raises:
-            ClusterClosedError: the cluster has not been started.
         """
         from replikv.blocking.recipes import Lock  # noqa: PLC0415  # avoids a circular import
 
-        self._start_on_first_use(timeout_s)
+        self._start_on_access(timeout_s)
         return Lock(self.store, name, ttl_s=ttl_s, owner=owner, timeout_s=timeout_s)
 
     def lead(self, name: str, function: Callable[[Leadership], T] | Callable[[], T], *, ttl_s: float = 10.0) -> T:
@@ -289,7 +295,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         this process is re-elected.
 
         The call finishes only when the function returns or raises for a reason other than losing the leadership: the
-        process then resigns, and the function's result or exception is passed on.
+        process then resigns, and the function's result or exception is passed on. An exception is also logged.
 
         Args:
             name: the name of the leadership, which all candidates share.

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -35,12 +36,13 @@ class BlockEntry:
     holds that lock.
     """
 
-    __slots__ = ("_frame", "_runner", "enclosing", "has_begun", "kind")
+    __slots__ = ("_frame", "_pid", "_runner", "enclosing", "has_begun", "kind")
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
         """The application's unit of concurrency: "thread" or "task"."""
         self.has_begun = False
+        self._pid = os.getpid()  # a child that is forked inside a block does not hold what the block holds
         stack = list(_stack(sys._getframe(1)))
         # The frame that contains the body, or None once the body has exited.
         self._frame = next((frame for frame in stack if not _enters_for_caller(frame)), None)
@@ -53,7 +55,7 @@ class BlockEntry:
 
     def _encloses(self, other: BlockEntry, stack: list[FrameType]) -> bool:
         frame = self._frame
-        if frame is None or self._runner is not other._runner:
+        if frame is None or self._runner is not other._runner or self._pid != other._pid:
             return False
         if frame in stack or not _is_generator(frame):
             return True
@@ -80,8 +82,8 @@ class OpenBlocks(Generic[T]):
 
     def __init__(self, guessed: Callable[[T], None] = lambda _: None) -> None:
         self._guessed = guessed
-        # Maps each block to a pair: its ``with`` statement, and the thread or task that entered it. Oldest block first.
-        self._blocks: dict[T, tuple[object, object]] = {}
+        # Maps each block to its ``with`` statement, and the thread or task and the pid that entered it. Oldest first.
+        self._blocks: dict[T, tuple[object, object, int]] = {}
         # Maps each exiting block to the frame of the ``__exit__`` call that claimed it.
         self._leaving: dict[T, FrameType] = {}
 
@@ -90,7 +92,7 @@ class OpenBlocks(Generic[T]):
 
     def add(self, block: T, runner: object) -> None:
         """Register a block. Call this from ``__enter__``, passing the current thread or task."""
-        self._blocks[block] = _statement(sys._getframe(1)), runner
+        self._blocks[block] = _statement(sys._getframe(1)), runner, os.getpid()
 
     def find(self, runner: object) -> T | None:
         """Claim and return the block that the calling ``__exit__`` belongs to.
@@ -101,7 +103,10 @@ class OpenBlocks(Generic[T]):
         """
         method = sys._getframe(1)
         statement = _statement(method)
-        matches = {block: (by is statement, where is runner) for block, (by, where) in self._blocks.copy().items()}
+        blocks, pid = self._blocks.copy(), os.getpid()
+        matches = {block: (by is statement, where is runner) for block, (by, where, _) in blocks.items()}
+        # In a forked child, the blocks of the parent's other threads never exit.
+        matches = {block: match for block, match in matches.items() if any(match) or blocks[block][2] == pid} or matches
         likely = [block for block in sorted(matches, key=matches.__getitem__)[::-1] if any(matches[block])]
         for block in (*likely, *matches):
             if self._leaving.setdefault(block, method) is method:

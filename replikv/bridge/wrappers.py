@@ -8,6 +8,7 @@ from typing import Generic, ParamSpec, TypeVar
 
 from replikv.bridge.loop import PeerLoop
 from replikv.bridge.switching import LATE_S
+from replikv.errors import ClusterClosedError
 from replikv.process.forks import ProcessLocal
 from replikv.process.stalls import StallDetector
 from replikv.settings import Settings
@@ -30,6 +31,10 @@ class BaseCaller:
         """The stall detector of ``peer_loop``. Until the cluster opens, a placeholder that never reports a stall."""
         self.has_opened = False
         """Whether ``peer_loop`` has been set."""
+        self.on_use: Callable[[float | None], None] = lambda _: None
+        """Starts the cluster if it starts on first use, which only the threads API can do. Takes a timeout."""
+        self.closed_error: Callable[[], ClusterClosedError] = ClusterClosedError
+        """Explains why the cluster has not been opened."""
         self.twin: BaseCaller | None = None
         """The caller through which the other API uses the same cluster, if the application has asked for that API."""
 
@@ -46,10 +51,6 @@ class BaseCaller:
     @property
     def has_users(self) -> bool:
         """Whether the application currently has the cluster open through this API."""
-        raise NotImplementedError
-
-    def ensure_started(self) -> None:
-        """Start the cluster if it starts on first use and has not started yet."""
         raise NotImplementedError
 
     def forget_parent(self) -> None:

@@ -192,6 +192,7 @@ class Cluster(ClusterBase):
         machine: StateMachine | None = None,
         settings: Settings | None = None,
         secret: str | bytes | Sequence[str | bytes] | None = None,
+        lazy: bool = False,
     ) -> Self:
         """Create a cluster for any number of worker processes, configured from ``REPLIKV_*`` environment variables.
 
@@ -202,6 +203,9 @@ class Cluster(ClusterBase):
         single-host cluster. The default directory is the project's ``.replikv``, which is also found from a
         subdirectory; pytest, ``python -m unittest`` and ``manage.py test`` use a temporary one instead. For the
         variables, see docs/clustering.md.
+
+        ``lazy`` concerns clusters that start on first use: those of the threads API, and those in an isolated test.
+        With ``lazy=True``, obtaining the store or a lock does not start such a cluster.
 
         Raises:
             ConfigurationError: A variable has an invalid value. The message names the variable.
@@ -235,7 +239,7 @@ class Cluster(ClusterBase):
                 machine=machine,
             )
         runner = cluster._runner
-        runner.config = dataclasses.replace(runner.config, from_env=True, single_host=local and workers)
+        runner.config = dataclasses.replace(runner.config, from_env=True, lazy=lazy, single_host=local and workers)
         created_from_env(cluster)
         return cluster
 
@@ -243,10 +247,8 @@ class Cluster(ClusterBase):
 
     @property
     def store(self) -> Store:
-        """The replicated map. Raises ClusterClosedError if the cluster has not started yet."""
-        if (store := self._runner.store) is None:
-            raise self._lifecycle.closed_error()
-        return store
+        """The replicated map. It is available at any time, but using it requires a running cluster."""
+        return self._store
 
     def _open_peer(self) -> Peer:
         return self._lifecycle.open_peer()
@@ -422,7 +424,7 @@ class Cluster(ClusterBase):
         findings = self._lifecycle.peer_findings()
         if self._runner.peer is not None:
             with contextlib.suppress(ClusterClosedError):
-                findings += job_findings(self.store, is_current=self._runner.is_current)
+                findings += job_findings(self.store._pinned(), is_current=self._runner.is_current)
         return findings + self._runner.registrations.idle_jobs.findings
 
     async def propose(self, command: bytes) -> bytes:
@@ -545,7 +547,7 @@ class Cluster(ClusterBase):
             ConfigurationError: An argument is invalid.
             ClusterClosedError: The cluster is not running.
         """
-        return lead(self.store, name, self._open_peer().node_id, ttl_s)
+        return lead(self.store._pinned(), name, self._open_peer().node_id, ttl_s)
 
     async def lead(
         self,
@@ -558,7 +560,7 @@ class Cluster(ClusterBase):
 
         If the function takes an argument, it is passed the :class:`Leadership`. Losing the leadership cancels the
         function, as in :meth:`leading`, and makes this process a candidate again. The call finishes only when the
-        function itself returns or raises, and passes on its result or exception.
+        function itself returns or raises, and passes on its result or exception. An exception is also logged.
         """
         while True:
             with LeadershipRound(name, function) as term:

@@ -44,6 +44,8 @@ class ClusterConfig:
     secret: str | bytes | Sequence[str | bytes] | None = dataclasses.field(default=None, repr=False)
     from_env: bool = False
     """Whether ``Cluster.from_env`` created this configuration."""
+    lazy: bool = False
+    """Whether obtaining the store or a lock leaves a cluster that starts on first use unstarted."""
     single_host: bool = False
     """Whether this is a cluster of workers that has no configured address, and keeps one in its data directory."""
 

@@ -18,12 +18,13 @@ from replikv.cluster.blocks import RunningBlock, Started, block_error
 from replikv.cluster.environment import is_sandboxed, jobs_variable
 from replikv.cluster.runner import Runner
 from replikv.cluster.states import TRANSITIONS, Mode, State, Use
+from replikv.cluster.unstarted import Api, unstarted_error
 from replikv.errors import ClusterClosedError, ConfigurationError
 from replikv.jobs.eligibility import Hold, ServerState, Situation, reason_to_hold_jobs
 from replikv.peer.bootstrap.enrollment import NoClusterError
 from replikv.peer.peer import Peer
 from replikv.process.exits import is_multiprocessing_child
-from replikv.process.forked import forked_error, unstarted_error
+from replikv.process.forked import forked_error
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import LoopThread, check_trio
 from replikv.process.servers import Role, stop_server
@@ -75,6 +76,9 @@ class Lifecycle:
         self.registrations = runner.registrations
         self.jobs = runner.registrations.jobs
         self.settings = runner.config.settings
+        self.api: Api = "trio"
+        """The API through which the application created the cluster."""
+        runner.link.closed_error = self.closed_error
         self._state = State.NEW
         self._mode = Mode.MEMBER
         self._users: list[User] = []
@@ -145,7 +149,7 @@ class Lifecycle:
             return peer.access.closed_error()
         if self.has_ended:
             return ClusterClosedError("the cluster is not open: it failed to start or was cancelled")
-        return unstarted_error()
+        return unstarted_error(self.api)
 
     def peer_findings(self) -> list[str]:
         """Return the findings of :meth:`Cluster.doctor`, except for those about jobs."""

@@ -49,6 +49,7 @@ from replikv.process.servers.gunicorn import worker_owner
 from replikv.process.stalls import current_stall_detector
 from replikv.process.threads import run_in_thread
 from replikv.project.directory import LOCAL_NODE_DIR, STATE_DIR
+from replikv.store.link import Link
 from replikv.store.orphaned_leases import revoke_orphaned_leases
 from replikv.store.store import Store
 from replikv.store.watches.hub import WatchHub
@@ -86,6 +87,7 @@ class Runner:
         )
         # The first worker slot to try at the next start. It moves past a slot whose port another program has taken.
         self._first_slot = 1
+        self.link = Link(config.settings)
         self.forget_run()
         if config.workers:
             self._for_workers(config)  # validates the arguments
@@ -108,6 +110,8 @@ class Runner:
         """The stopped peer, kept so that later errors can report why it stopped."""
         self.hub: WatchHub | None = None
         self.store: Store | None = None
+        """The map, pinned to this run."""
+        self.link.forget()
         return previous
 
     @property
@@ -280,6 +284,7 @@ class Runner:
             self.created_peer = None
 
     async def _run_peer(self, peer: Peer, task_status: trio.TaskStatus[None]) -> None:
+        run = None
         try:
             async with trio.open_nursery() as nursery:
                 socket = control_path(self.data_dir, self._settings.control_socket)
@@ -293,6 +298,7 @@ class Runner:
                 self.peer = peer
                 self.hub = WatchHub(peer)
                 self.store = Store(peer, self.hub, propose=self.registrations.bindings.attach(peer))
+                self.link.attach(run := self.store._link.latest())
                 if peer.orphaned_leases:
                     revoke = partial(revoke_orphaned_leases, self.store, peer, peer.confirm_orphaned_leases)
                     with contextlib.suppress(ClusterClosedError):  # the peer failed, and its task raises the cause
@@ -308,6 +314,7 @@ class Runner:
         except BaseExceptionGroup as group:
             raise sole_error(group) from None
         finally:
+            self.link.detach(run)
             self.registrations.listeners.forget_run()
             if self.hub is not None:
                 self.hub.close()

@@ -1,4 +1,7 @@
-"""Warns about a process that never starts its cluster, and so silently uses default settings or runs no jobs."""
+"""Reports that a process has not started its cluster.
+
+Using the map raises an error. Settings and jobs need a warning, or they would silently keep their defaults or not run.
+"""
 
 from __future__ import annotations
 
@@ -8,10 +11,10 @@ import threading
 import weakref
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal, TypeAlias
 
 from replikv.cluster.environment import is_sandboxed, jobs_variable
-from replikv.errors import ConfigurationError
+from replikv.errors import ClusterClosedError, ConfigurationError
 from replikv.process.exits import call_at_exit
 from replikv.process.logs import get_logger
 from replikv.process.main_thread import MainStack
@@ -20,7 +23,21 @@ from replikv.process.servers.frameworks import is_command
 from replikv.project.sandbox import current_sandbox
 from replikv.storage.meta import META_NAME
 
-__all__ = ["UnstartedWarning", "has_data"]
+__all__ = ["Api", "UnstartedWarning", "has_data", "unstarted_error"]
+
+Api: TypeAlias = Literal["trio", "asyncio", "threads"]
+
+_HOW_TO_START: Final[dict[Api, str]] = {
+    "trio": "use it inside 'async with cluster:', or after 'await nursery.start(cluster.run)'",
+    "asyncio": (
+        "in a server, pass lifespan=cluster.lifespan to the application, and use the cluster only after startup, not"
+        " at import time; elsewhere, use it inside 'async with cluster:' or, in a command, cluster.connect()"
+    ),
+    "threads": (
+        "use it inside 'with cluster:', or after cluster.start(). If a server hook is supposed to start it, check that"
+        " the hook runs: Celery with --pool threads sends worker_init, not worker_process_init (docs/frameworks.md)"
+    ),
+}
 
 POLL_INTERVAL_S: Final = 1.0
 
@@ -28,6 +45,14 @@ GRACE_POLLS: Final = 5
 """How many polls a process has to start the cluster once it has finished its imports."""
 
 _armed: Final[weakref.WeakSet[UnstartedWarning]] = weakref.WeakSet()
+
+
+def unstarted_error(api: Api) -> ClusterClosedError:
+    """Build the error raised when a cluster is used before it has started."""
+    return ClusterClosedError(
+        "the cluster is not open yet: it was never started in this process, or it is still starting;"
+        f" {_HOW_TO_START[api]}"
+    )
 
 
 def has_data(data_dir: Path | None) -> bool:

@@ -265,7 +265,7 @@ class Operations:
         return await self._settings().undo(keys, {} if revisions is None else revisions)
 
     def _settings(self) -> LiveSettings:
-        return LiveSettings(self._cluster.store, self._bindings)
+        return LiveSettings(self._cluster.store._pinned(), self._bindings)
 
     def _masked(self, found: dict[str, Any]) -> dict[str, Any]:
         """If a secret is stored under the key of this entry or change, redact its values and its size."""

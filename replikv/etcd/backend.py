@@ -140,7 +140,7 @@ class Backend:
         self.nursery = nursery
         """The nursery for tasks that are shared between calls."""
         self.users = users
-        self.store = cluster.store.scoped(prefix)
+        self.store = cluster.store._pinned().scoped(prefix)
         self.prefix = prefix
         self._hidden = hidden_prefixes(prefix)
         self._visible = KeySet(prefix, self.visible_ranges(KeyRange("", None, is_single=False)))

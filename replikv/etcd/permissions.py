@@ -35,7 +35,7 @@ class Permissions:
     """Authorizes the requests of a gateway's users."""
 
     def __init__(self, cluster: Cluster, prefix: str, users: Users) -> None:
-        self._store = cluster.store
+        self._store = cluster.store._pinned()
         self._peer = cluster._open_peer()
         self._prefix = prefix
         self._users = users

@@ -21,6 +21,8 @@ class Access:
         self._node_id = node_id
         self.is_open = False
         """Whether the peer accepts operations."""
+        self.has_stopped = False
+        """Whether the peer has been open, and never will be again."""
         self.thread: LoopThread | None = None
         """The thread that runs the peer, or None before it starts."""
         self.failure: BaseException | None = None
@@ -39,6 +41,8 @@ class Access:
     def check_thread(self) -> None:
         """Raise WrongThreadError unless the caller is running in the peer's event loop."""
         if self.thread is not None:
+            if self.has_stopped and not self.thread.is_current:  # a restarted cluster may run in another thread
+                raise self.closed_error()
             self.thread.check()
 
     def check_same_thread(self) -> None:
@@ -80,5 +84,5 @@ class Access:
             )
         return ClusterClosedError(
             f"the cluster is not open on {self._node_id}; it can only be used inside its 'with' block or until it is"
-            " shut down, and after a restart you need to get cluster.store again"
+            " shut down, and leases, held locks and watches do not survive a restart"
         )

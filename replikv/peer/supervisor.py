@@ -390,7 +390,7 @@ class Supervisor:
                     task_status.started()
                     await trio.sleep_forever()
                 finally:
-                    self.access.is_open = False
+                    self.access.is_open, self.access.has_stopped = False, True
                     # Clear the cache, because a read that hits it does not check whether the peer is still open.
                     self.replica.keyspace.value_cache.clear()
                     self.lease_holders.abort()

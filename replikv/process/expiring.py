@@ -6,6 +6,7 @@ Expiry is checked in the calling thread, so the event fires on time even if the 
 from __future__ import annotations
 
 import math
+import os
 import threading
 import time
 from collections.abc import Callable
@@ -27,6 +28,14 @@ class ExpiringEvent(threading.Event):
     def __init__(self, left_s: Callable[[], float] = lambda: math.inf) -> None:
         super().__init__()
         self._left_s = left_s
+        self._pid = os.getpid()
+
+    def set(self) -> None:
+        """Set the event."""
+        if self._pid != os.getpid():  # one of the parent's threads may have held the event's mutex during the fork
+            super().__init__()
+            self._pid = os.getpid()
+        super().set()
 
     def is_set(self) -> bool:
         """Return whether the event has been set or has expired."""

@@ -16,7 +16,7 @@ import trio
 
 from replikv.errors import ClusterClosedError
 
-__all__ = ["exit_after_current_step", "exit_child", "forked_error", "unstarted_error"]
+__all__ = ["exit_after_current_step", "exit_child", "forked_error"]
 
 
 def forked_error() -> ClusterClosedError:
@@ -25,15 +25,6 @@ def forked_error() -> ClusterClosedError:
         "this process was forked from the one that runs the cluster, and cannot use its parent's cluster: start a"
         " cluster in each worker after the fork (for example, in gunicorn's post_worker_init or Celery's"
         " worker_process_init); with workers=True, all workers on a host can use the same arguments"
-    )
-
-
-def unstarted_error() -> ClusterClosedError:
-    """Build the error raised when a cluster is used before it has started."""
-    return ClusterClosedError(
-        "the cluster is not open yet: it was never started in this process, or it is still starting; use it inside"
-        " its context manager, or after cluster.start(). If a server hook is supposed to start it, check that the"
-        " hook runs: Celery with --pool threads sends worker_init, not worker_process_init (docs/frameworks.md)"
     )
 
 

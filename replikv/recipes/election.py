@@ -93,6 +93,7 @@ class Leaders:
 
     async def __anext__(self) -> Leader | None:
         """Return the current leader on the first call, and wait for the next change on later calls."""
+        self._store = self._store._pinned()  # like a watch, the iteration ends with the run in which it began
         self._store.check_thread()
         await trio.lowlevel.checkpoint()
         while True:
@@ -142,7 +143,7 @@ class Election:
         try:
             async with self._holders.hold(Contenders.nearest, value) as claim:
                 with trio.CancelScope() as scope:
-                    elected = Elected(self._store, claim, scope)
+                    elected = Elected(self._store._pinned(), claim, scope)
                     yield elected
         finally:
             if elected is not None:

@@ -35,7 +35,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import itertools
-from collections.abc import AsyncGenerator, Iterable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, NamedTuple
 
@@ -280,6 +280,13 @@ class Queue:
         self._dead = self._prefix + "dead/"
         self._failures = self._prefix + "failures/"
         self._claimants = Contenders(store, self._claims, visibility_s)
+        # Consumers use a copy of this queue that is pinned to the current run. Their deliveries, and the state below,
+        # therefore never carry over to a later run or a forked child.
+        self._pinned: Callable[[], Queue] = store._run_local(
+            lambda pinned: Queue(
+                pinned, name, visibility_s=visibility_s, max_deliveries=max_deliveries, retry_after_s=retry_after_s
+            )
+        )
         # Only the task that holds this lock watches for new items. This process's other tasks wait for the lock.
         self._watch_lock = trio.StrictFIFOLock()
         self._waiting: trio.CancelScope | None = None
@@ -395,34 +402,35 @@ class Queue:
     @contextlib.asynccontextmanager
     async def _receive(self, *, wait: bool) -> AsyncGenerator[Delivery]:
         self._store.check_thread()
+        queue = self._pinned()
         while True:
             # Granting a lease costs a write, so wait until there is an item to claim before requesting one.
-            number = await (self._reserve() if wait and may_wait() else self._reserve_if_available())
+            number = await (queue._reserve() if wait and may_wait() else queue._reserve_if_available())
             if number is None:
                 kind = TimeoutError if wait else trio.WouldBlock
-                raise kind(f"queue {self.name!r} has no item that can be taken now")
+                raise kind(f"queue {queue.name!r} has no item that can be taken now")
             try:
-                async with self._store.lease(self._visibility_s) as lease:
-                    if (claimed := await self._claim(number, lease)) is not None:
+                async with queue._store.lease(queue._visibility_s) as lease:
+                    if (claimed := await queue._claim(number, lease)) is not None:
                         claim, plan = claimed
-                        delivery = Delivery(self, claim, int(plan.number), plan.item, plan.deliveries)
+                        delivery = Delivery(queue, claim, int(plan.number), plan.item, plan.deliveries)
                         try:
-                            async with self._claimants.guard(claim) as delivery._claim_guard:
+                            async with queue._claimants.guard(claim) as delivery._claim_guard:
                                 yield delivery
                             if not delivery._manual_ack or delivery._lost:
-                                await self._acknowledge(delivery)
+                                await queue._acknowledge(delivery)
                             elif not delivery.acknowledged:
-                                await self._fail(delivery, claim, None)
+                                await queue._fail(delivery, claim, None)
                         except BaseException as exc:
                             if (user := current_user.get()) is None or user.has_begun:
-                                await self._fail(delivery, claim, exc)
+                                await queue._fail(delivery, claim, exc)
                             else:
                                 with lease.cleanup(), contextlib.suppress(ReplikvError):
-                                    await self._give_back([plan])
+                                    await queue._give_back([plan])
                             raise
                         return
             finally:
-                self._release(number)
+                queue._release(number)
 
     # -- claiming items ------------------------------------------------------------------------------------------------
 

@@ -125,7 +125,7 @@ class ServiceRegistry:
         prefix = recipe_prefix(self._store, "services", service)
         # str.__str__ returns the value of a string enum member.
         registration = Registration(
-            self._store, self._ttl_s, prefix, str.__str__(service), str.__str__(address), metadata
+            self._store._pinned(), self._ttl_s, prefix, str.__str__(service), str.__str__(address), metadata
         )
         self._store.check_thread()
         failure: BaseException | None = None
@@ -315,6 +315,7 @@ class EndpointWatch:
 
     async def __anext__(self) -> list[Endpoint]:
         """Return the current endpoints on the first call, and wait for the next change on later calls."""
+        self._store = self._store._pinned()  # like a watch, the iteration ends with the run in which it began
         self._store.check_thread()
         if self._last_yielded is None:
             await trio.lowlevel.checkpoint()
@@ -330,6 +331,28 @@ class EndpointWatch:
 
     async def _wait(self) -> None:
         await wait_changed(self._store, self._prefix, since=self._revision)
+
+
+class _Rotation:
+    """What a balancer has learned during one run of the cluster."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._clock: trio.abc.Clock | None = None
+        self.last = ""
+        """The most recently picked address. The next pick is the first address that sorts after it."""
+        self.failed: dict[tuple[str, int], float] = {}
+        """The time at which each registered endpoint last failed, keyed by (address, registration)."""
+
+    def now(self) -> float:
+        """Return the time in the first trio loop that used the balancer, because each loop has a different epoch."""
+        if not trio.lowlevel.in_trio_run():
+            self._store.check_thread()
+        self._clock = self._clock or trio.lowlevel.current_clock()
+        return self._clock.current_time()
+
+    def fail(self, endpoint: Endpoint) -> None:
+        self.failed[_name(endpoint)] = self.now()
 
 
 class Balancer:
@@ -350,18 +373,7 @@ class Balancer:
         self._service = service
         self._prefix = recipe_prefix(self._store, "services", service)
         self._retry_after_s = retry_after_s
-        self._last = ""
-        """The most recently picked address. The next pick is the first address that sorts after it."""
-        self._failed: dict[tuple[str, int], float] = {}
-        """The time at which each registered endpoint last failed, keyed by (address, registration)."""
-        self._clock: trio.abc.Clock | None = None
-
-    def _now(self) -> float:
-        """Return the time in the first trio loop that used this balancer, because each loop has a different epoch."""
-        if not trio.lowlevel.in_trio_run():
-            self._store.check_thread()
-        self._clock = self._clock or trio.lowlevel.current_clock()
-        return self._clock.current_time()
+        self._rotation = store._run_local(_Rotation)
 
     def pick(self) -> Endpoint:
         """Return the next endpoint, in O(n) time. Raise NoEndpointError if the service has none."""
@@ -371,23 +383,26 @@ class Balancer:
                 f"the service {self._service!r} has no endpoints; wait for one with endpoint(), or check the name"
                 " against registry.services()"
             )
-        now = self._now()
-        self._failed = {name: self._failed[name] for name in map(_name, endpoints) if name in self._failed}
-        healthy = [e for e in endpoints if now >= self._failed.get(_name(e), -math.inf) + self._retry_after_s]
+        rotation = self._rotation()
+        now = rotation.now()
+        rotation.failed = {name: rotation.failed[name] for name in map(_name, endpoints) if name in rotation.failed}
+        healthy = [e for e in endpoints if now >= rotation.failed.get(_name(e), -math.inf) + self._retry_after_s]
         if healthy:
-            chosen = healthy[bisect.bisect(healthy, self._last, key=lambda endpoint: endpoint.address) % len(healthy)]
+            chosen = healthy[
+                bisect.bisect(healthy, rotation.last, key=lambda endpoint: endpoint.address) % len(healthy)
+            ]
         else:
-            chosen = min(endpoints, key=lambda endpoint: self._failed[_name(endpoint)])
-        self._last = chosen.address
+            chosen = min(endpoints, key=lambda endpoint: rotation.failed[_name(endpoint)])
+        rotation.last = chosen.address
         return chosen
 
     def report_failure(self, endpoint: Endpoint) -> None:
         """Mark an endpoint as failed, so that it is avoided for ``retry_after_s`` seconds."""
-        self._failed[_name(endpoint)] = self._now()
+        self._rotation().fail(endpoint)
 
     def report_success(self, endpoint: Endpoint) -> None:
         """Mark an endpoint as healthy, so that it can be picked again immediately even after a reported failure."""
-        self._failed.pop(_name(endpoint), None)
+        self._rotation().failed.pop(_name(endpoint), None)
 
     @contextlib.asynccontextmanager
     async def endpoint(self) -> AsyncGenerator[Endpoint]:
@@ -411,12 +426,13 @@ class Balancer:
                 break
             except NoEndpointError:
                 await wait_changed(self._store, self._prefix, since=revision)
+        rotation = self._rotation()  # the body may outlast this run
         try:
             yield endpoint
         except Exception:
-            self.report_failure(endpoint)
+            rotation.fail(endpoint)
             raise
-        self.report_success(endpoint)
+        rotation.failed.pop(_name(endpoint), None)
 
 
 def _is_endpoint(entry: Entry) -> bool:

@@ -143,6 +143,10 @@ class Contenders:
             raise _lost(claim.key, None)
         return self._store.entry(claim.key)
 
+    def _pinned(self) -> Contenders:
+        """Return the same queue, tied to the current run."""
+        return Contenders(self._store._pinned(), self._prefix, self._ttl_s, joined_only=self._joined_only)
+
     def _exists(self, claim: Claim) -> bool:
         store = self._store
         return claim.key in store and store.entry(claim.key).create_revision == claim.token
@@ -191,7 +195,9 @@ class Contenders:
         because it must not outlive its holder. Call the subscription's ``cancel()`` method before deleting the key
         yourself.
         """
-        store, key = self._store, claim.key
+        _check_process(claim)
+        pinned = self._pinned()  # the body may outlast this run
+        store, key = pinned._store, claim.key
         body = trio.CancelScope()
         losses: list[Kind | None] = []
 
@@ -216,7 +222,7 @@ class Contenders:
         finally:
             subscription.cancel()
             with contextlib.suppress(ReplikvError):
-                if self._is_detached(claim):
+                if pinned._is_detached(claim):
                     with claim.lease.cleanup():
                         await store.delete(key)
         if losses:
@@ -247,6 +253,7 @@ class Contenders:
         result is empty. A cancelled call has no side effects.
         """
         self._store.check_thread()
+        _check_process(claim)
         # An application can build a Claim itself, around a lease that it renews.
         with claim.lease._acquiring() if isinstance(claim.lease, Lease) else contextlib.nullcontext():  # type: ignore[redundant-expr]
             await self._wait_turn(claim, rule)
@@ -283,6 +290,12 @@ class Contenders:
                 async for change in changes:
                     if change.key in keys:
                         return
+
+
+def _check_process(claim: Claim) -> None:
+    """Raise ClusterClosedError if the claim was inherited through a fork. Its key exists, but is the parent's."""
+    if isinstance(claim.lease, Lease):
+        _ = claim.lease.remaining_s
 
 
 def _lost(key: str, kind: Kind | None) -> LeaseExpiredError:

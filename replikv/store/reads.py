@@ -6,6 +6,7 @@ import functools
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from typing import Any
 
+from replikv.errors import ClusterClosedError
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import Record, value_of
@@ -17,6 +18,7 @@ from replikv.store.arguments import RAISE, check_count, check_key, range_of
 from replikv.store.claim_keys import is_claim, survives_clear
 from replikv.store.entry import Entry, entry_of
 from replikv.store.hints import Hints
+from replikv.store.link import Link
 from replikv.store.replicator import Replicator
 from replikv.store.scans import Scan, count_all, count_slowly
 from replikv.store.seqlock import read_consistent, record_during_change, wait_for_writer
@@ -28,17 +30,16 @@ __all__ = ["LocalMap", "LocalReads"]
 class LocalReads(Hints, ProcessLocal):
     """Thread-safe reads of the local replica's current state.
 
-    Every method raises ClusterClosedError once the cluster has shut down.
+    Every method raises ClusterClosedError while the cluster is not running.
 
     As in any mapping, a key that could never be stored (because it has the wrong type or is too long) is simply
     reported as missing.
     """
 
-    __slots__ = ("_prefix", "_recent", "_replicator")
+    __slots__ = ("_link", "_prefix")
 
-    def __init__(self, replicator: Replicator, prefix: str) -> None:
-        self._replicator = replicator
-        self._recent = replicator.replica.keyspace.value_cache
+    def __init__(self, link: Link, prefix: str) -> None:
+        self._link = link
         self._prefix = prefix
         """The prefix that this scoped view prepends to each key before looking it up in the whole map."""
 
@@ -49,7 +50,7 @@ class LocalReads(Hints, ProcessLocal):
         # Fast path for most reads. It takes two to three times as long as a ``__getitem__`` method that only does a
         # dict lookup. ``_read`` handles every case, including this one.
         if type(key) is str:
-            cell = self._recent.get(self._prefix + key)
+            cell = self._link.value_cache.get(self._prefix + key)
             if cell:
                 value, copy = cell
                 return value if copy is None else copy(value)
@@ -76,7 +77,9 @@ class LocalReads(Hints, ProcessLocal):
 
     def __len__(self) -> int:
         """Return the number of keys in the local replica. Takes O(1) time, or O(log n) in a scope."""
-        return self.count() if self._prefix else read_consistent(self._replicator, count_all, count_slowly)
+        if self._prefix:
+            return self.count()
+        return read_consistent((self._link.run or self._link.resolve()).replicator, count_all, count_slowly)
 
     def count(
         self, prefix: str = "", *, start: str | None = None, stop: str | None = None, revision: int | None = None
@@ -249,6 +252,19 @@ class LocalReads(Hints, ProcessLocal):
         """
         self._replicator.check_thread()
 
+    @property
+    def _replicator(self) -> Replicator:
+        return (self._link.run or self._link.resolve()).replicator
+
+    def _check_can_subscribe(self) -> None:
+        try:
+            self._link.resolve()
+        except ClusterClosedError as exc:
+            raise ClusterClosedError(
+                f"{exc}. A subscription needs a running cluster; to register a callback at import time, use"
+                " @cluster.on_change(key) instead"
+            ) from None
+
     def _survives_clear(self, key: str) -> bool:
         return survives_clear(self._replicator.replica, self._prefix + key)
 
@@ -256,8 +272,9 @@ class LocalReads(Hints, ProcessLocal):
         return is_claim(self._replicator.replica, self._prefix + key)
 
     def _keyspace(self) -> Keyspace:
-        self._replicator.check_open()
-        return self._replicator.replica.keyspace
+        replicator = (self._link.run or self._link.resolve()).replicator
+        replicator.check_open()
+        return replicator.replica.keyspace
 
     def _read(self, key: object, default: Any) -> Any:
         """Return a key's value, or ``default`` if it is missing. Raise KeyError instead if ``default`` is RAISE.
@@ -265,8 +282,12 @@ class LocalReads(Hints, ProcessLocal):
         Also populates the value cache; see ``machine/value_cache.py``.
         """
         name = self._prefix + key if isinstance(key, str) else ""
-        cell = self._recent.get(name)
-        fills = cell is not None and not cell and not self._replicator.replica.keyspace.sequence & 1
+        link = self._link
+        cache = link.value_cache  # fetched before the record, so it never belongs to a later run than the record
+        cell = cache.get(name)
+        fills = (
+            cell is not None and not cell and not (link.run or link.resolve()).replicator.replica.keyspace.sequence & 1
+        )
         record = self._record(key)
         if record is None:
             if default is RAISE:
@@ -274,13 +295,13 @@ class LocalReads(Hints, ProcessLocal):
             return default
         data = value_of(record)
         if cell is None:
-            reserve_cell(self._recent, name, data)
+            reserve_cell(cache, name, data)
         elif fills:
-            fill_cell(self._recent, cell, data)
+            fill_cell(cache, cell, data)
         return decode_value(data)
 
     def _record(self, key: object) -> Record | None:
-        replicator = self._replicator
+        replicator = (self._link.run or self._link.resolve()).replicator
         while True:
             replicator.check_open()
             if not isinstance(key, str):
@@ -355,4 +376,6 @@ class LocalMap(Mapping[str, Any]):
         return Values.live(self._reads.values)
 
     def __repr__(self) -> str:
+        if self._reads._link.run is None:  # a debugger that lists a module's globals must not start the cluster
+            return "<the map of a cluster that is not running>"
         return f"<{len(self)} keys at revision {self._reads.revision}>"

@@ -39,6 +39,7 @@ from replikv.store.entry import ABSENT, Absent
 from replikv.store.equality import equals_itself, same_values
 from replikv.store.grants import granted, not_granted, propose_behind
 from replikv.store.leases import KEEP, HeldLease, Keep, Lease, LeaseStatus, lease_id
+from replikv.store.link import Link, Run
 from replikv.store.reads import LocalReads
 from replikv.store.replicator import Propose, Replicator
 from replikv.store.transact import Transaction, run_transaction
@@ -68,6 +69,9 @@ class Store(LocalReads):
     or reading it never affects a replica. The map's *revision* increases by one with each command that changes
     something.
 
+    A store belongs to its cluster, and so do the scopes, typed maps and recipes that you create from it. They can be
+    module globals: you can create them before the cluster starts, and they keep working after it restarts.
+
     Local reads, such as ``store[key]`` and :meth:`items`, are served from this process's replica. They may lag behind
     the latest committed state, but they always reflect the operations that this process has completed.
 
@@ -86,15 +90,48 @@ class Store(LocalReads):
     If a write is cancelled, it may have been applied, or may be applied later.
     """
 
-    __slots__ = ("_hub", "_key_bytes_max", "_propose", "_settings", "_value_bytes_max")
+    __slots__ = ("_key_bytes_max", "_settings", "_value_bytes_max")
 
     def __init__(self, replicator: Replicator, hub: WatchHub, prefix: str = "", propose: Propose | None = None) -> None:
-        super().__init__(replicator, prefix)
-        self._hub = hub
-        self._settings = replicator.settings
+        self._use_link(Link.pinned_to(Run(replicator, hub, propose or replicator.propose)), prefix)
+
+    @staticmethod
+    def _linked(link: Link, prefix: str = "") -> Store:
+        """Return a store that follows a link. By contrast, the constructor returns one that is pinned to a peer."""
+        store = Store.__new__(Store)
+        store._use_link(link, prefix)
+        return store
+
+    def _use_link(self, link: Link, prefix: str) -> None:
+        self._link, self._prefix, self._settings = link, prefix, link.settings
         self._key_bytes_max = self._settings.key_bytes_max
         self._value_bytes_max = self._settings.value_bytes_max
-        self._propose = propose or replicator.propose
+
+    def _pinned(self) -> Store:
+        """Return the same view, tied to the latest run. Raises ClusterClosedError instead of starting the cluster."""
+        return Store._linked(Link.pinned_to(self._link.latest()), self._prefix)
+
+    def _run_local(self, create: Callable[[Store], T]) -> Callable[[], T]:
+        """Return a function that returns one object per run, which ``create`` makes from a pinned store.
+
+        The run keeps the object for as long as the function is alive, so the object must not refer to the function.
+        """
+        key = partial(create)  # unique, even if several callers pass the same class
+
+        def get() -> T:
+            state = self._link.latest().local_state
+            value: T = state[key] if key in state else state.setdefault(key, create(self._pinned()))
+            return value
+
+        return get
+
+    @property
+    def _hub(self) -> WatchHub:
+        return self._link.resolve().hub
+
+    @property
+    def _propose(self) -> Propose:
+        return (self._link.run or self._link.resolve()).propose
 
     def __repr__(self) -> str:
         return f"<Store {self._prefix!r}>" if self._prefix else "<Store>"
@@ -108,7 +145,7 @@ class Store(LocalReads):
         >>> list(store.scoped("feature/").keys())
         ['dark-mode', 'search']
         """
-        return Store(self._replicator, self._hub, self._prefix + check_text("prefix", prefix), self._propose)
+        return Store._linked(self._link, self._prefix + check_text("prefix", prefix))
 
     def typed(
         self,
@@ -603,7 +640,8 @@ class Store(LocalReads):
         Deletions can be missed only if the subscription covers more than 256 keys, including recently deleted ones, and
         falls more than 64 MiB of changes behind the history. The CompactedError then says so.
 
-        The subscription lasts until you call its ``cancel()`` method or the cluster shuts down.
+        The subscription lasts until you call its ``cancel()`` method or the cluster shuts down, and a forked child
+        does not inherit it. To register a callback at import time, use :meth:`Cluster.on_change`.
 
         SystemExit or KeyboardInterrupt in either function is logged, and stops the program if the function runs in your
         event loop. If such an exception cannot stop the program, as in a separate thread, it aborts only that call, and
@@ -621,6 +659,7 @@ class Store(LocalReads):
         options = WatchOptions(selection, self._prefix, buffer, previous, progress, coalesce, keeps_baseline=True)
         if not callable(callback):
             raise ConfigurationError(f"callback must be callable, not {callback!r}")
+        self._check_can_subscribe()
         self._hub.check_open()
         self._replicator.check_same_thread()
         subscription = Subscription(self._hub, options, since, snapshot, callback, on_error, self._replicator)
@@ -668,12 +707,13 @@ class Store(LocalReads):
         """
         self.check_thread()
         ttl_ms, sent, replicator = self._ttl_ms(ttl_s), trio.current_time(), self._replicator
+        revoke = self._pinned().revoke_lease
         if lazy and (chosen := self._choose_lease_id()):
             await trio.lowlevel.checkpoint_if_cancelled()
             grant = partial(replicator.propose_detached, MAP, commands.encode_grant_chosen(chosen, ttl_ms))
-            lease = Lease(replicator, self.revoke_lease, chosen, ttl_s, sent, grant)
+            lease = Lease(replicator, revoke, chosen, ttl_s, sent, grant)
         else:
-            lease = Lease(replicator, self.revoke_lease, await self.grant_lease(ttl_s), ttl_s, sent)
+            lease = Lease(replicator, revoke, await self.grant_lease(ttl_s), ttl_s, sent)
         async with lease._hold():
             yield lease
 

@@ -39,8 +39,9 @@ def connect(target: Target, answer_s: float = ANSWER_TIMEOUT_S) -> Iterator[Clie
         with ControlClient(socket_of(Path(target)), answer_s=answer_s) as client:
             yield client
         return
+    cluster = target if isinstance(target, Cluster) else target._wrapped
     try:
-        target.store  # noqa: B018 - starts a cluster that starts on first use
+        cluster._runner.link.resolve()  # starts a cluster that starts on first use
     except ClusterClosedError as exc:
         raise NoPeerError(str(exc)) from exc
-    yield LocalClient(target if isinstance(target, Cluster) else target._wrapped, answer_s=answer_s)
+    yield LocalClient(cluster, answer_s=answer_s)

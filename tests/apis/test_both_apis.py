@@ -20,7 +20,7 @@ def test_each_api_leads_back_to_the_other():
     assert on_threads.aio.blocking is on_threads
     for unstarted in (on_asyncio.blocking, on_threads.aio):
         with pytest.raises(ClusterClosedError):
-            unstarted.store  # noqa: B018
+            unstarted.store["key"]
 
 
 def test_a_plain_endpoint_takes_a_lock_and_writes_in_every_lifespan():

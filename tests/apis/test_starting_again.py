@@ -10,7 +10,7 @@ from asyncio_runs import run
 from structlog.testing import capture_logs
 
 import replikv
-from replikv import AddressError, ClusterClosedError, DataDirInUseError, Settings, StateMachine, aio, blocking
+from replikv import AddressError, DataDirInUseError, Settings, StateMachine, aio, blocking
 from replikv.demo.ports import HOST, free_ports
 
 SMALL = Settings(wal_segment_bytes=1 << 16)
@@ -130,13 +130,6 @@ def test_a_relative_directory_is_that_of_the_time_of_construction(tmp_path, monk
     assert [(1, False), (2, True)] == [count("one", "two"), count("three", "one")]
     assert [tmp_path / "one" / "state"] == list(tmp_path.glob("*/state"))
     assert [(1, False), (2, True)] == [count("two", "two"), count("two", "one")]
-
-
-@pytest.mark.parametrize("api", [replikv, aio, blocking])
-def test_a_cluster_that_was_never_started_raises_with_advice(api):
-    """The error names the hook that Celery's thread pool calls."""
-    with pytest.raises(ClusterClosedError, match=r"never started.*cluster.start\(\).*worker_init"):
-        _ = api.Cluster("a").store
 
 
 def test_pickling_names_the_remedy_on_every_api():

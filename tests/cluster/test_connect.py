@@ -81,7 +81,7 @@ def test_without_a_cluster_it_warns_and_creates_nothing(caplog):
     command, shop = application()
     with command.connect():
         assert 0 == shop.discount
-        for use in (lambda: command.store, lambda: command.lock("billing"), command.status, command.start):
+        for use in (lambda: command.store["key"], command.lock("billing").__enter__, command.status, command.start):
             with pytest.raises(ClusterClosedError, match=r"no cluster|no data"):
                 use()
     assert [] == os.listdir()

@@ -20,6 +20,7 @@ from support.operation_table import (
     CLAIM,
     CLOSED,
     DATA,
+    DECLARED,
     HELD,
     LIFECYCLE,
     OK,
@@ -81,10 +82,14 @@ class Cell:
     def store(self):
         return self.cluster.store.scoped(f"{self.name}/")
 
+    def declare(self):
+        if self.row.owner in DECLARED:
+            self.subject = SUBJECTS[self.row.owner](self)
+
     async def prepare(self):
         if self.row.owner in HELD:
             self.subject = await self.hold(partial(HELD[self.row.owner], self))
-        else:
+        elif self.row.owner not in DECLARED:
             self.subject = await self.driver.call(partial(SUBJECTS[self.row.owner], self))
         if self.row.name == "Watch.take_nowait":  # only iteration fills the buffer
             await self.driver.call(partial(next if self.timeout else anext, self.subject))
@@ -145,10 +150,13 @@ class Site:
             slack_s,
         )
         self.network, self.hosts, self.holds, self.problems = MemoryNetwork(), {}, [], []
-        self.cluster, self.successor, self.lease = None, "b", 1
+        self.host, self.successor, self.lease = "a", "b", 1
+        self.cluster = self.make(self.host)
         self._names, self._operations = (f"cell{n}" for n in itertools.count()), operations_of(type(driver))
         self.groups = [list(self.cells_of(rows)) for rows in (ROWS, ADMINISTRATION, LIFECYCLE, STOPPING)]
         self.cells = list(itertools.chain(*self.groups))
+        for cell in self.cells:
+            cell.declare()
 
     def allowed(self, row):
         outcomes = row.outcomes[self.state]
@@ -168,7 +176,7 @@ class Site:
     def can_obtain(self, row):
         """Return whether the row's objects can exist. Other rows check the error from trying to obtain them."""
         if self.state == "not_started":
-            return row.owner in ("Cluster", "Schedule")
+            return row.owner in DECLARED and CLAIM not in row.args
         return not (self.state.startswith("waiting") and (row.owner in HELD.keys() - {"Watch"} or CLAIM in row.args))
 
     def make(self, name):
@@ -185,19 +193,20 @@ class Site:
         )
 
     async def start(self, name):
-        self.hosts[name] = await self.driver.hold(partial(self.make, name))
+        self.hosts[name] = await self.driver.hold(lambda: self.cluster if name == self.host else self.make(name))
 
     async def hold(self, make):
         self.holds.append(hold := await self.driver.hold(make))
         return hold.value
 
     async def bootstrap(self):
-        """Start the hosts, choose a follower, and store the cells' data."""
+        """Start the hosts, make ``cluster`` a follower, and store the cells' data."""
         call = self.driver.call
         await concurrently(partial(self.start, name) for name in MEMBERS)
-        leader = await call(self.hosts["a"].value.wait_leader)
-        self.host, self.successor = (name for name in MEMBERS if name != leader)
-        self.cluster = self.hosts[self.host].value
+        if (leader := await call(self.cluster.wait_leader)) == self.host:
+            await call(self.hosts["c"].value.wait_ready)
+            await call(partial(self.cluster.transfer_leadership, "c"))
+        self.successor = "c" if leader == "b" else "b"
         await call(partial(self.cluster.propose, b"0"))
         self.lease = await call(partial(self.cluster.store.grant_lease, TTL_S, id=1))
         for key, value in DATA.items():
@@ -235,7 +244,6 @@ class Site:
     # -- the states ----------------------------------------------------------------------------------------------------
 
     async def not_started(self):
-        self.cluster = self.make("a")
         await self.prepare()
         await self.check()
         await self.check_stopping()
@@ -244,7 +252,6 @@ class Site:
         await self.bootstrap()
         await concurrently(host.release for host in self.hosts.values())
         await self.start(self.host)
-        self.cluster = self.hosts[self.host].value
         await self.prepare()
         await self.check()
         await self.check_stopping()
@@ -253,6 +260,10 @@ class Site:
 
     async def running(self):
         await self.bootstrap()
+        if self.state == "restarted":
+            await self.hosts[self.host].release()
+            await self.start(self.host)
+            await self.driver.call(self.cluster.wait_ready)
         if self.state == "restored":
             await trio.sleep(1)
             self.driver.in_peer_loop(self.cluster, self.skip_lease_numbers)
@@ -261,7 +272,7 @@ class Site:
         await self.check_nothing_is_left()
         await self.check_stopping()
 
-    restored = running
+    restarted = restored = running
 
     def skip_lease_numbers(self):
         """Do what 120 restores do to the lease table. test_many_restores.py performs real ones."""

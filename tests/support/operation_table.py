@@ -29,6 +29,7 @@ def kind(*, no_quorum=OK, partitioned=None, stalled=OK, shutting_down=OK, not_ru
         "waiting_host": no_quorum,
         "waiting_worker": no_quorum,
         "running": OK,
+        "restarted": OK,
         "partitioned": partitioned or no_quorum,
         "stalled": stalled,
         "restored": OK,
@@ -58,7 +59,7 @@ CAMPAIGN = kind(no_quorum=WAITS, stalled=WAITS, shutting_down=CLOSED)
 PROBE = PLAIN | {"forked": CLOSED}
 CONFIGURE = PLAIN | {"stalled": UNAVAILABLE}
 """Needs the peer's event loop only while the peer is running."""
-NOTE = CONFIGURE | {"forked": by_api(trio=OK, others=CLOSED)}
+NOTE = CONFIGURE | {"not_started": CLOSED, "forked": by_api(trio=OK, others=CLOSED)}
 START = kind(stalled=WAITS, shutting_down=WAITS, not_running=OK) | {"forked": CLOSED}
 STOP = kind(stalled=WAITS, shutting_down=WAITS, not_running=OK)
 
@@ -97,6 +98,9 @@ SUBJECTS = {
     "Schedule": lambda c: schedule_with_job(c),
 }
 """How a cell gets an instance of each class."""
+
+DECLARED = SUBJECTS.keys() - {"Subscription"}
+"""The classes whose instances belong to the cluster. In every state, they were created before its first start."""
 
 HELD = {
     "Watch": lambda c: c.store.watch(snapshot=True),
@@ -160,7 +164,7 @@ def map_rows(owner, old, new):
         Row(f"{owner}.local", LOCAL, gives=["key"]),
         Row(f"{owner}.revision", LOCAL, gives=int),
         Row(f"{owner}.scoped", PLAIN, "more/", gives=owner),
-        Row(f"{owner}.check_thread", PROBE),
+        Row(f"{owner}.check_thread", PROBE | {"not_started": CLOSED}),
         Row(f"{owner}.get", READ, "key", gives=old),
         Row(f"{owner}.barrier", READ),
         Row(f"{owner}.put", WRITE, "key", new, gives=int),
@@ -276,7 +280,9 @@ ROWS = [
     Row("Queue.take_nowait", ACQUIRE, enter=True, gives="item"),
     Row("Queue.receive", ACQUIRE, enter=True, gives="Delivery"),
     Row("Queue.receive_nowait", ACQUIRE, enter=True, gives="Delivery"),
-    Row("Queue.__next__", PLAIN | {"forked": by_api(trio=CLOSED, others=OK)}, gives=object),
+    Row(
+        "Queue.__next__", PLAIN | dict.fromkeys(["not_started", "forked"], by_api(trio=CLOSED, others=OK)), gives=object
+    ),
     Row("Queue.revive", READ, 1, gives=False),
     Row("Queue.discard", WRITE, 1, gives=False),
     *attributes("Delivery", item="item", number=1, count=1, fence=Compare, acknowledged=False, lost="LostEvent"),
@@ -297,7 +303,7 @@ ROWS = [
     Row("Schedule.cron", PLAIN, "0 0 * * *", zone="UTC", gives=Callable),
     Row("Schedule.start", PLAIN),
     Row("Schedule.stop", CONFIGURE),
-    Row("Cluster.store", PLAIN | {"not_started": CLOSED}, gives="Store"),
+    Row("Cluster.store", PLAIN, gives="Store"),
     *attributes("Cluster", aio="Cluster", blocking="Cluster", lost="ClusterLostEvent", job_host="JobHost"),
     Row("Cluster.from_env", PLAIN, data_dir=PATH, gives="Cluster"),
     Row("Cluster.bind", CONFIGURE, Of(lambda c: f"{c.name}/settings/"), Of(lambda _: Point()), gives=Point()),
@@ -306,7 +312,9 @@ ROWS = [
     Row("Cluster.is_leader", PROBE, gives=bool),
     Row("Cluster.healthy", PROBE, gives=Of(lambda c: bool if c.state == "stalled" else c.state != "closed")),
     Row(
-        "Cluster.ready", PROBE, gives=Of(lambda c: bool if c.state in ("running", "restored", "partitioned") else False)
+        "Cluster.ready",
+        PROBE,
+        gives=Of(lambda c: bool if c.state in ("running", "restarted", "restored", "partitioned") else False),
     ),
     Row("Cluster.doctor", LOCAL, gives=list),
     Row("Cluster.status", IN_LOOP, gives="Status"),
@@ -314,7 +322,11 @@ ROWS = [
     Row("Cluster.digest", IN_LOOP, gives=tuple),
     Row("Cluster.machine_version", LOCAL, gives=1),
     Row("Cluster.propose", WRITE, b"1", gives=b""),
-    Row("Cluster.outcome", READ | dict.fromkeys(["running", "restored", "shutting_down"], UNKNOWN), (10**9, 1)),
+    Row(
+        "Cluster.outcome",
+        READ | dict.fromkeys(["running", "restarted", "restored", "shutting_down"], UNKNOWN),
+        (10**9, 1),
+    ),
     Row("Cluster.wait_leader", WAIT, gives=str),
     Row("Cluster.wait_ready", WAIT),
     Row("Cluster.lock", ACQUIRE, NAME, ttl_s=TTL_S, enter=True, gives="Claim"),

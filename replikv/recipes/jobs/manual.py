@@ -62,7 +62,7 @@ async def claim_run(job: Job, cluster: Cluster, ttl_s: float) -> AsyncGenerator[
 
     If the job's timeout expires, the block is cancelled and raises TimeoutError.
     """
-    store, error = cluster.store, None
+    store, error = cluster.store._pinned(), None
     async with store.lease(ttl_s, lazy=True) as lease:
         with lease._acquiring():
             attempt, run = await _claim(job, cluster, lease)

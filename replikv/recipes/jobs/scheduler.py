@@ -92,7 +92,7 @@ class Scheduler:
     def is_open(self) -> bool:
         """Whether the cluster is running in this process. Thread-safe."""
         try:
-            len(self._cluster.store)
+            len(self._cluster.store._pinned())
         except ClusterClosedError:
             return False
         return True

@@ -107,7 +107,7 @@ class TypedStore(LocalReads, Generic[T]):
     __slots__ = ("_schema", "_store")
 
     def __init__(self, store: Store, schema: Schema[T]) -> None:
-        super().__init__(store._replicator, store._prefix)
+        super().__init__(store._link, store._prefix)
         self._store = store
         self._schema = schema
 
