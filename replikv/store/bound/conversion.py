@@ -27,6 +27,7 @@ __all__ = [
     "first_accepted",
     "forbids_extras",
     "interpretations",
+    "parse_text",
     "structured",
     "unknown_fields",
 ]
@@ -150,7 +151,12 @@ def _atom(kind: Any, value: Any) -> Any:
         return _TRUTH[value.strip().lower()]
     if kind is bytes:
         return value.encode()
-    return getattr(kind, "fromisoformat", kind)(value)  # numbers, Path, UUID, ZoneInfo, addresses, SecretStr
+    return parse_text(kind, value)
+
+
+def parse_text(kind: Any, text: str) -> Any:
+    """Build a value such as a number, time, Path, UUID, ZoneInfo, address or URL from its text."""
+    return getattr(kind, "fromisoformat", kind)(text)
 
 
 def _record(kind: Any, values: dict[str, Any]) -> Any:

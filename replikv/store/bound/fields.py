@@ -30,7 +30,9 @@ __all__ = [
     "holds_text",
     "internal",
     "is_secret",
+    "is_secret_class",
     "library_of",
+    "types_in",
 ]
 
 MISSING: Final[Any] = object()
@@ -246,29 +248,44 @@ _NOT_TEXT: Final = (
 )
 
 
-def is_secret(annotation: Any, within: tuple[Any, ...] = ()) -> bool:
-    """Return whether a value of this type may contain a secret, as it may if the type cannot be resolved.
+def is_secret(annotation: Any) -> bool:
+    """Return whether a value of this type may contain a secret, as it may if the type cannot be resolved."""
+    return any(
+        is_unresolved(each)
+        or is_secret_class(each)
+        or (library_of(each) and not all(field.shown for field in fields_of(each).values()))
+        for each in types_in(annotation)
+    )
 
-    ``within`` lists the enclosing types.
-    """
-    if annotation in within:
-        return False
-    within = (*within, annotation)
-    for each in alternatives(annotation):
-        kind = typing.get_origin(each) or each
-        if is_unresolved(each):
-            return True
-        if any(base.__name__ in ("Secret", "SecretStr", "SecretBytes") for base in getattr(kind, "__mro__", ())):
-            return True
-        parts = [] if kind is Literal else list(typing.get_args(each))
-        if library_of(kind):
-            if not all(field.shown for field in fields_of(each).values()):
-                return True
-            parts += [field.annotation for field in fields_of(each).values()]
-        elif getattr(kind, "__pydantic_root_model__", False):
-            parts.append(evaluated(kind.model_fields["root"].annotation, kind))
-        elif hasattr(kind, "__required_keys__") or hasattr(kind, "_fields"):  # a TypedDict or a NamedTuple
-            parts += hints_of(each).values()
-        if any(is_secret(part, within) for part in parts):
-            return True
-    return False
+
+def is_secret_class(kind: Any) -> bool:
+    """Return whether a type is ``SecretStr``, ``SecretBytes`` or ``Secret``, or a subclass."""
+    bases = getattr(typing.get_origin(kind) or kind, "__mro__", ())
+    return any(base.__name__ in ("Secret", "SecretStr", "SecretBytes") for base in bases)
+
+
+def types_in(annotation: Any) -> Iterator[Any]:
+    """Yield a type, or each member of a union, and the types of its items and fields at any depth."""
+    seen: list[Any] = []  # annotations need not be hashable
+
+    def visit(part: Any) -> Iterator[Any]:
+        for each in alternatives(part):
+            if each not in seen:
+                seen.append(each)
+                yield each
+                for inner in _parts_of(each):
+                    yield from visit(inner)
+
+    return visit(annotation)
+
+
+def _parts_of(annotation: Any) -> list[Any]:
+    kind = typing.get_origin(annotation) or annotation
+    parts = [] if kind is Literal else list(typing.get_args(annotation))
+    if library_of(kind):
+        parts += [field.annotation for field in fields_of(annotation).values()]
+    elif getattr(kind, "__pydantic_root_model__", False):
+        parts.append(evaluated(kind.model_fields["root"].annotation, kind))
+    elif hasattr(kind, "__required_keys__") or hasattr(kind, "_fields"):  # a TypedDict or a NamedTuple
+        parts += hints_of(annotation).values()
+    return parts
