@@ -21,6 +21,9 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from replikv.errors import ConfigurationError, SchemaError, ValueTooLargeError
 from replikv.store.bound.annotations import resolved
+from replikv.store.bound.fields import is_secret_class
+from replikv.store.bound.secrets import HIDDEN
+from replikv.store.equality import same_values
 from replikv.store.typed.models import ModelCodec, model_codec_of
 from replikv.store.typed.shapes import (
     AnyShape,
@@ -36,12 +39,15 @@ from replikv.store.typed.shapes import (
     RecordShape,
     SetShape,
     Shape,
+    TextShape,
     TupleShape,
     UnionShape,
     VariadicShape,
     ZonedShape,
+    as_read,
     describe,
 )
+from replikv.store.typed.texts import NO_SECRETS, is_stored_as_text
 
 __all__ = ["VERSION_ENTRY", "Schema", "Upgrade"]
 
@@ -59,8 +65,9 @@ _ATOMS: Final[frozenset[object]] = frozenset(
     }
 )
 _STORABLE: Final = (
-    "None, bool, int, float, str, bytes, datetime, date, Decimal, UUID, enums and Literals of those, lists, tuples,"
-    " sets, dicts and Optionals of such types, Any, dataclasses and attrs classes"
+    "None, bool, int, float, str, bytes, datetime, date, Decimal, UUID, enums and Literals of those, time, timedelta,"
+    " Path, ZoneInfo, IP addresses, pydantic's URLs, lists, tuples, sets, dicts and Optionals of such types, Any,"
+    " dataclasses and attrs classes"
 )
 
 
@@ -82,12 +89,19 @@ class Schema(Generic[T]):
         self.record_class = record_class
         self.version = version
         self._upgrade = dict(upgrade)
+        self._value_bytes_max = value_bytes_max
         self._codec: Shape | ModelCodec = _codec_of(record_class, ignore_unknown, value_bytes_max)
 
-    def encode(self, key: str, value: T) -> dict[str, Any]:
-        """Return a value's stored form. Raise SchemaError, or ValueTooLargeError if the value is far too large."""
+    def encode(self, key: str, value: T, *, is_written: bool = True) -> dict[str, Any]:
+        """Return a value's stored form. Raise SchemaError, or ValueTooLargeError if the value is far too large.
+
+        Every write goes through this method, which reads the result back to prove that it is readable. Pass
+        ``is_written=False`` for a value that is only compared.
+        """
         try:
             plain = self._codec.encode(value)
+            if is_written and isinstance(self._codec, Shape):  # a ModelCodec has already read it back
+                self._codec.decode(as_read(plain, self._value_bytes_max))
             if VERSION_ENTRY in plain:
                 raise MismatchError(f"a field cannot be stored as {VERSION_ENTRY!r}: rename it")
         except MismatchError as exc:
@@ -109,6 +123,13 @@ class Schema(Generic[T]):
                 exc.__cause__
             )
         return value
+
+    def matches(self, key: str, stored: Any, plain: dict[str, Any]) -> bool:
+        """Return whether stored data holds the value that was encoded as ``plain``. May raise SchemaError."""
+        value = self.decode(key, stored)
+        if same_values(self.encode(key, value, is_written=False), plain):
+            return True
+        return isinstance(self._codec, ModelCodec) and self._codec.has_fields(value, self._upgraded(plain))
 
     def _upgraded(self, plain: Any) -> dict[str, Any]:
         """Return the stored fields, upgraded to this schema version."""
@@ -142,7 +163,10 @@ class Schema(Generic[T]):
     def _error(self, what: str, key: str, mismatch: MismatchError, value: object) -> SchemaError:
         field = mismatch.field.removeprefix(".")
         where = f"{self._codec.description}.{field}: " if field else ""
-        return SchemaError(f"{what}: {where}{mismatch.problem}", key, field, value)
+        has_secrets = isinstance(self._codec, ModelCodec) and self._codec.has_secrets
+        error = SchemaError(f"{what}: {where}{mismatch.problem}", key, field, HIDDEN if has_secrets else value)
+        error.value = value  # repr() shows only the constructor's arguments
+        return error
 
 
 def _check_upgrades(version: int, upgrade: Mapping[int, Upgrade]) -> None:
@@ -160,7 +184,7 @@ def _check_upgrades(version: int, upgrade: Mapping[int, Upgrade]) -> None:
 def _codec_of(record_class: type, ignore_unknown: bool, value_bytes_max: int) -> Shape | ModelCodec:
     if not inspect.isclass(record_class):
         raise ConfigurationError(f"a typed map needs a class, not {record_class!r}")
-    model = model_codec_of(record_class, ignore_unknown)
+    model = model_codec_of(record_class, ignore_unknown, value_bytes_max)
     if model is not None:
         return model
     if not _is_record(record_class):
@@ -213,9 +237,7 @@ class _Shapes:
             return shape
         if _is_record(annotation):
             return self._record(annotation)
-        if inspect.isclass(annotation) and issubclass(annotation, enum.Enum):
-            return _enum(annotation, where)
-        raise ConfigurationError(f"{where} is annotated as {annotation!r}, which cannot be stored: use {_STORABLE}")
+        return _scalar(annotation, where)
 
     def _container(self, kind: Any, arguments: tuple[Any, ...], where: str) -> Shape:
         if kind is tuple and arguments and arguments[-1:] != (Ellipsis,):
@@ -300,6 +322,16 @@ _NAMED: Final = (
     inspect.Parameter.POSITIONAL_OR_KEYWORD,
     inspect.Parameter.KEYWORD_ONLY,
 )
+
+
+def _scalar(annotation: Any, where: str) -> Shape:
+    if inspect.isclass(annotation) and issubclass(annotation, enum.Enum):
+        return _enum(annotation, where)
+    if is_stored_as_text(annotation):
+        return TextShape(annotation)
+    if is_secret_class(annotation):
+        raise ConfigurationError(f"{where}: {NO_SECRETS}")
+    raise ConfigurationError(f"{where} is annotated as {annotation!r}, which cannot be stored: use {_STORABLE}")
 
 
 def _enum(enum_class: type[enum.Enum], where: str) -> Shape:

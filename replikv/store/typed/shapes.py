@@ -13,9 +13,11 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from replikv.errors import ValueTooLargeError
-from replikv.machine.values import encode_value
+from replikv.errors import EncodingError, ValueTooLargeError
+from replikv.machine.values import decode_value, encode_value
 from replikv.store.arguments import short_repr
+from replikv.store.bound.secrets import without_passwords
+from replikv.store.typed.texts import from_text, to_text
 
 __all__ = [
     "AnyShape",
@@ -31,10 +33,12 @@ __all__ = [
     "RecordShape",
     "SetShape",
     "Shape",
+    "TextShape",
     "TupleShape",
     "UnionShape",
     "VariadicShape",
     "ZonedShape",
+    "as_read",
     "describe",
 ]
 
@@ -70,10 +74,18 @@ def describe(found: object) -> str:
     if found is None or found is True or found is False:
         return repr(found)
     if type(found) in {int, float, str, bytes}:
-        return f"{kind} {short_repr(found)}"
+        return f"{kind} {short_repr(without_passwords(found) if type(found) is str else found)}"
     if type(found) in {list, tuple, dict, set, frozenset}:
         return f"{kind} of {len(found)}"  # type: ignore[arg-type]  # a container
     return kind
+
+
+def as_read(plain: Any, value_bytes_max: int) -> Any:
+    """Return plain data as the map would return it: with lists for tuples, UTC offsets for time zones, and so on."""
+    try:
+        return decode_value(encode_value(plain, value_bytes_max))
+    except EncodingError:
+        return plain  # the map raises the same error when it is asked to store the data
 
 
 class Shape(abc.ABC):
@@ -155,6 +167,35 @@ class ZonedShape(Shape):
             return plain.astimezone(self._zone)
         except OverflowError as exc:  # outside the range that datetime supports
             raise MismatchError(f"{plain} cannot be expressed in {self._zone}") from exc
+
+
+class TextShape(Shape):
+    """A type that is stored as text, such as a path or a duration."""
+
+    kinds = frozenset({str})
+    hashed = True
+
+    def __init__(self, kind: type) -> None:
+        self._class = kind
+        self.description = kind.__qualname__
+
+    def _accepts(self, value: Any) -> bool:
+        return isinstance(value, self._class)  # a Path is always an instance of a subclass
+
+    def _to_plain(self, value: Any) -> Any:
+        try:
+            text = to_text(value)
+        except ValueError as exc:
+            raise MismatchError(str(exc)) from None
+        if self._from_plain(text) != value:
+            raise MismatchError(f"this {describe(value)} would be read back as a different {self.description}")
+        return text
+
+    def _from_plain(self, plain: Any) -> Any:
+        try:
+            return from_text(self._class, plain)
+        except ValueError as exc:
+            raise MismatchError(str(exc)) from None
 
 
 class FloatShape(Shape):

@@ -125,15 +125,6 @@ class Positional(msgspec.Struct, array_like=True):
     name: str
 
 
-class Computed(pydantic.BaseModel, extra="forbid"):
-    name: str
-
-    @pydantic.computed_field  # type: ignore[prop-decorator]  # as pydantic's documentation has it
-    @property
-    def upper(self) -> str:
-        return self.name.upper()
-
-
 class Renamed(msgspec.Struct, rename={"version": VERSION_ENTRY}):
     version: int
 
@@ -146,7 +137,6 @@ class Unchecked(pydantic.BaseModel):
     ("value", "reason"),
     [
         (Positional("a"), "Positional converts to list of 1, not to a dict of its fields"),
-        (Computed(name="a"), "Computed rejected the value: ValidationError"),
         (Unchecked.model_construct(name=5), "Unchecked rejected the value|cannot be converted to plain data"),
         (Renamed(5), "a field cannot be stored as 'schema-version'"),
     ],

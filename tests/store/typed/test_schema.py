@@ -426,7 +426,6 @@ def test_invalid_versions_are_refused(version: int, upgrade: Any, reason: str) -
     ("annotation", "reason"),
     [
         (complex, "Made.field is annotated as <class 'complex'>, which cannot be stored: use None, bool, int"),
-        (datetime.timedelta, "cannot be stored"),
         (OrderedDict[str, int], "cannot be stored"),
         (Pair, "cannot be stored"),
         (T, "cannot be stored"),
