@@ -5,14 +5,16 @@ from __future__ import annotations
 import contextlib
 import difflib
 import functools
+import os
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from replikv.errors import ConfigurationError, SchemaError
 from replikv.machine.ranges import KeyRange
 from replikv.machine.values import decode_value
 from replikv.store.bound.annotations import notes_of
+from replikv.store.bound.assignments import assigned_fields, literal_of
 from replikv.store.bound.attribution import current_attribution
 from replikv.store.bound.caches import guard_caches
 from replikv.store.bound.conversion import structured, unknown_fields
@@ -104,6 +106,9 @@ class Binding:
         # The version built from the map's values, and the one that was last copied into the application's object.
         self._made: Version = self.first
         self._shown: Version = self.first
+        # A sequence lock for other threads. It is odd while the object may not match ``_shown``.
+        self._sequence = 0
+        self._assignments: list[str] = []
         self._former_secrets: deque[frozenset[object]] = deque(maxlen=FORMER_SECRETS_MAX)
         # The values that tests have overridden, outermost first.
         self._overrides: list[dict[str, Any]] = []
@@ -343,8 +348,31 @@ class Binding:
             old, new = self._secrets_of(self.settings, made.settings), self._secrets_of(made.settings, self.settings)
             if replaced := parts_of(old) - parts_of(new):
                 self._former_secrets.append(replaced)
-        update_in_place(self.settings, made.settings, names)
-        self._shown = made
+        self._sequence += 1
+        try:
+            update_in_place(self.settings, made.settings, names)
+            self._shown = made
+        finally:
+            self._sequence += 1
+
+    def assignments(self, bound: Collection[object]) -> list[str]:
+        """Return a message for each live field that the application has assigned a different value to. Thread-safe.
+
+        Nested objects that are in ``bound`` have their own binding. During an update, the last result is returned.
+        """
+        sequence, found = self._sequence, {}
+        for path, value in assigned_fields(self.settings, self._shown.expected, bound):
+            # The fields of some members of a union have no keys of their own.
+            keys = (self.key_of(path[:length]) for length in range(len(path), 0, -1))
+            if key := next((each for each in keys if each in self.paths), None):
+                literal = literal_of(value if self.paths[key] == path and not self._is_hidden(key) else MISSING)
+                found[key] = (
+                    f"{key}: {self.name}.{'.'.join(path)} was assigned in process {os.getpid()}, which changes no other"
+                    f" process: use cluster.store.put({key!r}, {literal}) instead, or restart the process to undo it"
+                )
+        if sequence == self._sequence and sequence % 2 == 0:
+            self._assignments = list(found.values())
+        return self._assignments
 
     def _secrets_of(self, settings: object, other: object = None) -> Iterator[object]:
         """Yield the secrets and credentials in a version of the object, except in fields it shares with another."""

@@ -193,6 +193,8 @@ class Bindings:
     def problems(self) -> list[str]:
         """Return a message for each key or part of an object that is not in effect. This method is thread-safe."""
         found = [problem for problems in list(self._problems.values()) for problem in problems]
+        bound = [binding.settings for binding in self]
+        found += [message for binding in self for message in binding.assignments(bound)]
         return [*found, *filter(None, (binding.limitations() for binding in self))]
 
     def _follow(self) -> None:

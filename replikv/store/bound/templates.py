@@ -25,6 +25,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from replikv.errors import ConfigurationError
 from replikv.store.bound.annotations import alternatives
+from replikv.store.bound.assignments import Expected, expected_of
 from replikv.store.bound.conversion import convert, forbids_extras, structured, unknown_fields
 from replikv.store.bound.fields import MISSING, Field, InvalidValueError, fields_of, library_of
 from replikv.store.bound.objects import FIELDS_SET, attributes_of, clone, copied, lacks, same, set_attribute
@@ -48,6 +49,8 @@ class Version(NamedTuple):
     """The value of every field after conversion, before the hooks ran."""
     nested: Mapping[str, Version]
     trace: Trace
+    expected: Mapping[str, Expected] = {}
+    """What each field holds unless the application assigns to it, except for the fields that the hooks overwrite."""
 
 
 class Template:
@@ -124,7 +127,35 @@ class Template:
         self._restore_reconverted(settings, inputs)
         self._restore_pinned(settings, inputs)
         self._mark_as_set(settings, inputs)
-        return Version(settings, inputs, values, nested, accessed)
+        made = Version(settings, inputs, values, nested, accessed)
+        # A clone inherits what the application assigned to the previous version, so it is no guide to those fields.
+        kept = self._fields.keys() - touched if accessed is previous.trace else ()
+        return made._replace(expected=self._expected(made, previous, kept))
+
+    def _expected(self, made: Version, previous: Version | None, kept: Collection[str]) -> dict[str, Expected]:
+        """Record the fields of a new version. Those in ``kept`` were carried over from the previous one."""
+        found = {name: one for name, one in previous.expected.items() if name in kept} if previous else {}
+        computed = made.trace.writes.keys() - made.trace.reads
+        for name, value in attributes_of(made.settings).items():
+            if name not in self._fields or name in kept or (name in computed and not same(value, made.values[name])):
+                continue
+            found[name] = expected_of(value)
+            if found[name].fields is not None:
+                # The application may have assigned to a nested object that is older than this version.
+                known = self._earlier_records(name, made, previous)
+                found[name] = next((one for one in known if same(one.value, value)), found[name])
+        return found
+
+    def _earlier_records(self, name: str, made: Version, previous: Version | None) -> Iterator[Expected]:
+        if name in made.nested:
+            yield Expected(made.nested[name].settings, made.nested[name].expected)
+        elif previous is None:
+            if name in self._nested and name not in self._derived:
+                yield Expected(self._values[name], self._nested[name].first.expected)
+        else:
+            for version in (self.first, previous):
+                if name in version.expected and made.values[name] is version.values[name]:
+                    yield version.expected[name]
 
     def _values_for(
         self, inputs: Mapping[str, Any], changed: Collection[str], previous: Version | None
@@ -179,9 +210,10 @@ class Template:
         )
         if template._reconverted or not template._derived.keys().isdisjoint(template._by_name(before)):
             return None  # the object does not show what it was built from
-        return (
-            None if any(isinstance(item, dict) for item in changes.values()) else template.make(changes, template.first)
-        )
+        first = template.first
+        if (known := previous.expected.get(name)) and known.value is settings and known.fields:
+            first = first._replace(expected=known.fields)  # the application may have assigned to the object since
+        return None if any(isinstance(item, dict) for item in changes.values()) else template.make(changes, first)
 
     def _by_name(self, data: Mapping[Any, Any]) -> dict[str, Any]:
         """Replace the aliases in a dict with field names, and drop the entries that match no field."""
@@ -305,7 +337,8 @@ class Template:
             )
         elif differences:
             self._explain(differences, again, declared)
-        return again._replace(settings=self._original)
+        first = again._replace(settings=self._original)
+        return first._replace(expected=self._expected(first, None, ()))
 
     def _was_default(self, name: str) -> bool:
         """Return whether the object proves that an argument had its default: that reproduces it, another does not."""

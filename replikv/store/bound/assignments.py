@@ -1,0 +1,88 @@
+"""Finds the fields of a bound object that the application has assigned to, which affects only its own process.
+
+The application shares nested objects with the versions, so each version records what their fields held when it was
+built. The records refer to the values instead of copying them. A field that nobody assigned to is therefore recognized
+by identity, whatever its size, and a list or dict that is modified in place goes unnoticed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any, Final, NamedTuple
+
+from replikv.store.bound.fields import MISSING, fields_of, library_of
+from replikv.store.bound.objects import COPY_DEPTH_MAX, attributes_of
+
+__all__ = ["Expected", "assigned_fields", "expected_of", "literal_of"]
+
+COMPARED_ITEMS_MAX: Final = 1000
+"""How many items of an assigned value are compared. This takes about a millisecond, often in the peer's event loop."""
+
+
+class Expected(NamedTuple):
+    """The value that the binding gave to a field."""
+
+    value: Any
+    fields: Mapping[str, Expected] | None
+    """The value's own fields, if it is a nested object."""
+
+
+def expected_of(value: Any, depth: int = COPY_DEPTH_MAX) -> Expected:
+    """Record a value as it is now."""
+    if not depth or not library_of(type(value)):
+        return Expected(value, None)
+    return Expected(value, {name: expected_of(item, depth - 1) for name, item in _field_values(value).items()})
+
+
+def assigned_fields(
+    settings: object, expected: Mapping[str, Expected], skipped: Collection[object]
+) -> Iterator[tuple[tuple[str, ...], Any]]:
+    """Yield the path and the value of each field that is not as expected, except inside the ``skipped`` objects."""
+    values = attributes_of(settings)
+    for name, one in expected.items():
+        value = values.get(name, MISSING)
+        if one.fields is None or type(value) is not type(one.value):
+            if _differs(value, one.value):
+                yield (name,), value
+        elif not any(value is each for each in skipped):
+            yield from (((name, *path), item) for path, item in assigned_fields(value, one.fields, skipped))
+
+
+def literal_of(value: Any) -> str:
+    """Return the source code for a flag or a number. Anything else may contain a credential, and gets a placeholder."""
+    is_simple = value is None or (type(value) in (bool, int, float) and abs(value) < 2**64)
+    return repr(value) if is_simple else "value"
+
+
+def _field_values(settings: Any) -> dict[str, Any]:
+    fields = fields_of(settings.__class__)
+    return {name: value for name, value in attributes_of(settings).items() if name in fields}
+
+
+def _differs(one: Any, other: Any) -> bool:
+    """Return whether two values are known to differ."""
+    with contextlib.suppress(Exception):  # comparisons run the application's code, and other threads may interfere
+        return not all(itertools.islice(_comparisons(one, other), COMPARED_ITEMS_MAX))
+    return False
+
+
+def _comparisons(one: Any, other: Any) -> Iterator[bool]:
+    """Compare two values item by item, so that the caller can stop at any point."""
+    if one is other:
+        yield True
+    elif isinstance(one, Mapping) and isinstance(other, Mapping):
+        yield len(one) == len(other)
+        for key, item in one.items():
+            yield from _comparisons(item, other.get(key, MISSING))
+    elif isinstance(one, list | tuple) and isinstance(other, list | tuple):
+        yield len(one) == len(other)
+        yield from itertools.chain.from_iterable(map(_comparisons, one, other))
+    elif isinstance(one, set | frozenset) and isinstance(other, set | frozenset):
+        yield len(one) == len(other)
+        yield from (item in other for item in one)
+    elif type(one) is type(other) and library_of(type(one)):
+        yield from _comparisons(_field_values(one), _field_values(other))
+    else:
+        yield one == other or (one != one and other != other)  # only NaN differs from itself
