@@ -870,6 +870,8 @@ class TypedStore(LocalReads[replikv.TypedStore[T], T]):
 
     - None, bool, int, float, str, bytes, datetime, date, Decimal and UUID are stored unchanged, and the value must have
       exactly that type. As an exception, a float field accepts an int that a float can represent exactly.
+    - time, timedelta, Path, ZoneInfo, the ``ipaddress`` classes and pydantic's URLs are stored as str. A time may have
+      a UTC offset, but not a named zone.
     - An enum or ``Literal`` is stored as its value.
     - ``list[T]`` and ``dict[K, V]`` are stored as a list and a dict, and tuples are stored as lists.
     - ``set[T]`` and ``frozenset[T]`` are stored as a set, or as a sorted list if ``T`` is a class with fields.
@@ -890,7 +892,11 @@ class TypedStore(LocalReads[replikv.TypedStore[T], T]):
     Pydantic 2 models and msgspec Structs are converted by their own libraries. To keep validation strict, each value is
     also converted back and compared with the original, which doubles the cost. A write therefore raises SchemaError if
     a validator would change the value, for example by stripping whitespace, so normalise it first. Sets in a Struct are
-    stored as sorted lists.
+    stored as sorted lists. Computed fields are computed again on every read, and ignored in comparisons. A model must
+    accept its own ``model_dump(by_alias=True)``, so an excluded field needs a default, which is what a read returns.
+
+    Every write first reads its value back, which runs the class's validators. A validator whose verdict changes over
+    time, such as ``FutureDatetime``, can still reject the value in a later read.
     """
 
     __slots__ = ()

@@ -16,7 +16,6 @@ from replikv.process.callers import repeatable
 from replikv.store.arguments import RAISE, check_mapping
 from replikv.store.change import Change, Kind
 from replikv.store.entry import ABSENT, Absent, Entry, entry_of
-from replikv.store.equality import same_values
 from replikv.store.leases import HeldLease, Keep
 from replikv.store.reads import LocalReads
 from replikv.store.scans import Scan
@@ -81,6 +80,8 @@ class TypedStore(LocalReads, Generic[T]):
 
     - None, bool, int, float, str, bytes, datetime, date, Decimal and UUID are stored unchanged, and the value must have
       exactly that type. As an exception, a float field accepts an int that a float can represent exactly.
+    - time, timedelta, Path, ZoneInfo, the ``ipaddress`` classes and pydantic's URLs are stored as str. A time may have
+      a UTC offset, but not a named zone.
     - An enum or ``Literal`` is stored as its value.
     - ``list[T]`` and ``dict[K, V]`` are stored as a list and a dict, and tuples are stored as lists.
     - ``set[T]`` and ``frozenset[T]`` are stored as a set, or as a sorted list if ``T`` is a class with fields.
@@ -101,7 +102,11 @@ class TypedStore(LocalReads, Generic[T]):
     Pydantic 2 models and msgspec Structs are converted by their own libraries. To keep validation strict, each value is
     also converted back and compared with the original, which doubles the cost. A write therefore raises SchemaError if
     a validator would change the value, for example by stripping whitespace, so normalise it first. Sets in a Struct are
-    stored as sorted lists.
+    stored as sorted lists. Computed fields are computed again on every read, and ignored in comparisons. A model must
+    accept its own ``model_dump(by_alias=True)``, so an excluded field needs a default, which is what a read returns.
+
+    Every write first reads its value back, which runs the class's validators. A validator whose verdict changes over
+    time, such as ``FutureDatetime``, can still reject the value in a later read.
     """
 
     __slots__ = ("_schema", "_store")
@@ -281,13 +286,12 @@ class TypedStore(LocalReads, Generic[T]):
         """Return the data stored under the key if it decodes to ``value``. Otherwise, encode ``value`` and return that.
 
         The two can differ, because the stored data may use an older schema version, omit a field that has a default, or
-        contain an ignored field.
+        contain an ignored or computed field.
         """
-        plain = self._schema.encode(key, value)
+        plain = self._schema.encode(key, value, is_written=False)
         try:
             stored: dict[str, Any] = self._store[key]
-            again = self._schema.encode(key, self._schema.decode(key, stored))
-            return stored if same_values(again, plain) else plain
+            return stored if self._schema.matches(key, stored, plain) else plain
         except (KeyError, SchemaError):  # the key is missing, or its value does not match the schema
             return plain
 

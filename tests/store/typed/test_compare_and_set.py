@@ -1,0 +1,38 @@
+"""What ``compare_and_set`` accepts as the expected value of a typed map."""
+
+import dataclasses
+import time
+
+from pydantic import BaseModel, computed_field
+
+
+class Session(BaseModel):
+    hits: int = 0
+
+    @computed_field
+    def now_ns(self) -> int:
+        return time.perf_counter_ns()
+
+
+@dataclasses.dataclass
+class Stock:
+    count: int
+
+    def __post_init__(self):
+        if self.count < 0:
+            raise ValueError("negative")
+
+
+async def test_a_computed_field_that_depends_on_the_time_is_ignored(store):
+    sessions = store.typed("sessions/", Session)
+    await sessions.put("ann", Session())
+    assert await sessions.compare_and_set("ann", sessions["ann"], Session(hits=1))
+    assert not await sessions.compare_and_set("ann", Session(), Session(hits=2))
+    assert Session(hits=1) == sessions["ann"]
+
+
+async def test_the_expected_value_need_not_pass_the_validators(store):
+    stocks, stock = store.typed("stocks/", Stock), Stock(1)
+    await stocks.put("tea", stock)
+    stock.count = -1
+    assert not await stocks.compare_and_set("tea", stock, Stock(0))
