@@ -32,6 +32,8 @@
     │   ├── WrongClusterError                      the remote peer is in another cluster, or this peer lost its disk
     │   └── AuthenticationError (OSError)          a secret or certificate is invalid or missing
     └── InternalError (AssertionError)             an invariant was violated, due to a bug or a cloned directory
+
+WouldBlock and ClosedResourceError are trio's classes, which every API exports. They are not part of this hierarchy.
 """
 
 from __future__ import annotations
@@ -70,7 +72,10 @@ __all__ = [
 
 
 class ReplikvError(Exception):
-    """The base class for all exceptions that replikv raises deliberately."""
+    """The base class for the exceptions that replikv defines.
+
+    It does not cover WouldBlock, ClosedResourceError, or built-in exceptions such as KeyError and TimeoutError.
+    """
 
     _cli_message: str | None = None
     """An alternative message for the CLI to print, used when the regular message refers to the Python API."""

@@ -1,5 +1,7 @@
 """replikv's public names, which ``replikv/__init__.py`` re-exports."""
 
+from trio import ClosedResourceError, WouldBlock
+
 from replikv.cluster.cluster import Cluster
 from replikv.errors import (
     AddressError,
@@ -63,6 +65,7 @@ __all__ = [
     "Change",
     "Channel",
     "Claim",
+    "ClosedResourceError",
     "Cluster",
     "ClusterClosedError",
     "CompactedError",
@@ -122,6 +125,7 @@ __all__ = [
     "UpgradeRequiredError",
     "ValueTooLargeError",
     "Watch",
+    "WouldBlock",
     "WrongClusterError",
     "WrongThreadError",
     "stop_on_signal",

@@ -50,8 +50,7 @@ TIMEOUT_SIDE_EFFECTS: Final = "If the call times out or is interrupted, it may s
 It is omitted if the trio docstring already describes the effects of cancelling the call.
 """
 
-# Every API raises trio.WouldBlock and trio.ClosedResourceError, so those names are allowed.
-_TRIO_WORDS: Final = r"\btrio\b(?!\.WouldBlock|\.ClosedResourceError)|\bnurser(?:y|ies)\b|\bcancel scope\b"
+_TRIO_WORDS: Final = r"\btrio\b|\bnurser(?:y|ies)\b|\bcancel scope\b"
 
 # Async vocabulary that is forbidden in the threads API. ``cancel()`` is allowed because subscriptions have that method
 # in every API, and "cannot be cancelled" is allowed so that a docstring can explain how threads differ.

@@ -31,7 +31,7 @@ class Watch(BaseWatch[Caller, C_co]):
     is waiting for a change never loses that change.
 
     Iteration only stops with an error: LaggedError or CompactedError if the reader fell too far behind,
-    ClusterClosedError, or trio.ClosedResourceError once the watch is closed. On a typed map, a value that does not
+    ClusterClosedError, or ClosedResourceError once the watch is closed. On a typed map, a value that does not
     match the class raises SchemaError unless ``on_error`` was given.
     """
 

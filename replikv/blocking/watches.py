@@ -35,7 +35,7 @@ class Watch(BaseWatch[Caller, C_co]):
     and you can continue iterating.
 
     Otherwise, iteration only stops with an error: LaggedError or CompactedError if the reader fell too far behind,
-    ClusterClosedError, or trio.ClosedResourceError once the watch is closed. On a typed map, a value that does not
+    ClusterClosedError, or ClosedResourceError once the watch is closed. On a typed map, a value that does not
     match the class raises SchemaError unless ``on_error`` was given.
     """
 

@@ -60,7 +60,7 @@ class BaseWatch(BaseWrapper[CallerT, Watch[C_co]], Generic[CallerT, C_co]):
         return False
 
     def close(self) -> None:
-        """Close the watch, so that iterating over it raises trio.ClosedResourceError. Idempotent and thread-safe."""
+        """Close the watch, so that iterating over it raises ClosedResourceError. Idempotent and thread-safe."""
         self._is_closed = True
         self._peer_loop.call_soon(self._wrapped._close)
         self._changes.items.clear()
@@ -68,7 +68,7 @@ class BaseWatch(BaseWrapper[CallerT, Watch[C_co]], Generic[CallerT, C_co]):
             self._finalize.detach()
 
     def take_nowait(self) -> C_co:
-        """Return the next buffered change, or raise trio.WouldBlock if the buffer is empty.
+        """Return the next buffered change, or raise WouldBlock if the buffer is empty.
 
         Use this to batch changes while iterating. Only iteration refills the buffer from the history or reports errors,
         except that an invalid value in a typed map raises SchemaError.
@@ -94,7 +94,7 @@ class BaseWatch(BaseWrapper[CallerT, Watch[C_co]], Generic[CallerT, C_co]):
         even if nothing has changed since the last one. If the watch is still replaying history, the notification
         arrives once it has caught up. Requests made before it arrives are merged into one.
 
-        You can call this while the watch is being iterated over. Raises trio.ClosedResourceError if the watch is
+        You can call this while the watch is being iterated over. Raises ClosedResourceError if the watch is
         closed. If the cluster is closed, this call or the next iteration raises ClusterClosedError.
         """
         self._call_sync(self._wrapped.request_progress)

@@ -89,7 +89,7 @@ class Holders:
     ) -> AsyncGenerator[Claim]:
         """Join the queue, wait for the contenders that ``rule`` selects, and then enter the block.
 
-        See :meth:`Contenders.wait_turn`. With ``nowait``, raise trio.WouldBlock instead of waiting.
+        See :meth:`Contenders.wait_turn`. With ``nowait``, raise WouldBlock instead of waiting.
         """
         with self.non_reentrant():
             if nowait:
@@ -125,14 +125,14 @@ class Acquirable:
 
     @must_enter_untested
     def acquire_nowait(self) -> AbstractAsyncContextManager[Claim]:
-        """Return a context manager that acquires the lock or semaphore, or raises trio.WouldBlock if it is taken.
+        """Return a context manager that acquires the lock or semaphore, or raises WouldBlock if it is taken.
 
         ::
 
             try:
                 async with lock.acquire_nowait() as held:
                     ...
-            except trio.WouldBlock:
+            except WouldBlock:
                 ...
 
         This does not wait for other holders, but it does wait for the cluster to respond. A failed attempt may briefly

@@ -366,7 +366,7 @@ class Queue:
     @must_enter_untested
     @contextlib.asynccontextmanager
     async def take_nowait(self) -> AsyncGenerator[Any]:
-        """Like :meth:`take`, but raise trio.WouldBlock if no item is available.
+        """Like :meth:`take`, but raise WouldBlock if no item is available.
 
         This does not wait for new items, but it may wait for the cluster: before raising, it makes sure that the local
         replica has every item that was put before the call.

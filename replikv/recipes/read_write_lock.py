@@ -60,7 +60,7 @@ class ReadWriteLock:
 
     @must_enter_untested
     def read_nowait(self) -> AbstractAsyncContextManager[Claim]:
-        """Like :meth:`read`, but raise trio.WouldBlock if a writer holds or is waiting for the lock.
+        """Like :meth:`read`, but raise WouldBlock if a writer holds or is waiting for the lock.
 
         See :meth:`Lock.acquire_nowait`.
         """
@@ -68,7 +68,7 @@ class ReadWriteLock:
 
     @must_enter_untested
     def write_nowait(self) -> AbstractAsyncContextManager[Claim]:
-        """Like :meth:`write`, but raise trio.WouldBlock if anyone else holds or is waiting for the lock."""
+        """Like :meth:`write`, but raise WouldBlock if anyone else holds or is waiting for the lock."""
         return self._holders.hold(Contenders.nearest, self._owner, kind=WRITE, nowait=True)
 
     def _writer_ahead(self, ahead: Sequence[Entry]) -> Sequence[Entry]:

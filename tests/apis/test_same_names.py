@@ -7,6 +7,7 @@ import importlib
 import inspect
 
 import pytest
+import trio
 from api_names import CLASSES, api_class, generator, public
 
 from replikv import recipes
@@ -102,3 +103,11 @@ def test_a_recipe_that_the_tool_does_not_know_is_refused(monkeypatch: pytest.Mon
     monkeypatch.setattr("replikv.recipes.__all__", [*recipes.__all__, "RateLimiter"])
     with pytest.raises(LookupError, match="does not know the recipes RateLimiter"):
         list(generator.modules())
+
+
+@pytest.mark.parametrize("package", ["replikv", "replikv.aio", "replikv.blocking"])
+@pytest.mark.parametrize("name", ["WouldBlock", "ClosedResourceError"])
+def test_every_api_exports_trios_own_exception_classes(package, name):
+    api = importlib.import_module(package)
+    assert getattr(trio, name) is getattr(api, name)
+    assert not issubclass(getattr(api, name), api.ReplikvError)

@@ -25,14 +25,14 @@ class Acquirable(ContextManagerRecipe[WrappedT, Claim]):
 
     @must_enter_untested
     def acquire_nowait(self) -> AbstractAsyncContextManager[Claim]:
-        """Return a context manager that acquires the lock or semaphore, or raises trio.WouldBlock if it is taken.
+        """Return a context manager that acquires the lock or semaphore, or raises WouldBlock if it is taken.
 
         ::
 
             try:
                 async with lock.acquire_nowait() as held:
                     ...
-            except trio.WouldBlock:
+            except WouldBlock:
                 ...
 
         This does not wait for other holders, but it does wait for the cluster to respond. A failed attempt may briefly
@@ -183,7 +183,7 @@ class ReadWriteLock(RecipeWrapper[recipes.ReadWriteLock]):
 
     @must_enter_untested
     def read_nowait(self) -> AbstractAsyncContextManager[Claim]:
-        """Like :meth:`read`, but raise trio.WouldBlock if a writer holds or is waiting for the lock.
+        """Like :meth:`read`, but raise WouldBlock if a writer holds or is waiting for the lock.
 
         See :meth:`Lock.acquire_nowait`.
         """
@@ -191,5 +191,5 @@ class ReadWriteLock(RecipeWrapper[recipes.ReadWriteLock]):
 
     @must_enter_untested
     def write_nowait(self) -> AbstractAsyncContextManager[Claim]:
-        """Like :meth:`write`, but raise trio.WouldBlock if anyone else holds or is waiting for the lock."""
+        """Like :meth:`write`, but raise WouldBlock if anyone else holds or is waiting for the lock."""
         return self._block(self._wrapped.write_nowait, Claim)

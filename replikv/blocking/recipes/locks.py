@@ -26,14 +26,14 @@ class Acquirable(ContextManagerRecipe[WrappedT, Claim]):
 
     @must_enter_untested
     def acquire_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Claim]:
-        """Return a context manager that acquires the lock or semaphore, or raises trio.WouldBlock if it is taken.
+        """Return a context manager that acquires the lock or semaphore, or raises WouldBlock if it is taken.
 
         ::
 
             try:
                 with lock.acquire_nowait() as held:
                     ...
-            except trio.WouldBlock:
+            except WouldBlock:
                 ...
 
         This does not wait for other holders, but it does wait for the cluster to respond. A failed attempt may briefly
@@ -214,7 +214,7 @@ class ReadWriteLock(RecipeWrapper[recipes.ReadWriteLock]):
 
     @must_enter_untested
     def read_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Claim]:
-        """Like :meth:`read`, but raise trio.WouldBlock if a writer holds or is waiting for the lock.
+        """Like :meth:`read`, but raise WouldBlock if a writer holds or is waiting for the lock.
 
         See :meth:`Lock.acquire_nowait`.
 
@@ -225,7 +225,7 @@ class ReadWriteLock(RecipeWrapper[recipes.ReadWriteLock]):
 
     @must_enter_untested
     def write_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Claim]:
-        """Like :meth:`write`, but raise trio.WouldBlock if anyone else holds or is waiting for the lock.
+        """Like :meth:`write`, but raise WouldBlock if anyone else holds or is waiting for the lock.
 
         ``timeout_s`` is the maximum number of seconds to wait when entering the ``with`` block before raising
         TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to respond.

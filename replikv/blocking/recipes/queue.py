@@ -155,7 +155,7 @@ class Queue(QueueBase):
 
     @must_enter_untested
     def take_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Any]:
-        """Like :meth:`take`, but raise trio.WouldBlock if no item is available.
+        """Like :meth:`take`, but raise WouldBlock if no item is available.
 
         This does not wait for new items, but it may wait for the cluster: before raising, it makes sure that the local
         replica has every item that was put before the call.

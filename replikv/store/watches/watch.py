@@ -88,7 +88,7 @@ class LaggedPastHistoryError(LaggedError, CompactedError):
 class Watch(ProcessLocal, Generic[C_co]):
     """An async iterator of changes, used as ``async with store.watch(...) as changes``.
 
-    Iteration only stops with an error: LaggedError, CompactedError, ClusterClosedError, or trio.ClosedResourceError
+    Iteration only stops with an error: LaggedError, CompactedError, ClusterClosedError, or ClosedResourceError
     once the watch is closed. Several tasks may iterate over the same watch, and each change is delivered to exactly one
     of them. A cancelled ``__anext__`` does not consume a change.
 
@@ -232,7 +232,7 @@ class Watch(ProcessLocal, Generic[C_co]):
 
     @trio.lowlevel.enable_ki_protection
     def take_nowait(self) -> C_co:
-        """Return the next buffered change, or raise trio.WouldBlock if the buffer is empty.
+        """Return the next buffered change, or raise WouldBlock if the buffer is empty.
 
         Use this to batch changes while iterating. It is not a checkpoint, and only iteration refills the buffer from
         the history or reports errors.
@@ -340,7 +340,7 @@ class Watch(ProcessLocal, Generic[C_co]):
         even if nothing has changed since the last one. If the watch is still replaying history, the notification
         arrives once it has caught up. Requests made before it arrives are merged into one.
 
-        Any task may call this while another task is iterating. Raises trio.ClosedResourceError once the watch is
+        Any task may call this while another task is iterating. Raises ClosedResourceError once the watch is
         closed.
         """
         self._check_thread()
@@ -355,7 +355,7 @@ class Watch(ProcessLocal, Generic[C_co]):
             trio.lowlevel.reschedule(self._sleepers.pop(0))
 
     def close(self) -> None:
-        """Close the watch, so that iterating over it raises trio.ClosedResourceError. Idempotent and thread-safe."""
+        """Close the watch, so that iterating over it raises ClosedResourceError. Idempotent and thread-safe."""
         self._hub.call_soon(self._close)
 
     @trio.lowlevel.enable_ki_protection
