@@ -14,7 +14,8 @@ from replikv.cluster.states import State
 from replikv.errors import ClusterClosedError
 from replikv.jobs.eligibility import ServerState
 from replikv.process.exits import hook_into_celery, reraise_at_exit, reraise_sigterm
-from replikv.process.forks import register_at_fork
+from replikv.process.forks import fork_count, register_at_fork
+from replikv.process.logs import get_logger
 from replikv.process.servers import Role, current_role, is_stopping, may_become_supervisor, uvicorn
 
 __all__ = ["ServerStoppingError", "Supervision"]
@@ -42,7 +43,7 @@ class Supervision:
         self._role = current_role()
         # Workers that were forked before the cluster started have not inherited it.
         self._has_heirs = lifecycle.has_heirs and self._role is not Role.MASTER
-        self._has_run_jobs = False
+        self._has_run_jobs = self._has_warned = False
         self._began_in_uvicorn = uvicorn.handles_sigterm()
         self._scope = trio.CancelScope()
         register_at_fork(self)
@@ -76,10 +77,25 @@ class Supervision:
                     self._unknown_since = trio.current_time()
                 self._role = current_role()
                 self._adapt()
+                if self._role is Role.MASTER and self._has_heirs and not self._has_warned:
+                    self._check_subscriptions()
             if lifecycle.jobs.has_jobs:
                 uvicorn.warn_about_jobs_in_reloader()
             # The reloader's peer would keep validating settings against the old code. Its child runs its own.
             await lifecycle.shutdown()
+
+    def _check_subscriptions(self) -> None:
+        """Warn if a subscription was open during a fork. A server that spawns its workers imports them afresh."""
+        if (hub := self._lifecycle.runner.hub) is None or not hub.relayed:
+            return
+        selection, forks_before = next(iter(hub.relayed.values()))
+        if forks_before < fork_count():
+            self._has_warned = True
+            get_logger("subscriptions").warning(
+                "workers do not inherit subscriptions",
+                reason=f"the subscription to {selection} was opened before the server forked, so its callback runs only"
+                " in the master; to run it in every worker, register it with @cluster.on_change(key) instead",
+            )
 
     def _adapt(self) -> None:
         # uvicorn exits a lifespan before it kills its process, unless the lifespan's block surrounds the server.

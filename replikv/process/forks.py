@@ -20,7 +20,7 @@ import threading
 import weakref
 from typing import NoReturn, Protocol, Self
 
-__all__ = ["ForkAware", "ProcessLocal", "register_at_fork"]
+__all__ = ["ForkAware", "ProcessLocal", "fork_count", "register_at_fork"]
 
 
 class ForkAware(Protocol):
@@ -49,6 +49,12 @@ class ProcessLocal:
 _registered: weakref.WeakSet[ForkAware] = weakref.WeakSet()
 _thread = threading.local()
 """Thread-local state, whose ``mask`` attribute holds the thread's signal mask from before the fork."""
+_forks = 0
+
+
+def fork_count() -> int:
+    """Return a number that increases whenever this process forks."""
+    return _forks
 
 
 def register_at_fork(thing: ForkAware) -> None:
@@ -66,6 +72,12 @@ def _restore_signals() -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, _thread.mask)
 
 
+def _after_fork_in_parent() -> None:
+    global _forks  # noqa: PLW0603
+    _forks += 1
+    _restore_signals()
+
+
 def _after_fork_in_child() -> None:
     for thing in list(_registered):
         with contextlib.suppress(OSError):
@@ -75,4 +87,6 @@ def _after_fork_in_child() -> None:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_block_signals, after_in_parent=_restore_signals, after_in_child=_after_fork_in_child)
+    os.register_at_fork(
+        before=_block_signals, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child
+    )

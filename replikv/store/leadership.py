@@ -16,7 +16,13 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Generic, Self, TypeVar
 
-from replikv.errors import ConfigurationError, LeaseExpiredError, OutcomeUnknownError, UnavailableError
+from replikv.errors import (
+    ClusterClosedError,
+    ConfigurationError,
+    LeaseExpiredError,
+    OutcomeUnknownError,
+    UnavailableError,
+)
 from replikv.process.logs import get_logger
 from replikv.store.contenders import Contenders
 from replikv.store.leases import Lease
@@ -67,6 +73,7 @@ class LeadershipRound(Generic[T]):
     """A context manager for one iteration of the loop in ``Cluster.lead``, shared by all three APIs.
 
     It suppresses the LeaseExpiredError raised when the leadership is lost, so that the loop can campaign again.
+    Other errors end the loop. They are logged too, because ``lead`` often runs in a task that nobody awaits.
     """
 
     def __init__(self, name: str, function: Callable[..., T]) -> None:
@@ -100,10 +107,21 @@ class LeadershipRound(Generic[T]):
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
-        if not isinstance(error, LeaseExpiredError) or error is self._function_error:
-            return False
-        get_logger("leadership").warning("leadership lost", leadership=self._name, reason=str(error))
-        return True
+        log = get_logger("leadership")
+        if isinstance(error, LeaseExpiredError) and error is not self._function_error:
+            log.warning("leadership lost", leadership=self._name, reason=str(error))
+            return True
+        if error is not None and _is_failure(error):
+            hint = "this process is no longer a candidate; to keep the task running, catch errors and call lead() again"
+            log.exception("lead failed", exc_info=error, leadership=self._name, hint=hint)
+        return False
+
+
+def _is_failure(error: BaseException) -> bool:
+    """Return whether an exception is due to anything other than a cancellation, an exit or a closed cluster."""
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(_is_failure, error.exceptions))
+    return isinstance(error, Exception) and not isinstance(error, ClusterClosedError)
 
 
 def candidates(name: str) -> str:

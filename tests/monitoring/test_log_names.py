@@ -104,6 +104,7 @@ EVENTS = [
     "joined",
     "joined without a cluster name",
     "joining",
+    "lead failed",
     "leader changed",
     "leader found",
     "leadership lost",
@@ -159,6 +160,7 @@ EVENTS = [
     "waiting to found a cluster",
     "waiting to join",
     "waiting to recover the quorum",
+    "workers do not inherit subscriptions",
 ]
 
 RETIRED = ["cannot update .gitignore", "data directory added to .gitignore"]

@@ -179,13 +179,62 @@ def test_the_fastapi_command_sees_the_setting_with_and_without_the_server(tmp_pa
     assert "billing with a discount of 15%\n" == run(tmp_path, "shop.bill").stdout
 
 
-@pytest.mark.slow
-def test_the_django_files_add_a_setting_a_job_and_a_command_to_a_new_project(tmp_path):
+def create_django_project(tmp_path):
     pytest.importorskip("django")
     run(tmp_path, "django startproject config .").check_returncode()
     run(tmp_path, "manage startapp shop").check_returncode()
     with (tmp_path / "config/settings.py").open("a") as settings:
-        settings.write('INSTALLED_APPS += ["shop"]\n')
+        settings.write('INSTALLED_APPS += ["shop"]\nSTATIC_ROOT = "static"\n')
+
+
+@pytest.mark.slow
+def test_django_commands_import_the_globals_without_starting_the_cluster(tmp_path):
+    create_django_project(tmp_path)
+    write(tmp_path, project("Django"))
+    for command in ("migrate", "collectstatic --noinput"):
+        result = run(tmp_path, f"manage {command}")
+        assert (0, "") == (result.returncode, result.stderr)
+    assert not (tmp_path / ".replikv").exists()
+
+
+FAILING_FEED = """
+import os
+
+def print(text):
+    with open("attempts", "a") as attempts:
+        attempts.write("x")
+    if os.path.getsize("attempts") <= 3:
+        raise ConnectionError("the feed is down")
+    os.write(1, f"{os.getpid()}\\n".encode())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", ["uvicorn", "gunicorn", "gunicorn --preload"])
+def test_a_background_task_survives_more_errors_than_there_are_workers(tmp_path, capfd, server):
+    [port], start = free_ports(1), "from shop.feed_thread import start_feed; start_feed()\n"
+    if server == "uvicorn":
+        files, arguments = project("FastAPI", "Background tasks"), f"shop.feed_task:app --port {port}"
+        files["shop/feed_task.py"] += FAILING_FEED + "import fastapi\napp = fastapi.FastAPI(lifespan=lifespan)\n"
+    else:
+        create_django_project(tmp_path)
+        files, arguments = project("Django", "Background tasks"), f"config.wsgi --bind {HOST}:{port}"
+        files["shop/feed_thread.py"] += FAILING_FEED
+        if "--preload" in server:
+            files["gunicorn.conf.py"] = f"def post_worker_init(worker): {start}"
+        else:
+            files["config/wsgi.py"] += start
+    with running(tmp_path, files, f"{server} {arguments} --workers 2", REPLIKV_JOBS="false") as process:
+        assert process.pid != int(process.stdout.readline())
+        process.terminate()
+        assert 0 == process.wait()
+    log = capfd.readouterr().err
+    assert 3 == log.count("lead failed") == log.count("ConnectionError: the feed is down"), log
+
+
+@pytest.mark.slow
+def test_the_django_files_add_a_setting_a_job_and_a_command_to_a_new_project(tmp_path):
+    create_django_project(tmp_path)
     [port] = free_ports(1)
     with running(tmp_path, project("Django"), f"gunicorn config.wsgi --workers 2 --bind {HOST}:{port}") as server:
         assert b"refreshing rates\n" == server.stdout.readline()

@@ -52,6 +52,8 @@ class WatchHub:
         """The keyspace that ``_pin`` refers to. The replica switches to a new keyspace when it installs a snapshot."""
         self.spare_steps = 0
         """How many more changes readers may take without yielding to other tasks. Reset when new changes arrive."""
+        self.relayed: dict[object, tuple[Selection, int]] = {}
+        """The open subscriptions of asyncio and threaded code, oldest first: their keys and initial ``fork_count``."""
         replicator.add_listener(self._publish)
 
     @property

@@ -20,7 +20,7 @@ from replikv.errors import ClusterClosedError, CompactedError, FutureRevisionErr
 from replikv.machine import keyspace as mvcc
 from replikv.machine.record import is_live
 from replikv.process.exception_groups import is_cancellation
-from replikv.process.forks import ProcessLocal
+from replikv.process.forks import ProcessLocal, fork_count
 from replikv.process.logs import describe, get_logger
 from replikv.store.change import Change
 from replikv.store.entry import entry_of
@@ -92,6 +92,8 @@ class Subscription(ProcessLocal):
         self._watch._start()
         self._scope = trio.CancelScope()
         self._log = get_logger("subscriptions")
+        if isinstance(callback, Relay):
+            hub.relayed[self] = options.selection, fork_count()
 
     def cancel(self) -> None:
         """Stop calling the callback. This can be called from any thread, including from the callback itself.
@@ -139,6 +141,7 @@ class Subscription(ProcessLocal):
             raise
         finally:
             self._cancelled = True  # a thread may still be working on a batch
+            self._hub.relayed.pop(self, None)
             self._watch._close()
 
     async def _deliver(self) -> None:
