@@ -179,6 +179,7 @@ def test_server_and_command_share_the_setting_and_the_job_runs_once(project: Pro
         assert result.stderr == ""
         assert project.request("POST", "/products/tea/buy") == {"cents": 300}
         assert project.request("GET", "/products")["tea"]["stock"] == 49
+        assert project.request("GET", "/sales")["tea"]["cents"] == 300
         if project.framework == "django":
             assert [project.request("POST", "/products/tea/like")["likes"] for _ in range(3)] == [1, 2, 3]
         assert [report["stock"] for report in project.request("GET", "/reports")] == [20]

@@ -22,5 +22,6 @@ urlpatterns = [
     path("products", views.list_products),
     path("products/<slug:name>/buy", views.buy),
     path("products/<slug:name>/like", views.like),
+    path("sales", views.list_sales),
     path("reports", views.list_reports),
 ]

@@ -1,6 +1,7 @@
-"""The cluster and the live settings. Importing this module starts nothing."""
+"""The cluster and everything that the workers share through it. Importing this module starts nothing."""
 
 import logging
+from datetime import UTC, datetime
 from typing import Literal
 
 from pydantic import BaseModel, Field
@@ -16,8 +17,17 @@ class LiveSettings(BaseModel):
     log_level: Literal["DEBUG", "INFO", "WARNING"] = Field(default="WARNING", description="INFO logs every sale.")
 
 
-cluster = Cluster.from_env()
+class Sale(BaseModel):
+    """A product's most recent sale."""
+
+    cents: int
+    time: datetime = Field(default_factory=lambda: datetime.now(UTC))
+
+
+cluster = Cluster.from_env(lazy=True)  # so that the globals below do not start the cluster in commands like migrate
 live_settings = cluster.bind("settings/", LiveSettings())
+latest_sales = cluster.store.typed("sales/", Sale)
+stock_lock = cluster.lock("stock")
 
 
 @cluster.on_change("settings/log_level")

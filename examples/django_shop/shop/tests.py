@@ -8,7 +8,7 @@ from django.test import Client, TestCase
 
 from replikv import SchemaError
 from replikv.testing import isolated, override
-from shop.cluster import cluster, live_settings
+from shop.cluster import cluster, latest_sales, live_settings, stock_lock
 from shop.jobs import schedule
 from shop.models import Report
 
@@ -39,6 +39,15 @@ class ShopTests(TestCase):
     def test_sold_out_product_cannot_be_bought(self):
         statuses = [self.client.post("/products/tea/buy").status_code for _ in range(11)]
         self.assertEqual(statuses, [200] * 10 + [409])
+
+    def test_latest_sale_is_recorded_under_the_lock(self):
+        self.assertEqual(len(latest_sales), 0)  # the globals carry nothing over from other tests
+        with cluster.store.watch(timeout_s=10) as changes:
+            self.client.post("/products/tea/buy")
+            self.assertEqual([next(changes).key.split("/")[0] for _ in range(3)], ["locks", "sales", "locks"])
+        self.assertFalse(stock_lock.locked())
+        self.assertEqual(latest_sales["tea"].cents, 400)
+        self.assertEqual(self.client.get("/sales").json()["tea"]["cents"], 400)
 
     async def test_likes_are_counted(self):
         await self.async_client.post("/products/tea/like")

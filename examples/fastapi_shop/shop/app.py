@@ -9,7 +9,7 @@ from fastapi import FastAPI, HTTPException
 
 from replikv.aio.recipes import Schedule
 from replikv.web import status_page
-from shop.cluster import cluster, settings
+from shop.cluster import Sale, cluster, latest_sales, settings, stock_lock
 from shop.database import database
 from shop.login import authorize
 
@@ -60,8 +60,7 @@ def list_products() -> dict[str, Any]:
 def buy(name: str) -> dict[str, int]:
     if not settings.accept_orders:
         raise HTTPException(503, "sales are paused")
-    # FastAPI runs a plain `def` endpoint in a thread, so it uses the blocking API of the same cluster.
-    with cluster.blocking.lock(f"stock-{name}"):
+    with stock_lock:
         products = database.execute("SELECT * FROM products WHERE name = ?", name)
         if not products:
             raise HTTPException(404, "no such product")
@@ -69,8 +68,15 @@ def buy(name: str) -> dict[str, int]:
             raise HTTPException(409, "sold out")
         # A real shop would charge the customer here. Meanwhile, the lock keeps other workers from selling the item.
         database.execute("UPDATE products SET stock = stock - 1 WHERE name = ?", name)
+        latest_sales[name] = sale = Sale(cents=settings.discounted(products[0]["cents"]))
     logger.info("sold one %s", name)
-    return {"cents": settings.discounted(products[0]["cents"])}
+    return {"cents": sale.cents}
+
+
+@app.get("/sales")
+def list_sales() -> dict[str, Sale]:
+    latest_sales.barrier()  # includes a sale that another worker has just made
+    return dict(latest_sales.items())
 
 
 @app.get("/reports")

@@ -1,8 +1,9 @@
-"""The cluster and the live settings. Importing this module starts nothing."""
+"""The cluster and everything that the workers share through it. Importing this module starts nothing."""
 
+from datetime import UTC, datetime
 from typing import Literal
 
-from pydantic import Field, SecretStr
+from pydantic import BaseModel, Field, SecretStr
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from replikv.aio import Cluster
@@ -25,5 +26,16 @@ class Settings(BaseSettings):
         return cents * (100 - self.discount) // 100
 
 
+class Sale(BaseModel):
+    """A product's most recent sale."""
+
+    cents: int
+    time: datetime = Field(default_factory=lambda: datetime.now(UTC))
+
+
 cluster = Cluster.from_env()
 settings = cluster.bind("settings/", Settings(), fields=["discount", "accept_orders", "log_level"])
+
+# FastAPI runs plain `def` endpoints in threads, so these use the blocking API. For `async def`, leave out `.blocking`.
+latest_sales = cluster.blocking.store.typed("sales/", Sale)
+stock_lock = cluster.blocking.lock("stock")

@@ -4,7 +4,7 @@ import argparse
 import sys
 
 from replikv import ClusterClosedError
-from shop.cluster import cluster, settings
+from shop.cluster import cluster, settings, stock_lock
 from shop.database import database
 
 
@@ -28,7 +28,7 @@ def set_stock(name: str, stock: int) -> None:
     if not database.execute("SELECT 1 FROM products WHERE name = ?", name):
         sys.exit(f"There is no product named {name!r}.")
     try:
-        with cluster.blocking.lock(f"stock-{name}"):  # waits for a sale in progress
+        with stock_lock:  # waits for a sale in progress
             database.execute("UPDATE products SET stock = ? WHERE name = ?", stock, name)
     except ClusterClosedError as error:
         sys.exit(f"Cannot lock the stock: {error}")

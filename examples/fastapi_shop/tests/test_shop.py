@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from shop import inventory
 from shop.app import schedule
-from shop.cluster import cluster, settings
+from shop.cluster import cluster, latest_sales, settings, stock_lock
 from shop.database import database
 
 from replikv import SchemaError
@@ -32,6 +32,20 @@ def test_concurrent_buyers_cannot_oversell(client):
     with ThreadPoolExecutor(12) as pool:
         statuses = pool.map(lambda _: client.post("/products/tea/buy").status_code, range(12))
     assert sorted(statuses) == [200] * 10 + [409] * 2
+
+
+def test_latest_sale_is_recorded(client):
+    assert not latest_sales  # the globals carry nothing over from other tests
+    client.post("/products/tea/buy")
+    assert latest_sales["tea"].cents == client.get("/sales").json()["tea"]["cents"] == 400
+
+
+def test_buyer_waits_for_the_stock_lock(client):
+    with ThreadPoolExecutor(1) as pool, stock_lock, cluster.blocking.store.watch("locks/", timeout_s=10) as waiters:
+        buying = pool.submit(client.post, "/products/tea/buy")
+        next(waiters)
+        assert not latest_sales
+    assert buying.result().status_code == 200
 
 
 @pytest.mark.anyio

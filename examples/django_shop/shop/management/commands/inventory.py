@@ -1,7 +1,7 @@
 """The ``inventory`` management command."""
 
 from django.core.management.base import BaseCommand, CommandError
-from shop.cluster import cluster
+from shop.cluster import cluster, stock_lock
 from shop.models import Product
 
 from replikv import ClusterClosedError
@@ -32,7 +32,7 @@ class Command(BaseCommand):
         if not products.exists():
             raise CommandError(f"There is no product named {name!r}.")
         try:
-            with cluster.lock(f"stock-{name}"):  # waits for a sale in progress
+            with stock_lock:  # waits for a sale in progress
                 products.update(stock=stock)
         except ClusterClosedError as error:
             raise CommandError(f"Cannot lock the stock: {error}") from error
