@@ -16,6 +16,7 @@ from replikv.process.callers import repeatable
 from replikv.store.arguments import RAISE, check_mapping
 from replikv.store.change import Change, Kind
 from replikv.store.entry import ABSENT, Absent, Entry, entry_of
+from replikv.store.equality import same_values
 from replikv.store.leases import HeldLease, Keep
 from replikv.store.reads import LocalReads
 from replikv.store.scans import Scan
@@ -256,12 +257,17 @@ class TypedStore(LocalReads, Generic[T]):
         Two values are equal if their stored fields are equal. A value read from this store therefore equals the stored
         one, whichever schema version it was stored with. See :meth:`Store.compare_and_set`.
         """
-        return await self._store.compare_and_set(
-            key,
-            ABSENT if expected is ABSENT else self._as_stored(key, expected),
-            ABSENT if value is ABSENT else self._schema.encode(key, value),
-            lease=lease,
-        )
+        old = None if expected is ABSENT else self._schema.encode(key, expected, is_written=False)
+        new = ABSENT if value is ABSENT else self._schema.encode(key, value)
+        if old is None:
+            return await self._store.compare_and_set(key, ABSENT, new, lease=lease)
+        tried = self._as_stored(key, old)
+        while not await self._store.compare_and_set(key, tried, new, lease=lease):
+            # This replica has now caught up, and may have received another stored form of the expected value.
+            if (stored := self._as_stored(key, old)) is old or same_values(stored, tried):
+                return False
+            tried = stored
+        return True
 
     async def replace(self, key: str, value: T, *, revision: int, lease: HeldLease | int | Keep | None = None) -> bool:
         """Set a key only if its ``mod_revision`` still equals ``revision``, and return whether it was set.
@@ -282,13 +288,12 @@ class TypedStore(LocalReads, Generic[T]):
         plain = {key: self._schema.encode(key, value) for key, value in mapping.items()}
         return await self._store.update(plain, lease=lease)
 
-    def _as_stored(self, key: str, value: T) -> dict[str, Any]:
-        """Return the data stored under the key if it decodes to ``value``. Otherwise, encode ``value`` and return that.
+    def _as_stored(self, key: str, plain: dict[str, Any]) -> dict[str, Any]:
+        """Return the data stored under the key if it decodes to the same value as ``plain``, and otherwise ``plain``.
 
         The two can differ, because the stored data may use an older schema version, omit a field that has a default, or
         contain an ignored or computed field.
         """
-        plain = self._schema.encode(key, value, is_written=False)
         try:
             stored: dict[str, Any] = self._store[key]
             return stored if self._schema.matches(key, stored, plain) else plain

@@ -5,6 +5,8 @@ import time
 
 from pydantic import BaseModel, computed_field
 
+from replikv.testing.peers import Peers
+
 
 class Session(BaseModel):
     hits: int = 0
@@ -29,6 +31,15 @@ async def test_a_computed_field_that_depends_on_the_time_is_ignored(store):
     assert await sessions.compare_and_set("ann", sessions["ann"], Session(hits=1))
     assert not await sessions.compare_and_set("ann", Session(), Session(hits=2))
     assert Session(hits=1) == sessions["ann"]
+
+
+async def test_a_replica_that_has_not_received_the_expected_value_yet_still_matches_it(autojump_clock):
+    async with Peers(3) as peers:
+        leader = await peers.leader()
+        ahead, behind = (peer.store.typed("sessions/", Session) for peer in (peers[leader], peers.others(leader)[0]))
+        await ahead.put("ann", Session())
+        assert "ann" not in behind
+        assert await behind.compare_and_set("ann", Session(), Session(hits=1))
 
 
 async def test_the_expected_value_need_not_pass_the_validators(store):
