@@ -82,7 +82,7 @@ class TypedStore(LocalReads, Generic[T]):
     - None, bool, int, float, str, bytes, datetime, date, Decimal and UUID are stored unchanged, and the value must have
       exactly that type. As an exception, a float field accepts an int that a float can represent exactly.
     - time, timedelta, Path, ZoneInfo, the ``ipaddress`` classes and pydantic's URLs are stored as str. A time may have
-      a UTC offset, but not a named zone.
+      a UTC offset, but not a named zone. In a Struct, using such a type for dict keys may need the latest msgspec.
     - An enum or ``Literal`` is stored as its value.
     - ``list[T]`` and ``dict[K, V]`` are stored as a list and a dict, and tuples are stored as lists.
     - ``set[T]`` and ``frozenset[T]`` are stored as a set, or as a sorted list if ``T`` is a class with fields.

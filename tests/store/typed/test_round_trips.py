@@ -91,6 +91,9 @@ OTHERS = [
     (HttpUrl, st.text("ab/?é").map(lambda path: url(f"https://example.org/{path}"))),
 ]
 
+MSGSPEC_CONVERTS_KEYS = Path("a") in msgspec.convert({"a": 1}, dict[Path, int], dec_hook=lambda kind, text: kind(text))
+"""Older versions, including 0.20, do not call the hook for a dict's keys."""
+
 
 @st.composite
 def field_types(draw, class_with, depth=3):
@@ -105,12 +108,22 @@ def field_types(draw, class_with, depth=3):
         (item | None, items | st.none()),
         (list[item], st.lists(items, max_size=3)),
         (tuple[key, item], st.tuples(keys, items)),
-        (dict[key, item], st.dictionaries(keys, items, max_size=3)),
         (set[key], st.sets(keys, max_size=3)),
         (frozenset[key], st.frozensets(keys, max_size=3)),
         (nested, items.map(lambda value: nested(field=value))),
     ]
+    if class_with is not struct_with or MSGSPEC_CONVERTS_KEYS or key not in (Path, ipaddress.IPv6Address):
+        choices.append((dict[key, item], st.dictionaries(keys, items, max_size=3)))
     return draw(st.sampled_from(choices))
+
+
+def test_a_struct_with_paths_as_keys_is_refused_if_msgspec_would_return_text():
+    record = struct_with(dict[Path, int])({Path("a"): 1})
+    if MSGSPEC_CONVERTS_KEYS:
+        assert record == read(type(record), stored(record))
+    else:
+        with pytest.raises(SchemaError, match="would be read back as a different value"):
+            stored(record)
 
 
 @every_kind
