@@ -30,7 +30,8 @@ def job_findings(cluster):
 
 
 def gaps(times):
-    return [later - earlier for earlier, later in itertools.pairwise(times)]
+    """Return the intervals between times, without the rounding error of Unix timestamps (under a microsecond)."""
+    return [round(later - earlier, 5) for earlier, later in itertools.pairwise(times)]
 
 
 async def until(condition):
