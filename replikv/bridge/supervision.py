@@ -86,10 +86,11 @@ class Supervision:
 
     def _check_subscriptions(self) -> None:
         """Warn if a subscription was open during a fork. A server that spawns its workers imports them afresh."""
-        if (hub := self._lifecycle.runner.hub) is None or not hub.relayed:
+        hub, forks = self._lifecycle.runner.hub, fork_count()
+        if hub is None or not (relayed := hub.relayed.copy()):  # other threads remove entries
             return
-        selection, forks_before = next(iter(hub.relayed.values()))
-        if forks_before < fork_count():
+        selection, forks_before = next(iter(relayed.values()))
+        if forks_before < forks:
             self._has_warned = True
             get_logger("subscriptions").warning(
                 "workers do not inherit subscriptions",

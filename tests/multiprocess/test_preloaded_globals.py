@@ -26,8 +26,13 @@ SUBSCRIBE = """
 
 ON_CHANGE = """
     cluster.on_change("flags/")(print)
-    cluster.store.subscribe(print).cancel()
     hold_lock()
+"""
+
+CANCEL = """
+    subscription = cluster.store.subscribe(print)
+    subscription._replicator.call_soon(lambda: time.sleep(0.5))  # keeps the peer's thread busy until after the fork
+    subscription.cancel()
 """
 
 SPAWN = """
@@ -79,8 +84,8 @@ def test_forking_workers_with_a_subscription_open_warns_once(project, app, comma
 
 @pytest.mark.parametrize(
     ("parts", "command"),
-    [((ON_CHANGE, WSGI), PRELOAD), ((SUBSCRIBE, ASGI, SPAWN), "python shop.py")],
-    ids=["on_change", "spawned"],
+    [((ON_CHANGE, WSGI), PRELOAD), ((CANCEL, WSGI), PRELOAD), ((SUBSCRIBE, ASGI, SPAWN), "python shop.py")],
+    ids=["on_change", "cancelled", "spawned"],
 )
 def test_there_is_no_warning_if_the_workers_miss_no_callback(project, parts, command):
     project.write(CLUSTER, START, NOTE_MASTER, *parts)

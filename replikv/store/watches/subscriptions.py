@@ -102,6 +102,7 @@ class Subscription(ProcessLocal):
         is a coroutine function, a suspended call is cancelled.
         """
         self._cancelled = True
+        self._hub.relayed.pop(self, None)  # the process may fork before the task has ended
         self._replicator.call_soon(self._end)
 
     def _end(self) -> None:
