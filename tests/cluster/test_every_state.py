@@ -41,6 +41,8 @@ from replikv.storage.generations import POSITIONS_PER_EPOCH
 SHORT_S, LONG_S = 0.3, 30.0
 """Two timeouts of the caller's. Calls give up after the request timeout, which lies between them."""
 OUTAGES = ("waiting_host", "waiting_worker", "partitioned", "stalled")
+MONITORING = ("Cluster.status", "Cluster.metrics")
+"""These wait only one election timeout for the peer's loop, which hundreds of concurrent threads can starve."""
 ASYNC_NAMES = {"__aenter__": "__enter__", "__anext__": "__next__"}
 MAP_METHODS = {"__contains__", "__getitem__", "__iter__", "__len__", "__reversed__"}
 
@@ -219,6 +221,8 @@ class Site:
 
     async def check(self):
         rows, administration, lifecycle, _ = self.groups
+        await concurrently(cell.check for cell in rows if cell.row.name in MONITORING)
+        rows = [cell for cell in rows if cell.row.name not in MONITORING]
         if self.state in OUTAGES:
             await concurrently(cell.check for cell in rows + administration + lifecycle)
         else:
