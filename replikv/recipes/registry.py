@@ -354,6 +354,9 @@ class _Rotation:
     def fail(self, endpoint: Endpoint) -> None:
         self.failed[_name(endpoint)] = self.now()
 
+    def succeed(self, endpoint: Endpoint) -> None:
+        self.failed.pop(_name(endpoint), None)
+
 
 class Balancer:
     """A round-robin load balancer for a service's endpoints, as returned by :meth:`ServiceRegistry.balancer`.
@@ -402,7 +405,7 @@ class Balancer:
 
     def report_success(self, endpoint: Endpoint) -> None:
         """Mark an endpoint as healthy, so that it can be picked again immediately even after a reported failure."""
-        self._rotation().failed.pop(_name(endpoint), None)
+        self._rotation().succeed(endpoint)
 
     @contextlib.asynccontextmanager
     async def endpoint(self) -> AsyncGenerator[Endpoint]:
@@ -432,7 +435,7 @@ class Balancer:
         except Exception:
             rotation.fail(endpoint)
             raise
-        rotation.failed.pop(_name(endpoint), None)
+        rotation.succeed(endpoint)
 
 
 def _is_endpoint(entry: Entry) -> bool:
