@@ -131,7 +131,8 @@ class Settings:
     keys_max: int = 2_000_000
     """The maximum number of keys in the map. A million small keys use about 350 MB."""
     leases_max: int = 65_536
-    """The maximum number of active leases. The default is enough for fifty processes with a thousand leases each."""
+    """The maximum number of active leases. The default is enough for fifty processes with a thousand leases each.
+    Keys with a TTL count separately, against a limit of the same size, so that they cannot crowd out locks."""
     sessions_max: int = 1024
     """The maximum number of peer sessions to remember. A peer creates one session each time it starts. Beyond the
     limit, the least recently used session is evicted, along with the results of its last commands. The default is far

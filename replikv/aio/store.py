@@ -312,9 +312,9 @@ class Store(LocalReads[replikv.Store]):
                 revoked. By default the key is permanent, even if it had a lease before. Pass ``replikv.KEEP`` to leave
                 the key's current lease (or lack of one) unchanged. ``KEEP`` raises LeaseExpiredError if the key does
                 not exist, so that an expired key cannot come back without a lease.
-            ttl_s: Delete the key after this many seconds, or later if the leader changes. The key gets a dedicated
-                lease that is never renewed, and that counts against ``settings.leases_max`` until it expires. Cannot be
-                combined with ``lease``.
+            ttl_s: Delete the key after this many seconds, not counting time during which the cluster has no leader. The
+                key gets a lease of its own, which ends when the key is deleted or rewritten, unless you have used the
+                lease's ID. At most ``settings.leases_max`` keys can have a TTL. Cannot be combined with ``lease``.
         """
         if lease is None and ttl_s is None:  # the form that bridge/puts.py recognizes
             stall_timeout_s = self._caller.settings.request_timeout_s
@@ -332,23 +332,34 @@ class Store(LocalReads[replikv.Store]):
         """Delete a key and return its value. If the key is missing, return ``default`` if given, or raise KeyError."""
         return await self._call(self._wrapped.pop, key, default)
 
-    async def setdefault(self, key: str, value: Any = None, *, lease: HeldLease | int | None = None) -> Any:
+    async def setdefault(
+        self, key: str, value: Any = None, *, lease: HeldLease | int | None = None, ttl_s: float | None = None
+    ) -> Any:
         """Set a key only if it does not exist. Return the value that a read of the key would then return.
 
-        ``lease`` applies only if the key is created. An existing key keeps its current lease.
+        ``lease`` and ``ttl_s`` apply only if the key is created. An existing key keeps its current lease or TTL.
         """
-        return await self._call(self._wrapped.setdefault, key, value, lease=lease)
+        return await self._call(self._wrapped.setdefault, key, value, lease=lease, ttl_s=ttl_s)
 
-    async def increment(self, key: str, by: int = 1) -> int:
+    async def increment(self, key: str, by: int = 1, *, ttl_s: float | None = None) -> int:
         """Atomically add ``by`` to an integer value, and return the new value. A missing key counts as 0.
 
-        The key keeps its lease, if it has one. Raises EncodingError, without changing any replica, if the stored value
-        is not an int. A bool is not accepted as an int.
+        An existing key keeps its lease or TTL, or stays permanent. ``ttl_s`` works as in :meth:`put`, but only if this
+        call creates the key, so later increments do not extend a rate limit's window.
+
+        Raises EncodingError, without changing any replica, if the stored value is not an int. A bool is not accepted as
+        an int.
         """
-        return await self._call(self._wrapped.increment, key, by)
+        return await self._call(self._wrapped.increment, key, by, ttl_s=ttl_s)
 
     async def compare_and_set(
-        self, key: str, expected: Any | Absent, value: Any | Absent, *, lease: HeldLease | int | Keep | None = None
+        self,
+        key: str,
+        expected: Any | Absent,
+        value: Any | Absent,
+        *,
+        lease: HeldLease | int | Keep | None = None,
+        ttl_s: float | None = None,
     ) -> bool:
         """Set a key only if its current value equals ``expected``, and return whether it was set.
 
@@ -356,19 +367,25 @@ class Store(LocalReads[replikv.Store]):
         NaN equals NaN, which guarantees that a read-modify-write loop terminates when there are no other writers.
 
         Pass ``ABSENT`` as ``expected`` to require that the key does not exist, or as ``value`` to delete the key.
-        ``lease`` works as in :meth:`put`. A failed comparison does not create a new revision.
+        ``lease`` and ``ttl_s`` work as in :meth:`put`. A failed comparison changes nothing, not even the revision.
         """
-        return await self._call(self._wrapped.compare_and_set, key, expected, value, lease=lease)
+        return await self._call(self._wrapped.compare_and_set, key, expected, value, lease=lease, ttl_s=ttl_s)
 
     async def replace(
-        self, key: str, value: Any, *, revision: int, lease: HeldLease | int | Keep | None = None
+        self,
+        key: str,
+        value: Any,
+        *,
+        revision: int,
+        lease: HeldLease | int | Keep | None = None,
+        ttl_s: float | None = None,
     ) -> bool:
         """Set a key only if its ``mod_revision`` still equals ``revision``, and return whether it was set.
 
         Pass ``revision=0`` to require that the key does not exist. Unlike :meth:`compare_and_set`, this detects a value
-        that was changed and then changed back. ``lease`` works as in :meth:`put`.
+        that was changed and then changed back. ``lease`` and ``ttl_s`` work as in :meth:`put`.
         """
-        return await self._call(self._wrapped.replace, key, value, revision=revision, lease=lease)
+        return await self._call(self._wrapped.replace, key, value, revision=revision, lease=lease, ttl_s=ttl_s)
 
     async def update(
         self, mapping: Mapping[str, Any] | Iterable[tuple[str, Any]], *, lease: HeldLease | int | Keep | None = None
@@ -686,8 +703,8 @@ class Store(LocalReads[replikv.Store]):
 
         Args:
             ttl_s: How long the keys outlive a process that has died, in seconds. Must be at least two heartbeat
-                intervals. If it is less than three times ``settings.election_timeout_s``, the lease may be lost during
-                a leader change.
+                intervals. If it is less than eight times ``settings.election_timeout_s``, the lease may be lost when
+                the leader fails.
             lazy: Grant the lease together with the first write that attaches a key to it, which saves a round trip. If
                 the grant fails, the lease counts as lost and the block raises the grant's error. Until that write
                 returns, do not rely on the lease, pass its ID to another process, or use it in :meth:`transact`. An
@@ -718,9 +735,11 @@ class Store(LocalReads[replikv.Store]):
     async def keep_alive(self, lease: HeldLease | int) -> float:
         """Renew a lease for its full TTL, and return that TTL in seconds.
 
-        Renewal does not write to the log. Measure the TTL from just before the call, and leave a safety margin, because
-        your clock may differ from the leader's. If the call is cancelled or raises UnavailableError, the lease may
-        still have been renewed.
+        Measure the TTL from just before the call, and leave a safety margin, because your clock may differ from the
+        leader's. If the call is cancelled or raises UnavailableError, the lease may still have been renewed.
+
+        Regular renewals do not write to the log. The first one may, as may the first after a leader change or after an
+        unusually long gap.
 
         Raises:
             LeaseExpiredError: The lease has expired or was revoked.
@@ -926,26 +945,42 @@ class TypedStore(LocalReads[replikv.TypedStore[T]], Generic[T]):
         """
         return await self._call(self._wrapped.pop, key, default)
 
-    async def setdefault(self, key: str, value: T, *, lease: HeldLease | int | None = None) -> T:
+    async def setdefault(
+        self, key: str, value: T, *, lease: HeldLease | int | None = None, ttl_s: float | None = None
+    ) -> T:
         """Set a key only if it does not exist, and return the key's resulting value. See :meth:`Store.setdefault`."""
-        return await self._call(self._wrapped.setdefault, key, value, lease=lease)
+        return await self._call(self._wrapped.setdefault, key, value, lease=lease, ttl_s=ttl_s)
 
     async def compare_and_set(
-        self, key: str, expected: T | Absent, value: T | Absent, *, lease: HeldLease | int | Keep | None = None
+        self,
+        key: str,
+        expected: T | Absent,
+        value: T | Absent,
+        *,
+        lease: HeldLease | int | Keep | None = None,
+        ttl_s: float | None = None,
     ) -> bool:
         """Set a key only if its current value equals ``expected``, and return whether it was set.
 
         Two values are equal if their stored fields are equal. A value read from this store therefore equals the stored
         one, whichever schema version it was stored with. See :meth:`Store.compare_and_set`.
         """
-        return await self._call(self._wrapped.compare_and_set, key, expected, value, lease=lease)
+        return await self._call(self._wrapped.compare_and_set, key, expected, value, lease=lease, ttl_s=ttl_s)
 
-    async def replace(self, key: str, value: T, *, revision: int, lease: HeldLease | int | Keep | None = None) -> bool:
+    async def replace(
+        self,
+        key: str,
+        value: T,
+        *,
+        revision: int,
+        lease: HeldLease | int | Keep | None = None,
+        ttl_s: float | None = None,
+    ) -> bool:
         """Set a key only if its ``mod_revision`` still equals ``revision``, and return whether it was set.
 
         See :meth:`Store.replace`.
         """
-        return await self._call(self._wrapped.replace, key, value, revision=revision, lease=lease)
+        return await self._call(self._wrapped.replace, key, value, revision=revision, lease=lease, ttl_s=ttl_s)
 
     async def update(
         self, mapping: Mapping[str, T] | Iterable[tuple[str, T]], *, lease: HeldLease | int | Keep | None = None

@@ -72,6 +72,7 @@ class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]
         value: V = None,  # type: ignore[assignment]  # as in a dict
         *,
         lease: HeldLease | int | None = None,
+        ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> V:
         """Set a key if it does not exist, and return the key's resulting value, as a read would return it.
@@ -80,13 +81,15 @@ class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]
             key: the key to look up or create.
             value: the value to store if the key does not exist.
             lease: the lease to attach a newly created key to. An existing key keeps its own lease.
+            ttl_s: the time to live of a newly created key, instead of a lease. An existing key keeps its own.
             timeout_s: how long to wait before raising TimeoutError, in which case the key may still be set.
 
         Raises:
             UnavailableError: the write was not applied, and is safe to retry.
             OutcomeUnknownError: the write may or may not have been applied.
         """
-        return cast("V", self._call(timeout_s, cast("Any", self._wrapped).setdefault, key, value, lease=lease))
+        setdefault = cast("Any", self._wrapped).setdefault
+        return cast("V", self._call(timeout_s, setdefault, key, value, lease=lease, ttl_s=ttl_s))
 
     def clear(self) -> None:
         """Delete all keys except those of locks and replikv's own. This is equivalent to ``delete_prefix("")``.

@@ -332,9 +332,9 @@ class Store(LocalReads[replikv.Store, Any]):
                 revoked. By default the key is permanent, even if it had a lease before. Pass ``replikv.KEEP`` to leave
                 the key's current lease (or lack of one) unchanged. ``KEEP`` raises LeaseExpiredError if the key does
                 not exist, so that an expired key cannot come back without a lease.
-            ttl_s: Delete the key after this many seconds, or later if the leader changes. The key gets a dedicated
-                lease that is never renewed, and that counts against ``settings.leases_max`` until it expires. Cannot be
-                combined with ``lease``.
+            ttl_s: Delete the key after this many seconds, not counting time during which the cluster has no leader. The
+                key gets a lease of its own, which ends when the key is deleted or rewritten, unless you have used the
+                lease's ID. At most ``settings.leases_max`` keys can have a TTL. Cannot be combined with ``lease``.
             timeout_s: The maximum number of seconds to wait before raising TimeoutError. If the call times out or is
                 interrupted, it may still take effect.
         """
@@ -362,16 +362,19 @@ class Store(LocalReads[replikv.Store, Any]):
         """
         return self._call(timeout_s, self._wrapped.pop, key, default)
 
-    def increment(self, key: str, by: int = 1, *, timeout_s: float | None = None) -> int:
+    def increment(self, key: str, by: int = 1, *, ttl_s: float | None = None, timeout_s: float | None = None) -> int:
         """Atomically add ``by`` to an integer value, and return the new value. A missing key counts as 0.
 
-        The key keeps its lease, if it has one. Raises EncodingError, without changing any replica, if the stored value
-        is not an int. A bool is not accepted as an int.
+        An existing key keeps its lease or TTL, or stays permanent. ``ttl_s`` works as in :meth:`put`, but only if this
+        call creates the key, so later increments do not extend a rate limit's window.
+
+        Raises EncodingError, without changing any replica, if the stored value is not an int. A bool is not accepted as
+        an int.
 
         ``timeout_s`` is the maximum number of seconds to wait before raising TimeoutError. If the call times out or is
         interrupted, it may still take effect.
         """
-        return self._call(timeout_s, self._wrapped.increment, key, by)
+        return self._call(timeout_s, self._wrapped.increment, key, by, ttl_s=ttl_s)
 
     def compare_and_set(
         self,
@@ -380,6 +383,7 @@ class Store(LocalReads[replikv.Store, Any]):
         value: Any | Absent,
         *,
         lease: HeldLease | int | Keep | None = None,
+        ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> bool:
         """Set a key only if its current value equals ``expected``, and return whether it was set.
@@ -388,12 +392,12 @@ class Store(LocalReads[replikv.Store, Any]):
         NaN equals NaN, which guarantees that a read-modify-write loop terminates when there are no other writers.
 
         Pass ``ABSENT`` as ``expected`` to require that the key does not exist, or as ``value`` to delete the key.
-        ``lease`` works as in :meth:`put`. A failed comparison does not create a new revision.
+        ``lease`` and ``ttl_s`` work as in :meth:`put`. A failed comparison changes nothing, not even the revision.
 
         ``timeout_s`` is the maximum number of seconds to wait before raising TimeoutError. If the call times out or is
         interrupted, it may still take effect.
         """
-        return self._call(timeout_s, self._wrapped.compare_and_set, key, expected, value, lease=lease)
+        return self._call(timeout_s, self._wrapped.compare_and_set, key, expected, value, lease=lease, ttl_s=ttl_s)
 
     def replace(
         self,
@@ -402,17 +406,18 @@ class Store(LocalReads[replikv.Store, Any]):
         *,
         revision: int,
         lease: HeldLease | int | Keep | None = None,
+        ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> bool:
         """Set a key only if its ``mod_revision`` still equals ``revision``, and return whether it was set.
 
         Pass ``revision=0`` to require that the key does not exist. Unlike :meth:`compare_and_set`, this detects a value
-        that was changed and then changed back. ``lease`` works as in :meth:`put`.
+        that was changed and then changed back. ``lease`` and ``ttl_s`` work as in :meth:`put`.
 
         ``timeout_s`` is the maximum number of seconds to wait before raising TimeoutError. If the call times out or is
         interrupted, it may still take effect.
         """
-        return self._call(timeout_s, self._wrapped.replace, key, value, revision=revision, lease=lease)
+        return self._call(timeout_s, self._wrapped.replace, key, value, revision=revision, lease=lease, ttl_s=ttl_s)
 
     def delete_prefix(self, prefix: str, *, timeout_s: float | None = None) -> int:
         """Delete every key that starts with ``prefix``, and return the number of keys deleted.
@@ -748,8 +753,8 @@ class Store(LocalReads[replikv.Store, Any]):
 
         Args:
             ttl_s: How long the keys outlive a process that has died, in seconds. Must be at least two heartbeat
-                intervals. If it is less than three times ``settings.election_timeout_s``, the lease may be lost during
-                a leader change.
+                intervals. If it is less than eight times ``settings.election_timeout_s``, the lease may be lost when
+                the leader fails.
             lazy: Grant the lease together with the first write that attaches a key to it, which saves a round trip. If
                 the grant fails, the lease counts as lost and the block raises the grant's error. Until that write
                 returns, do not rely on the lease, pass its ID to another process, or use it in :meth:`transact`. An
@@ -785,9 +790,12 @@ class Store(LocalReads[replikv.Store, Any]):
     def keep_alive(self, lease: HeldLease | int, *, timeout_s: float | None = None) -> float:
         """Renew a lease for its full TTL, and return that TTL in seconds.
 
-        Renewal does not write to the log. Measure the TTL from just before the call, and leave a safety margin, because
-        your clock may differ from the leader's. If the call times out or is interrupted or raises UnavailableError, the
-        lease may still have been renewed.
+        Measure the TTL from just before the call, and leave a safety margin, because your clock may differ from the
+        leader's. If the call times out or is interrupted or raises UnavailableError, the lease may still have been
+        renewed.
+
+        Regular renewals do not write to the log. The first one may, as may the first after a leader change or after an
+        unusually long gap.
 
         ``timeout_s`` is the maximum number of seconds to wait before raising TimeoutError.
 
@@ -1039,6 +1047,7 @@ class TypedStore(LocalReads[replikv.TypedStore[T], T]):
         value: T | Absent,
         *,
         lease: HeldLease | int | Keep | None = None,
+        ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> bool:
         """Set a key only if its current value equals ``expected``, and return whether it was set.
@@ -1049,7 +1058,7 @@ class TypedStore(LocalReads[replikv.TypedStore[T], T]):
         ``timeout_s`` is the maximum number of seconds to wait before raising TimeoutError. If the call times out or is
         interrupted, it may still take effect.
         """
-        return self._call(timeout_s, self._wrapped.compare_and_set, key, expected, value, lease=lease)
+        return self._call(timeout_s, self._wrapped.compare_and_set, key, expected, value, lease=lease, ttl_s=ttl_s)
 
     def replace(
         self,
@@ -1058,6 +1067,7 @@ class TypedStore(LocalReads[replikv.TypedStore[T], T]):
         *,
         revision: int,
         lease: HeldLease | int | Keep | None = None,
+        ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> bool:
         """Set a key only if its ``mod_revision`` still equals ``revision``, and return whether it was set.
@@ -1067,7 +1077,7 @@ class TypedStore(LocalReads[replikv.TypedStore[T], T]):
         ``timeout_s`` is the maximum number of seconds to wait before raising TimeoutError. If the call times out or is
         interrupted, it may still take effect.
         """
-        return self._call(timeout_s, self._wrapped.replace, key, value, revision=revision, lease=lease)
+        return self._call(timeout_s, self._wrapped.replace, key, value, revision=revision, lease=lease, ttl_s=ttl_s)
 
     @overload
     def get(

@@ -100,14 +100,12 @@ class Operations:
         stored only if the key's ``mod_revision`` matches (0 for a missing key); otherwise None is returned.
         """
         store = self._cluster.store
-        if ttl_s is not None:
-            if lease is not None:
-                raise ConfigurationError("a key can only have one lease; specify either a lease or a TTL")
-            lease = await store.grant_lease(ttl_s)
+        if ttl_s is not None and lease is not None:
+            raise ConfigurationError("a key can only have one lease; specify either a lease or a TTL")
         plain = from_json(value)
         if if_revision is None:
-            return await store.put(key, plain, lease=lease)
-        if await store.replace(key, plain, revision=if_revision, lease=lease):
+            return await store.put(key, plain, lease=lease, ttl_s=ttl_s)
+        if await store.replace(key, plain, revision=if_revision, lease=lease, ttl_s=ttl_s):
             return store.entry(key).mod_revision if key in store else store.revision
         return None
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import heapq
 from bisect import bisect_right
-from collections.abc import KeysView, Sequence
+from collections.abc import Callable, KeysView, Sequence
 from itertools import islice
 from typing import Final
 
@@ -26,6 +26,8 @@ class Attachments:
 
     def __init__(self) -> None:
         self._keys: dict[int, set[str] | SortedKeys] = {}
+        self.on_empty: Callable[[int], None] | None = None
+        """Called with a lease when its last key leaves it."""
 
     def move(self, key: str, old: int, new: int) -> None:
         """Record that a key moves from one lease to another. Lease 0 means "no lease"."""
@@ -34,6 +36,8 @@ class Attachments:
             keys.remove(key)
             if not keys:
                 del self._keys[old]
+                if self.on_empty is not None:
+                    self.on_empty(old)
         if new:
             keys = self._keys.setdefault(new, set())
             if isinstance(keys, set) and len(keys) == SET_KEYS_MAX:

@@ -24,6 +24,7 @@ from replikv.errors import InternalError
 __all__ = [
     "BATCHED_VERSION",
     "DEFAULT_VERSION",
+    "EXPIRY_VERSION",
     "KNOWN_VERSION",
     "NEGATIVE_LEASES_VERSION",
     "ClusterOperation",
@@ -36,16 +37,18 @@ __all__ = [
     "encode_upgrade",
 ]
 
-KNOWN_VERSION: Final = 4
+KNOWN_VERSION: Final = 5
 """The highest command version that this release supports.
 
 Version 0 has the map operations up to COMPACT, and does not check that a key's lease exists. Version 1 adds leases,
 transactions and limits, and the checks that enforce them. Version 2 adds caller-chosen lease ids, and a separate result
 status for ranges with too many keys. Version 3 allows chosen ids of 2**63 and above, which etcd clients see as
-negative. Version 4 adds no commands, but stores the map in snapshots as batches (``batches.py``)."""
+negative. Version 4 adds no commands, but stores the map in snapshots as batches (``batches.py``). Version 5 adds key
+leases, and checkpoints of the time that leases have left."""
 
 NEGATIVE_LEASES_VERSION: Final = 3
 BATCHED_VERSION: Final = 4
+EXPIRY_VERSION: Final = 5
 
 DEFAULT_VERSION: Final = 2
 """The highest command version that a cluster enables by default. A higher one is enabled only when it is needed.
@@ -60,6 +63,9 @@ class ClusterOperation(enum.IntEnum):
 
     UPGRADE = 1
     SET_LIMITS = 2
+    # These require command version 5. Their layouts are in machine/lease_commands.py.
+    CHECKPOINT = 3
+    RENEW = 4
 
 
 UPGRADE: Final = struct.Struct(">BHI")

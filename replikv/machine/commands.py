@@ -47,6 +47,8 @@ __all__ = [
     "encode_revoke",
     "encode_setdefault",
     "encode_update",
+    "encode_with_ttl",
+    "without_ttl",
 ]
 
 
@@ -70,6 +72,8 @@ class Operation(enum.IntEnum):
     TRANSACT = 14  # its layout is in machine/txn.py
     # This requires command version 2.
     GRANT_CHOSEN = 15
+    # This requires command version 5.
+    WITH_TTL = 16
 
 
 KEYED: Final = struct.Struct(">BIQ")
@@ -94,6 +98,8 @@ GRANT_CHOSEN: Final = struct.Struct(">BIQ")
 """The GRANT_CHOSEN layout: operation, TTL in milliseconds, and lease id."""
 REVOKE: Final = struct.Struct(">BQ")
 """The REVOKE layout: operation, and the lease's id or its unique serial number (see machine/leases.py)."""
+WITH_TTL: Final = struct.Struct(">BI")
+"""The WITH_TTL layout: operation, and TTL in milliseconds, followed by the payload of another operation."""
 
 NUMBER_RESULT: Final = struct.Struct(">Q")
 """The layout of a result that is a single number: the revision for PUT and UPDATE, the oldest retained revision for
@@ -220,6 +226,19 @@ def encode_revoke(lease: int) -> bytes:
 def encode_attach(key: bytes, lease: int) -> bytes:
     """Encode an ATTACH, which attaches a key to a lease (or detaches it, for lease 0) without changing its value."""
     return KEYED.pack(Operation.ATTACH, len(key), lease) + key
+
+
+def encode_with_ttl(ttl_ms: int, payload: bytes) -> bytes:
+    """Wrap a PUT, SETDEFAULT, INCREMENT, COMPARE_AND_SET or REPLACE, so that the key it sets gets a new key lease.
+
+    An INCREMENT grants the lease only if it creates the key. The result is that of the wrapped operation.
+    """
+    return WITH_TTL.pack(Operation.WITH_TTL, ttl_ms) + payload
+
+
+def without_ttl(payload: bytes) -> bytes:
+    """Return the payload that a WITH_TTL wraps, or any other payload as it is."""
+    return payload[WITH_TTL.size :] if payload[0] == Operation.WITH_TTL else payload
 
 
 # -- results -----------------------------------------------------------------------------------------------------------

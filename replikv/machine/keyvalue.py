@@ -21,7 +21,12 @@ from typing import Final
 from replikv.errors import EncodingError
 from replikv.machine import commands
 from replikv.machine.base import StateMachine
-from replikv.machine.cluster_settings import BATCHED_VERSION, NEGATIVE_LEASES_VERSION, ReplicatedSettings
+from replikv.machine.cluster_settings import (
+    BATCHED_VERSION,
+    EXPIRY_VERSION,
+    NEGATIVE_LEASES_VERSION,
+    ReplicatedSettings,
+)
 from replikv.machine.commands import (
     COMPACT,
     COMPARE,
@@ -32,6 +37,7 @@ from replikv.machine.commands import (
     REPLACE,
     REVOKE,
     UPDATE,
+    WITH_TTL,
     CommandRejectedError,
     Operation,
 )
@@ -62,6 +68,7 @@ class KeyValueMachine(StateMachine):
 
     def __init__(self, cluster_settings: ReplicatedSettings | None = None) -> None:
         self.keyspace = Keyspace()
+        self.keyspace.attachments.on_empty = self._reclaim
         self.leases = Leases()
         self.cluster_settings = cluster_settings or ReplicatedSettings()
         """The cluster-wide versions and limits. This object is shared with the replica, which updates it."""
@@ -83,8 +90,16 @@ class KeyValueMachine(StateMachine):
             Operation.ATTACH: (1, self._attach),
             Operation.TRANSACT: (1, self._transact),
             Operation.GRANT_CHOSEN: (2, self._grant_chosen),
+            Operation.WITH_TTL: (EXPIRY_VERSION, self._with_ttl),
         }
         """The operations added after version 0, each with the command version that introduced it."""
+        self._ttl_operations: Final[dict[int, Callable[[bytes, int, int], bytes]]] = {
+            Operation.PUT: self._put,
+            Operation.SETDEFAULT: self._setdefault,
+            Operation.INCREMENT: self._increment,
+            Operation.COMPARE_AND_SET: self._compare_and_set,
+            Operation.REPLACE: self._replace,
+        }
 
     def apply(self, position: int, command: bytes) -> bytes:  # noqa: ARG002  # the map does not use positions
         """Apply one payload and return the result without its status byte. Raises EncodingError if it fails."""
@@ -129,11 +144,14 @@ class KeyValueMachine(StateMachine):
             return apply
         version, apply = self._later_operations.get(operation, (0, None))
         if apply is None or self.cluster_settings.versions.commands < version:
-            raise CommandRejectedError(f"no operation of the map has the number {operation}: upgrade this cluster")
+            raise CommandRejectedError(no_operation(operation))
         return apply
 
-    def _commit(self, writes: Collection[KeyWrite]) -> int:
+    def _commit(self, writes: Collection[KeyWrite], *, may_keep: bool = False) -> int:
         """Atomically apply the writes at the next revision, and return the current revision. Keys must be distinct.
+
+        With ``may_keep``, naming the lease that a key already has does not count as using its id, because that is how
+        a transaction expresses ``lease=KEEP``.
 
         Raises CommandRejectedError with status NO_LEASE or OVER_LIMIT.
         """
@@ -141,7 +159,29 @@ class KeyValueMachine(StateMachine):
             if lease and value is not None and not self.leases.alive(lease):
                 raise CommandRejectedError(no_lease(lease), ResultStatus.NO_LEASE)
         self._check_limits(writes)
+        if key_leases := self.leases.key_leases:
+            for key, value, lease in writes:
+                if lease in key_leases and value is not None and not (may_keep and lease == self._lease_of(key)):
+                    self.leases.mark_used(lease)
         return self.keyspace.commit(writes)
+
+    def _set(self, key: str, value: bytes, lease: int, ttl_ms: int) -> int:
+        """Like :meth:`_commit` for one key. If ``ttl_ms`` is not 0, the key gets a new key lease instead."""
+        if not ttl_ms:
+            return self._commit(((key, value, lease),))
+        key_leases, limit = self.leases.key_leases, self.cluster_settings.limits.leases
+        if len(key_leases) >= limit and not key_leases.get(self._lease_of(key)):
+            raise CommandRejectedError(f"{limit} keys have a TTL already", ResultStatus.OVER_LIMIT)
+        self._check_limits(((key, value, 0),))
+        return self.keyspace.put(key, value, self.leases.grant_for_key(ttl_ms))
+
+    def _lease_of(self, key: str) -> int:
+        record = self.keyspace.get(key)
+        return 0 if record is None else lease_of(record)
+
+    def _reclaim(self, lease: int) -> None:
+        if self.leases.key_leases.get(lease):
+            self.leases.end(lease)
 
     def _check_limits(self, writes: Collection[KeyWrite]) -> None:
         """Raise CommandRejectedError if the writes would grow the state past a limit.
@@ -167,6 +207,18 @@ class KeyValueMachine(StateMachine):
             )
 
     # -- operations, each of which parses its whole payload first ------------------------------------------------------
+
+    def _with_ttl(self, data: bytes, offset: int) -> bytes:
+        _, ttl_ms = WITH_TTL.unpack_from(data, offset)
+        start = offset + WITH_TTL.size
+        apply = self._ttl_operations.get(data[start])
+        if apply is None or not ttl_ms:
+            raise CommandRejectedError("the TTL is zero, or the operation does not take one")
+        return apply(data, start, ttl_ms)
+
+    def _put(self, data: bytes, offset: int, ttl_ms: int) -> bytes:
+        key, lease, value = _read_keyed(data, offset, has_value=True)
+        return _pack_number(0, self._set(key, value, lease, ttl_ms))
 
     def _delete(self, data: bytes, offset: int) -> bytes:
         key, _, _ = _read_keyed(data, offset)
@@ -210,14 +262,14 @@ class KeyValueMachine(StateMachine):
         old = self.keyspace.get_value(key)
         return _pack_outcome(0, self.keyspace.commit(((key, None, 0),)), old is not None) + (old or b"")
 
-    def _setdefault(self, data: bytes, offset: int) -> bytes:
+    def _setdefault(self, data: bytes, offset: int, ttl_ms: int = 0) -> bytes:
         key, lease, value = _read_keyed(data, offset, has_value=True)
         old = self.keyspace.get_value(key)
         if old is not None:
             return _pack_outcome(0, self.keyspace.revision, True) + old
-        return _pack_outcome(0, self._commit(((key, value, lease),)), False)
+        return _pack_outcome(0, self._set(key, value, lease, ttl_ms), False)
 
-    def _increment(self, data: bytes, offset: int) -> bytes:
+    def _increment(self, data: bytes, offset: int, ttl_ms: int = 0) -> bytes:
         key, _, by_data = _read_keyed(data, offset, has_value=True)
         by = decode_value(by_data)
         record = self.keyspace.get(key)
@@ -226,10 +278,12 @@ class KeyValueMachine(StateMachine):
             if type(number) is not int:  # bools are rejected too
                 raise CommandRejectedError(f"{name} is a {type(number).__name__}, not an int: nothing was added")
         value = encode_value(old + by, _INTEGER_BYTES_MAX)
+        if ttl_ms and record is None:
+            return _pack_number(0, self._set(key, value, 0, ttl_ms)) + value
         self._check_limits(((key, value, lease),))  # if the lease is being revoked, that will also delete this key
         return _pack_number(0, self.keyspace.put(key, value, lease)) + value
 
-    def _compare_and_set(self, data: bytes, offset: int) -> bytes:
+    def _compare_and_set(self, data: bytes, offset: int, ttl_ms: int = 0) -> bytes:
         _, key_size, lease, expected_size, flags = COMPARE.unpack_from(data, offset)
         start = offset + COMPARE.size
         end = start + key_size
@@ -244,9 +298,11 @@ class KeyValueMachine(StateMachine):
         done = equal_values(old, expected) if old and expected else not old and not expected
         if not done:
             return _pack_outcome(0, self.keyspace.revision, False)
-        return _pack_outcome(0, self._commit(((key, value or None, lease if value else 0),)), True)
+        return _pack_outcome(
+            0, self._set(key, value, lease, ttl_ms) if value else self._commit(((key, None, 0),)), True
+        )
 
-    def _replace(self, data: bytes, offset: int) -> bytes:
+    def _replace(self, data: bytes, offset: int, ttl_ms: int = 0) -> bytes:
         _, key_size, lease, expected = REPLACE.unpack_from(data, offset)
         start = offset + REPLACE.size
         key = data[start : start + key_size].decode()
@@ -256,7 +312,7 @@ class KeyValueMachine(StateMachine):
         record = self.keyspace.get(key)
         if expected != (0 if record is None else mod_revision_of(record)):
             return _pack_outcome(0, self.keyspace.revision, False)
-        return _pack_outcome(0, self._commit(((key, value, lease),)), True)
+        return _pack_outcome(0, self._set(key, value, lease, ttl_ms), True)
 
     def _compact(self, data: bytes, offset: int) -> bytes:
         _, floor = COMPACT.unpack_from(data, offset)
@@ -282,7 +338,7 @@ class KeyValueMachine(StateMachine):
         limit = self.cluster_settings.limits.leases
         if not ttl_ms:
             raise CommandRejectedError("a lease is granted for at least a millisecond")
-        if len(self.leases) >= limit:
+        if len(self.leases) - len(self.leases.key_leases) >= limit:
             raise CommandRejectedError(
                 f"there are {limit} leases already (leases_max): share one among keys", ResultStatus.OVER_LIMIT
             )
@@ -306,6 +362,7 @@ class KeyValueMachine(StateMachine):
         key, lease, _ = _read_keyed(data, offset)
         if lease and not self.leases.alive(lease):
             raise CommandRejectedError(no_lease(lease), ResultStatus.NO_LEASE)
+        self.leases.mark_used(lease)
         record = self.keyspace.get(key)
         if record is None or lease_of(record) == lease:
             return _pack_outcome(0, self.keyspace.revision, record is not None)
@@ -316,7 +373,7 @@ class KeyValueMachine(StateMachine):
         txn, operations = decode_transact(data, offset, limit)
         executor = TxnExecutor(self.keyspace, operations, limit, self.cluster_settings.versions.commands)
         result = executor.run(txn)  # this does not modify the keyspace
-        return _pack_number(0, self._commit(executor.writes())) + result
+        return _pack_number(0, self._commit(executor.writes(), may_keep=True)) + result
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
@@ -345,6 +402,7 @@ class KeyValueMachine(StateMachine):
         previous.sequence += 1
         previous.value_cache.clear()
         keyspace.value_cache = previous.value_cache
+        keyspace.attachments.on_empty = self._reclaim
         self.keyspace = keyspace
         previous.sequence += 1
         previous.twin = keyspace.twin = None
@@ -355,6 +413,11 @@ class KeyValueMachine(StateMachine):
         """Share keys and records with the map of another peer of the same cluster, which runs in the same thread."""
         self._twin, twin._twin = twin, self
         self.keyspace.twin, twin.keyspace.twin = twin.keyspace, self.keyspace
+
+
+def no_operation(operation: int) -> str:
+    """Return the message that follows the FAILED status if an operation is unknown or not enabled."""
+    return f"no operation of the map has the number {operation}: upgrade this cluster"
 
 
 def no_lease(lease: int) -> str:

@@ -2,7 +2,7 @@
 
 Rules:
 
-1. This module has no clock, so a lease is only ever removed by a REVOKE command. The holder proposes it when it has
+1. This module has no clock, so a lease expires only through a REVOKE command. The holder proposes it when it has
    finished its work, and the leader proposes it if the lease was not kept alive in time (``peer/leases/server.py``).
 2. REVOKE deletes the lease's keys at one revision. If there are too many keys for one command, several REVOKEs are
    needed. The first one marks the lease as *ending*, after which no more keys can be attached to it.
@@ -14,12 +14,16 @@ Rules:
 5. Once any id has been chosen, numbers are allocated from ``NUMBERS``, a range that callers cannot choose from, so that
    an id assigned by the cluster does not collide with a chosen one. Restores skip numbers, and about a hundred of them
    exhaust the range. Numbers then continue above it, where a collision takes a chosen id equal to the next number.
+6. A *key lease* is granted by a write with a TTL, and its id is its number. It is *reclaimable* until the application
+   uses that id. A reclaimable lease has exactly one key, and is removed when the key is deleted or gets another lease.
+7. The lease clock and the recorded deadlines are only stored here, for the next leader (``lease_commands.py``).
 
 The tables are dicts of integers, which Python's garbage collector does not traverse.
 """
 
 from __future__ import annotations
 
+import itertools
 import struct
 from collections.abc import Iterator
 from typing import Final
@@ -54,6 +58,12 @@ _NUMBERED_FORMAT: Final = 2
 """The snapshot format that is used while any lease has a caller-chosen id."""
 _NUMBERED_ITEM: Final = struct.Struct(">QIQ")
 """The same layout as ``_ITEM``, followed by the lease's number."""
+_TIMED_FORMAT: Final = 3
+"""The snapshot format that is used while there are key leases, and from the first checkpoint on."""
+_CLOCK: Final = struct.Struct(">Q")
+"""The lease clock, which follows the header in that format."""
+_TIMED_ITEM: Final = struct.Struct(">QIQQ??")
+"""Like ``_NUMBERED_ITEM``, followed by the recorded deadline (or 0), and the flags "key lease" and "reclaimable"."""
 
 
 class Leases:
@@ -69,6 +79,14 @@ class Leases:
         """Maps each caller-chosen lease id to the unique serial number that the cluster assigned to that lease."""
         self._chosen: dict[int, int] = {}
         """Maps serial numbers to caller-chosen lease ids. This is the inverse of ``numbers``."""
+        self.key_leases: dict[int, bool] = {}
+        """Maps the id of each key lease to whether it is reclaimable."""
+        self.clock_ms = 0
+        """The lease clock: the time that leaders have measured, as of the last checkpoint."""
+        self.deadlines_ms: dict[int, int] = {}
+        """Maps lease numbers to their recorded deadlines on the lease clock, which are never 0."""
+        self.commands_applied = 0
+        """The number of CHECKPOINT and RENEW commands applied to this object. This is not replicated state."""
 
     def __len__(self) -> int:
         return len(self.table)
@@ -86,6 +104,10 @@ class Leases:
         lease = self._chosen.get(number, number)
         return lease if lease in self.table and self.number_of(lease) == number else 0
 
+    def ttl_ms_of(self, number: int) -> int:
+        """Return the TTL of the lease with this number, or 0 if it is being revoked or no longer exists."""
+        return self.table.get(self.with_number(number), 0)
+
     def grant(self, ttl_ms: int) -> int:
         """Create a lease and return its id."""
         lease = self.next_id
@@ -101,6 +123,23 @@ class Leases:
         self.numbers[lease] = number
         self._chosen[number] = lease
 
+    def grant_for_key(self, ttl_ms: int) -> int:
+        """Create a key lease and return its id, which does not take a small id away from callers who choose theirs."""
+        self.next_id = max(self.next_id, NUMBERS.start)
+        lease = self.grant(ttl_ms)
+        self.key_leases[lease] = True
+        return lease
+
+    def mark_used(self, lease: int) -> None:
+        """Record that the application has used a lease's id, so the lease has to last for its whole TTL."""
+        if lease in self.key_leases:
+            self.key_leases[lease] = False
+
+    def skip(self, numbers: int) -> None:
+        """Skip lease numbers for a new log, and erase the deadlines of leases whose renewal may have been lost."""
+        self.next_id += numbers
+        self.deadlines_ms = {number: ms for number, ms in self.deadlines_ms.items() if self.key_leases.get(number)}
+
     def begin_revoke(self, lease: int) -> None:
         """Mark a lease as being revoked while some of its keys remain. No more keys can be attached to it."""
         self.table[lease] = 0
@@ -110,12 +149,20 @@ class Leases:
         """Remove a lease whose keys have all been deleted."""
         del self.table[lease]
         self.ending.discard(lease)
+        self.key_leases.pop(lease, None)
+        self.deadlines_ms.pop(self.numbers.get(lease, lease), None)
         number = self.numbers.pop(lease, None)
         if number is not None:
             del self._chosen[number]
 
     def snapshot(self) -> Iterator[bytes]:
         """Serialize the table as of this call into chunks."""
+        if self.clock_ms or self.key_leases or self.deadlines_ms:
+            header = _HEADER.pack(_TIMED_FORMAT, self.next_id) + _CLOCK.pack(self.clock_ms)
+            items = _timed_items(
+                self.table.copy(), self.numbers.copy(), self.deadlines_ms.copy(), self.key_leases.copy()
+            )
+            return itertools.chain([header], pack_chunks(items))
         kind = _NUMBERED_FORMAT if self.numbers else _FORMAT
         return _chunks(_HEADER.pack(kind, self.next_id), dict(self.table), dict(self.numbers))
 
@@ -126,6 +173,15 @@ def _chunks(header: bytes, table: dict[int, int], numbers: dict[int, int]) -> It
         yield from pack_chunks(map(_NUMBERED_ITEM.pack, table, table.values(), map(numbers.get, table, table)))
     else:
         yield from pack_chunks(map(_ITEM.pack, table, table.values()))
+
+
+def _timed_items(
+    table: dict[int, int], numbers: dict[int, int], deadlines_ms: dict[int, int], key_leases: dict[int, bool]
+) -> Iterator[bytes]:
+    for lease, ttl_ms in table.items():
+        number = numbers.get(lease, lease)
+        deadline_ms = deadlines_ms.get(number, 0)
+        yield _TIMED_ITEM.pack(lease, ttl_ms, number, deadline_ms, lease in key_leases, key_leases.get(lease, False))
 
 
 class LeasesRestorer:
@@ -141,21 +197,35 @@ class LeasesRestorer:
         try:
             leases = self._leases
             if not self._format:
-                self._format, leases.next_id = _HEADER.unpack(chunk)
-                if not _FORMAT <= self._format <= _NUMBERED_FORMAT:
+                self._format, leases.next_id = _HEADER.unpack_from(chunk)
+                if self._format == _TIMED_FORMAT:
+                    (leases.clock_ms,) = _CLOCK.unpack(chunk[_HEADER.size :])
+                elif _FORMAT <= self._format <= _NUMBERED_FORMAT:
+                    _HEADER.unpack(chunk)  # checks the length
+                else:
                     raise InternalError(
                         f"the snapshot's lease table is in unsupported format {self._format}; upgrade replikv"
                     )
             elif self._format == _FORMAT:
                 leases.table.update(_ITEM.iter_unpack(chunk))
-            else:
+            elif self._format == _NUMBERED_FORMAT:
                 for lease, ttl_ms, number in _NUMBERED_ITEM.iter_unpack(chunk):
-                    leases.table[lease] = ttl_ms
-                    if number != lease:
-                        leases.numbers[lease] = number
-                        leases._chosen[number] = lease
+                    self._add(lease, ttl_ms, number)
+            else:
+                for lease, ttl_ms, number, deadline_ms, for_key, reclaimable in _TIMED_ITEM.iter_unpack(chunk):
+                    self._add(lease, ttl_ms, number)
+                    if deadline_ms:
+                        leases.deadlines_ms[number] = deadline_ms
+                    if for_key:
+                        leases.key_leases[lease] = reclaimable
         except struct.error as exc:
             raise InternalError(f"malformed lease chunk in the snapshot: {exc}") from exc
+
+    def _add(self, lease: int, ttl_ms: int, number: int) -> None:
+        self._leases.table[lease] = ttl_ms
+        if number != lease:
+            self._leases.numbers[lease] = number
+            self._leases._chosen[number] = lease
 
     def finish(self) -> Leases:
         """Return the table. It is empty if there were no chunks, since format 1 snapshots do not contain leases."""

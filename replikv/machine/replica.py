@@ -18,6 +18,7 @@ from replikv.errors import InternalError, UpgradeRequiredError
 from replikv.machine.base import StateMachine
 from replikv.machine.chunks import split_chunks
 from replikv.machine.cluster_settings import (
+    EXPIRY_VERSION,
     KNOWN_VERSION,
     ClusterOperation,
     ReplicatedSettings,
@@ -30,6 +31,7 @@ from replikv.machine.envelope import HEADER, HEADER_BYTES, VERSION, CommandKind,
 from replikv.machine.history import KeyspaceRestorer
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.keyvalue import KeyValueMachine
+from replikv.machine.lease_commands import LEASE_OPERATIONS, apply_lease_command
 from replikv.machine.leases import LeasesRestorer
 from replikv.machine.opaque import OpaqueMachine
 from replikv.machine.sessions import Sessions, SessionsRestorer
@@ -137,11 +139,18 @@ class Replica:
         """This replica's recent digests, for comparison with other replicas."""
         self._execute_map = self.map.execute
         self._trims = 0
+        # The positions before and at the end of the latest run of consecutive checkpoints.
+        self._before_checkpoints = self._last_checkpoint = 0
 
     @property
     def keyspace(self) -> Keyspace:
         """The map's data. A restore replaces this object, so do not hold on to it across an ``await``."""
         return self.map.keyspace
+
+    @property
+    def changed_position(self) -> int:
+        """The position, not counting the latest commands if they were checkpoints, which only mark the passing time."""
+        return self._before_checkpoints if self.position == self._last_checkpoint else self.position
 
     # -- commands ------------------------------------------------------------------------------------------------------
 
@@ -260,7 +269,7 @@ class Replica:
         lease ids, whose holders may still be running.
         """
         self.position += numbers
-        self.map.leases.next_id += min(numbers, _LEASE_IDS_SKIPPED_MAX)
+        self.map.leases.skip(min(numbers, _LEASE_IDS_SKIPPED_MAX))
         self.keyspace.advance(numbers)
         self.digests.clear()
 
@@ -272,6 +281,12 @@ class Replica:
             elif operation == ClusterOperation.SET_LIMITS and self.cluster_settings.versions.commands >= 1:
                 self.cluster_settings.limits = decode_set_limits(command, offset)
                 self.sessions.limit(self.cluster_settings.limits.sessions)
+            elif operation in LEASE_OPERATIONS and self.cluster_settings.versions.commands >= EXPIRY_VERSION:
+                apply_lease_command(self.map.leases, command[offset:])
+                if operation == ClusterOperation.CHECKPOINT:
+                    if self._last_checkpoint != self.position - 1:
+                        self._before_checkpoints = self.position - 1
+                    self._last_checkpoint = self.position
             else:
                 return _UNKNOWN_COMMAND
         except (IndexError, struct.error, InternalError):
@@ -394,6 +409,7 @@ class Replica:
         self.map.replace_keyspace(other.keyspace)
         self.sessions, self.position = other.sessions, other.position
         self.map.leases = other.map.leases
+        self._before_checkpoints = self._last_checkpoint = 0
         self.has_custom_state = other.has_custom_state
         self.cluster_settings = self.map.cluster_settings = other.cluster_settings
 

@@ -9,8 +9,9 @@
 3. The limits come from the leader's settings. It proposes them once per term, if different limits are in force.
 4. A leader proposes nothing until it has applied the entries from earlier terms, because only then does it know which
    versions and limits are in force.
-5. A version above ``DEFAULT_VERSION`` takes effect only when it is needed: version 3 if a member requests it, and
-   version 4 once the map has ``Settings.bulk_snapshot_keys`` keys.
+5. A version above ``DEFAULT_VERSION`` takes effect only when it is needed: version 3 if a member requests it,
+   version 4 once the map has ``Settings.bulk_snapshot_keys`` keys, and version 5 for the first write with a TTL or the
+   first checkpoint. Version 5 always waits for members that have never connected, because leases work without it.
 
 An UPGRADE never lowers a version, and both commands are idempotent. They therefore need no session, and a lost one is
 simply proposed again on the next tick or by the next leader.
@@ -24,6 +25,7 @@ from typing import Final
 from replikv.machine.cluster_settings import (
     BATCHED_VERSION,
     DEFAULT_VERSION,
+    EXPIRY_VERSION,
     NEGATIVE_LEASES_VERSION,
     Limits,
     Versions,
@@ -84,18 +86,44 @@ class ClusterSettingsKeeper:
         # The term in which the limits were last proposed, and the term and versions of the last proposed UPGRADE.
         self._limits_proposed = 0
         self._upgrade_proposed: tuple[int, Versions] = (0, _FIRST)
+        self._has_ttl_writes = self._needs_checkpoint = False
+        self.is_urgent = False
+        """Whether the next call to :meth:`propose_due` has to check, even within the same tick."""
         self._log = get_logger("settings", node=node.raft.id)
 
-    def propose_due(self, ticks: int) -> None:
+    def expect_ttl_write(self) -> None:
+        """Note that a write with a TTL is about to be proposed, so that the UPGRADE for it can go first."""
+        if not self._has_ttl_writes:
+            self._has_ttl_writes = self.is_urgent = True
+
+    def request_key_leases(self) -> bool:
+        """Implement :meth:`Replicator.request_key_leases`."""
+        now = self._replica.cluster_settings.versions
+        if now.commands >= EXPIRY_VERSION:
+            return True
+        # In a new cluster, the members that have not connected yet probably will before there is a leader.
+        members = [self._replica.supported_versions, *self._announced().values()]
+        if not all(now == _FIRST if each is None else each.commands >= EXPIRY_VERSION for each in members):
+            return False
+        self.expect_ttl_write()
+        return True
+
+    def enables(self, commands: int) -> bool:
+        """Return whether a command version is in effect for the next entry that this leader proposes."""
+        term, proposed = self._upgrade_proposed
+        in_effect = self._replica.cluster_settings.versions
+        return in_effect.commands >= commands or (term == self._node.raft.term and proposed.commands >= commands)
+
+    def propose_due(self, ticks: int, *, needs_checkpoint: bool = False) -> None:
         """Propose a version upgrade or new limits if either is due.
 
         The leader calls this in each driver iteration, before it proposes anything else.
         """
         term = self._node.raft.term
         this_check = (term, ticks)
-        if self._last_check == this_check or not self._caught_up():
+        if (self._last_check == this_check and not self.is_urgent) or not self._caught_up():
             return
-        self._last_check = this_check
+        self._last_check, self._needs_checkpoint, self.is_urgent = this_check, needs_checkpoint, False
         now = self._replica.cluster_settings.versions
         wanted = now if now.covers(self._replica.supported_versions) else now.raised(self._known_by_all())
         upgrade = wanted != now and self._upgrade_proposed != (term, wanted)
@@ -131,26 +159,27 @@ class ClusterSettingsKeeper:
     def _wanted(self) -> Versions:
         """Return the versions that should take effect once all members support them."""
         known = self._replica.supported_versions
-        is_large = len(self._replica.keyspace) >= self._bulk_snapshot_keys
-        return known.capped(Versions(BATCHED_VERSION if is_large else self._requested(), known.machine))
+        return known.capped(Versions(max(self._needed()), known.machine))
 
-    def _requested(self) -> int:
-        """Return the command version that the members need, regardless of the size of the map."""
+    def _needed(self) -> list[int]:
+        """Return the command versions that the cluster has a use for."""
         members = self._admission.membership.members.values()
-        requested = any(ANNOUNCEMENT_PREFIX + NEEDS_COMMANDS in record.attributes for record in members)
-        return NEGATIVE_LEASES_VERSION if requested else DEFAULT_VERSION
+        needs = {
+            NEGATIVE_LEASES_VERSION: any(ANNOUNCEMENT_PREFIX + NEEDS_COMMANDS in each.attributes for each in members),
+            BATCHED_VERSION: len(self._replica.keyspace) >= self._bulk_snapshot_keys,
+            EXPIRY_VERSION: self._has_ttl_writes or self._needs_checkpoint,
+        }
+        return [*range(DEFAULT_VERSION + 1), *(version for version, is_needed in needs.items() if is_needed)]
 
     def _known_by_all(self) -> Versions:
-        known = self._wanted()
+        known = self._replica.supported_versions
         first = self._replica.cluster_settings.versions == _FIRST
         for versions in self._announced().values():
-            if versions is not None:
-                known = known.capped(versions)
-            elif not first:
+            if versions is None and not first:
                 return _FIRST
-        if known.commands < BATCHED_VERSION:  # a large map gains nothing from version 3
-            known = known.capped(Versions(self._requested(), known.machine))
-        return known if known.commands else _FIRST
+            known = known.capped(versions or Versions(EXPIRY_VERSION - 1, known.machine))
+        commands = max(version for version in self._needed() if version <= known.commands)
+        return Versions(commands, known.machine) if commands else _FIRST
 
     def _announced(self) -> dict[str, Versions | None]:
         """Return the versions that each other member last announced, or None for one that has never connected."""

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 
 import trio
 
+from replikv.machine.cluster_settings import EXPIRY_VERSION
 from replikv.machine.replica import Replica
 from replikv.peer.applier import Applier
 from replikv.peer.bootstrap.disk_rollback import RollbackCheck
@@ -143,8 +144,17 @@ class Driver:
         self._fragments = FragmentReceiver(self.sizes.message_bytes_of)
         self._sender = FragmentSender(transport, settings, self.sizes)
         self._proposer = Proposer(
-            settings, self.sizes, node, self._sender, replica, proposals, lease_server, randomness.getrandbits(62)
+            settings,
+            self.sizes,
+            node,
+            self._sender,
+            replica,
+            proposals,
+            lease_server,
+            randomness.getrandbits(62),
+            self.settings_keeper.expect_ttl_write,
         )
+        node.raft.before_transfer = self.checkpoint_leases
         self.persister = factories.persister(storage, self.input_arrived, settings.shutdown_timeout_s)
         snapshot = storage.image.snapshot()
         self.applier = factories.applier(
@@ -340,6 +350,23 @@ class Driver:
         self.node.save_commit()
         self._handle_ready()
 
+    def checkpoint_leases(self) -> None:
+        """Propose a checkpoint of all leases, because this leader is about to hand over or stop.
+
+        A leader with a failing disk does not, because renewals would then have to wait for that disk.
+        """
+        raft, persister, keeper = self.node.raft, self.persister, self.settings_keeper
+        if self.applier.term != raft.term or raft.transferee or not raft.membership.is_voter(raft.id):
+            return
+        if persister.full or persister.lost or self.write_pending_ticks >= self.settings.election_ticks:
+            return
+        if self.lease_messages.lease_server.prepare_handover(trio.current_time()):
+            keeper.is_urgent = True
+            keeper.propose_due(self.ticks, needs_checkpoint=True)
+        if keeper.enables(EXPIRY_VERSION):
+            self._proposer.propose_final_checkpoint()
+        self._woken.set()
+
     # -- iterations ----------------------------------------------------------------------------------------------------
 
     @trio.lowlevel.enable_ki_protection
@@ -389,8 +416,9 @@ class Driver:
             self._ticks_due = 0
             self._tick()
         self._check_leader()
-        if raft.role is _LEADER and not self.quiescence.skips_sweep:
-            self.settings_keeper.propose_due(self.ticks)
+        if raft.role is _LEADER and (not self.quiescence.skips_sweep or self.settings_keeper.is_urgent):
+            is_due = self.lease_messages.lease_server.checkpoints.is_due
+            self.settings_keeper.propose_due(self.ticks, needs_checkpoint=is_due)
         self._proposer.flush()
         if (commit_unsent and not on_arrival) or self._commit_awaited():
             node.send_commit(first=self._proposer.last_forwarder)
@@ -503,6 +531,7 @@ class Driver:
         leads = self.node.raft.role is Role.LEADER
         if leads:
             self.lease_messages.lease_server.tick(now, may_revoke=self.applier.term == self.node.raft.term)
+            self.settings_keeper.is_urgent |= self.lease_messages.lease_server.checkpoints.is_due
             if self.ticks % (election_ticks // 2) == 0 and not self.snapshots.taker.busy:
                 self.placement.check(self.successor)
         self.quiescence.on_tick(self.ticks, self.applier.index, self.voter_manager.last_contact)
@@ -659,7 +688,8 @@ class Driver:
         if self.node.raft.commit_unsent:
             self._woken.set()
         self.barriers.release(self.applier.index)
-        self.lease_messages.send_responses(self.applier.index)
+        if self.lease_messages.send_responses(self.applier.index):
+            self._woken.set()
 
     def _apply_membership(self, entry: Entry) -> None:
         self._set_membership(self.node.apply_membership(entry))

@@ -163,6 +163,11 @@ class Peer:
         driver.wake()
         return await driver.lease_messages.lease_client.request(lease, renew=renew, deadline=driver.deadline())
 
+    def request_key_leases(self) -> bool:
+        """Implement :meth:`Replicator.request_key_leases`."""
+        self.access.check()
+        return self.supervisor.driver.settings_keeper.request_key_leases()
+
     def can_record_leases(self) -> bool:
         """Implement :meth:`Replicator.can_record_leases`."""
         return self.access.is_open and self.supervisor.notes.is_ready

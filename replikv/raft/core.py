@@ -185,6 +185,8 @@ class Raft:
         self.messages_after_append: list[Message] = []
         # Local reads that may be served once their index has been applied.
         self.read_states: list[ReadState] = []
+        # Called on the leader just before it stops accepting proposals in order to hand over. It may still propose.
+        self.before_transfer: Callable[[], None] | None = None
 
         # -- leader-only state (volatile, reset at each election) --
         # The target of the leadership transfer in progress.

@@ -58,6 +58,8 @@ def apply(raft: Raft, entry: Entry) -> Membership:
         raise InternalError(f"entry {entry.index} was committed, but cannot be applied: {exc}") from exc
     raft.membership_index = entry.index
     if raft.role is Role.LEADER:
+        if raft.before_transfer is not None and not after.is_voter(raft.id):
+            raft.before_transfer()
         for node_id in sorted(before.ids - after.ids - {raft.id}):
             replication.send_commit(raft, node_id)  # this final message informs the node of its removal
     # Start at the last entry rather than after it, so that a new member's first probe carries an entry (as in etcd).

@@ -34,6 +34,8 @@ def begin(raft: Raft, to: str) -> bool:
     raft.transferee = NO_NODE
     if to == raft.id:
         return False
+    if raft.before_transfer is not None:
+        raft.before_transfer()
     raft.election_elapsed = 0
     raft.transferee = to
     if not send_timeout_now(raft):

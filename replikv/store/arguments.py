@@ -92,6 +92,8 @@ _QUOTA_MESSAGES: Final = {
     " raise Settings.state_bytes_max on every peer",
     "(leases_max)": "the cluster has reached its limit of {:,} leases; attach several keys to one lease, or raise"
     " Settings.leases_max on every peer",
+    "keys have a TTL": "the cluster has reached its limit of {:,} keys with a TTL; use a shorter ttl_s or fewer"
+    " distinct keys, or raise Settings.leases_max on every peer",
     "changes in one command": "the update changes more than {} keys; split it, or raise"
     " Settings.operations_per_command_max on every peer",
     "or comes across": "the transaction has more than {} operations, counting comparisons and each key in its ranges;"

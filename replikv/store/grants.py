@@ -9,9 +9,22 @@ from replikv.machine.commands import decode_grant_chosen_result
 from replikv.machine.envelope import CommandKind, ResultStatus
 from replikv.peer.requests.detached import DetachedProposal
 from replikv.store.arguments import refusal
-from replikv.store.replicator import Propose
+from replikv.store.replicator import Propose, Replicator
 
-__all__ = ["granted", "not_granted", "propose_behind"]
+__all__ = ["choose_lease_id", "granted", "not_granted", "propose_behind"]
+
+
+def choose_lease_id(replicator: Replicator) -> int:
+    """Return an ID for a new lease, or 0 if the lease has to be granted in a round of its own.
+
+    That is the case while the command version has no chosen IDs, and while the lease could not be recorded in advance
+    for revocation after a crash.
+    """
+    replicator.check_open()
+    replica = replicator.replica
+    if replica.cluster_settings.versions.commands < 2 or not replicator.can_record_leases():
+        return 0
+    return replicator.lease_holders.choose_id(replica.map.leases.table)
 
 
 async def granted(lease: int, grant: DetachedProposal) -> None:

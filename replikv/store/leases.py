@@ -30,6 +30,7 @@ from replikv.errors import (
     UnavailableError,
 )
 from replikv.machine.keyvalue import no_lease
+from replikv.peer.leases.checkpoints import FIRST_RENEWAL_S, SILENCE_S
 from replikv.peer.requests.detached import DetachedProposal
 from replikv.process.forked import forked_error
 from replikv.process.forks import ProcessLocal, register_at_fork
@@ -46,6 +47,9 @@ RENEWALS: Final = 3
 
 With three, as in etcd, a lease survives even if one request is lost and another is late.
 """
+FIRST_INTERVAL_MAX_S: Final = FIRST_RENEWAL_S / 2
+INTERVAL_MAX_S: Final = SILENCE_S * 2 / 3
+"""With these limits on the time until a renewal, the leader does not take a held lease for one that nobody renews."""
 WITHDRAWAL_S: Final = 0.25
 """How long a caller that gave up acquiring something waits for its claim to be revoked.
 
@@ -364,10 +368,12 @@ class Lease(ProcessLocal):
             try:
                 if self._grant is not None:
                     await self._confirm()
+                interval_max_s = FIRST_INTERVAL_MAX_S
                 while True:
-                    await trio.sleep_until(self._sent + self._span_s / RENEWALS)
+                    await trio.sleep_until(self._sent + min(self._span_s / RENEWALS, interval_max_s))
                     with contextlib.suppress(UnavailableError):  # the holder's deadline still applies while retrying
                         await self._renew()
+                        interval_max_s = INTERVAL_MAX_S
             except ReplikvError as exc:
                 self._lose(exc)
             finally:

@@ -100,6 +100,13 @@ class Replicator(Protocol):
         """
         ...
 
+    def request_key_leases(self) -> bool:
+        """Prepare for a WITH_TTL command, and return False if a member is known to block its command version.
+
+        Otherwise the leader normally enables that version just before the command. If not, replicas reject the command.
+        """
+        ...
+
     def can_record_leases(self) -> bool:
         """Return whether :meth:`hold_lease` is effective yet. If not, it is after the next consensus round."""
         ...

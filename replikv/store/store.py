@@ -16,8 +16,6 @@ from replikv.errors import (
     EncodingError,
     LeaseExistsError,
     LeaseExpiredError,
-    OutcomeUnknownError,
-    ReplikvError,
     ValueTooLargeError,
     with_cli_message,
 )
@@ -37,7 +35,8 @@ from replikv.store.change import Change, Kind
 from replikv.store.clearing import clear
 from replikv.store.entry import ABSENT, Absent
 from replikv.store.equality import equals_itself, same_values
-from replikv.store.grants import granted, not_granted, propose_behind
+from replikv.store.expiring import increment_with_ttl, write_with_ttl
+from replikv.store.grants import choose_lease_id, propose_behind
 from replikv.store.leases import KEEP, HeldLease, Keep, Lease, LeaseStatus, lease_id
 from replikv.store.link import Link, Run
 from replikv.store.reads import LocalReads
@@ -199,14 +198,13 @@ class Store(LocalReads):
                 revoked. By default the key is permanent, even if it had a lease before. Pass ``replikv.KEEP`` to leave
                 the key's current lease (or lack of one) unchanged. ``KEEP`` raises LeaseExpiredError if the key does
                 not exist, so that an expired key cannot come back without a lease.
-            ttl_s: Delete the key after this many seconds, or later if the leader changes. The key gets a dedicated
-                lease that is never renewed, and that counts against ``settings.leases_max`` until it expires. Cannot be
-                combined with ``lease``.
+            ttl_s: Delete the key after this many seconds, not counting time during which the cluster has no leader. The
+                key gets a lease of its own, which ends when the key is deleted or rewritten, unless you have used the
+                lease's ID. At most ``settings.leases_max`` keys can have a TTL. Cannot be combined with ``lease``.
         """
         if ttl_s is not None:
-            if lease is not None:
-                raise ConfigurationError("a key can have only one lease; pass either lease= or ttl_s=, not both")
-            return await self._put_with_ttl(self._key(key), self._value(key, value), ttl_s)
+            encode = partial(encode_put, self._key(key), self._value(key, value))
+            return commands.decode_put_result(await self._write(encode, lease, ttl_s))
         if lease is KEEP:
             return (await self.txn((), [Put(key, value, KEEP)])).revision
         number = 0 if lease is None else await self._lease(lease)
@@ -216,28 +214,6 @@ class Store(LocalReads):
             raise refusal(result)
         revision: int = _unpack_revision(result)[0]
         return revision
-
-    async def _put_with_ttl(self, key: bytes, value: bytes, ttl_s: float) -> int:
-        ttl_ms = self._ttl_ms(ttl_s)
-        if lease := self._choose_lease_id():
-            grant = self._replicator.propose_detached(MAP, commands.encode_grant_chosen(lease, ttl_ms))
-            try:
-                result = await propose_behind(
-                    self._propose, [partial(granted, lease, grant)], encode_put(key, value, lease)
-                )
-            finally:
-                grant.withdraw()
-        else:
-            try:
-                lease = await self.grant_lease(ttl_s)
-            except OutcomeUnknownError as exc:
-                raise not_granted() from exc
-            result = await self._propose(MAP, encode_put(key, value, lease))
-        if result[0]:
-            with contextlib.suppress(ReplikvError):
-                await self.revoke_lease(lease)
-            raise refusal(result)
-        return commands.decode_put_result(result[1:])
 
     async def delete(self, key: str) -> bool:
         """Delete a key, and return whether it existed. Deleting a missing key does not create a new revision."""
@@ -254,31 +230,44 @@ class Store(LocalReads):
             raise KeyError(key)
         return default
 
-    async def setdefault(self, key: str, value: Any = None, *, lease: HeldLease | int | None = None) -> Any:
+    async def setdefault(
+        self, key: str, value: Any = None, *, lease: HeldLease | int | None = None, ttl_s: float | None = None
+    ) -> Any:
         """Set a key only if it does not exist. Return the value that a read of the key would then return.
 
-        ``lease`` applies only if the key is created. An existing key keeps its current lease.
+        ``lease`` and ``ttl_s`` apply only if the key is created. An existing key keeps its current lease or TTL.
         """
         data = self._value(key, value)
-        number = await self._lease(lease)
-        result = await self._run(commands.encode_setdefault(self._key(key), data, number), number)
+        result = await self._write(partial(commands.encode_setdefault, self._key(key), data), lease, ttl_s)
         old = commands.decode_old_value_result(result).value
         return decode_value(data if old is None else old)
 
-    async def increment(self, key: str, by: int = 1) -> int:
+    async def increment(self, key: str, by: int = 1, *, ttl_s: float | None = None) -> int:
         """Atomically add ``by`` to an integer value, and return the new value. A missing key counts as 0.
 
-        The key keeps its lease, if it has one. Raises EncodingError, without changing any replica, if the stored value
-        is not an int. A bool is not accepted as an int.
+        An existing key keeps its lease or TTL, or stays permanent. ``ttl_s`` works as in :meth:`put`, but only if this
+        call creates the key, so later increments do not extend a rate limit's window.
+
+        Raises EncodingError, without changing any replica, if the stored value is not an int. A bool is not accepted as
+        an int.
         """
         if type(by) is not int:
             raise EncodingError(f"increment requires an int, not {type(by).__qualname__}: {short_repr(by)}")
-        payload = commands.encode_increment(self._key(key), encode_value(by, self._value_bytes_max))
+        name, data = self._key(key), encode_value(by, self._value_bytes_max)
+        if ttl_s is not None:
+            return await increment_with_ttl(self._link.resolve(), self._ttl_ms(ttl_s), name, data)
+        payload = commands.encode_increment(name, data)
         total: int = decode_value(commands.decode_increment_result(await self._run(payload)).value)
         return total
 
     async def compare_and_set(
-        self, key: str, expected: Any | Absent, value: Any | Absent, *, lease: HeldLease | int | Keep | None = None
+        self,
+        key: str,
+        expected: Any | Absent,
+        value: Any | Absent,
+        *,
+        lease: HeldLease | int | Keep | None = None,
+        ttl_s: float | None = None,
     ) -> bool:
         """Set a key only if its current value equals ``expected``, and return whether it was set.
 
@@ -286,22 +275,25 @@ class Store(LocalReads):
         NaN equals NaN, which guarantees that a read-modify-write loop terminates when there are no other writers.
 
         Pass ``ABSENT`` as ``expected`` to require that the key does not exist, or as ``value`` to delete the key.
-        ``lease`` works as in :meth:`put`. A failed comparison does not create a new revision.
+        ``lease`` and ``ttl_s`` work as in :meth:`put`. A failed comparison changes nothing, not even the revision.
         """
         name = self._key(key)
         old = None if expected is ABSENT else self._value(key, expected)
         new = None if value is ABSENT else self._value(key, value)
         change = Delete(key) if new is None else Put(key, value, lease)
-        number = 0 if lease is KEEP else await self._lease(lease)
-        payload = commands.encode_compare_and_set(name, old, new, number)
-        self._check_size(len(payload))  # the command contains both the expected and the new value
+        encode = partial(commands.encode_compare_and_set, name, old, new)
+        if ttl_s is not None:
+            self._ttl_ms(ttl_s, lease)
+        elif lease is not KEEP:
+            await self._lease(lease)
+        self._check_size(len(encode(0)))  # the command contains both the expected and the new value
         if old is not None and not equals_itself(old):
-            return await self._set_if_same(key, decode_value(old), change)
+            return await self._set_if_same(key, decode_value(old), change, ttl_s)
         if lease is KEEP:
             return bool(await self.txn([Compare.value(key, "==", expected)], [change]))
-        return commands.decode_outcome_result(await self._run(payload, number)).done
+        return commands.decode_outcome_result(await self._write(encode, lease, ttl_s)).done
 
-    async def _set_if_same(self, key: str, expected: Any, change: Put | Delete) -> bool:
+    async def _set_if_same(self, key: str, expected: Any, change: Put | Delete, ttl_s: float | None) -> bool:
         """Implement ``compare_and_set`` for a value containing NaN, which never compares equal on a replica.
 
         The value is compared locally instead, and the change is then applied only if the key has not been modified
@@ -311,7 +303,12 @@ class Store(LocalReads):
         while True:
             record = self._record(key)
             if record is not None and same_values(expected, decode_value(value_of(record))):
-                if await self.txn([Compare.mod_revision(key, "==", mod_revision_of(record))], [change]):
+                revision = mod_revision_of(record)
+                if ttl_s is not None and isinstance(change, Put):
+                    is_set = await self.replace(key, change.value, revision=revision, ttl_s=ttl_s)
+                else:
+                    is_set = bool(await self.txn([Compare.mod_revision(key, "==", revision)], [change]))
+                if is_set:
                     return True
                 fresh = True  # this replica has now applied the conflicting change
             elif fresh:
@@ -321,19 +318,24 @@ class Store(LocalReads):
                 fresh = True
 
     async def replace(
-        self, key: str, value: Any, *, revision: int, lease: HeldLease | int | Keep | None = None
+        self,
+        key: str,
+        value: Any,
+        *,
+        revision: int,
+        lease: HeldLease | int | Keep | None = None,
+        ttl_s: float | None = None,
     ) -> bool:
         """Set a key only if its ``mod_revision`` still equals ``revision``, and return whether it was set.
 
         Pass ``revision=0`` to require that the key does not exist. Unlike :meth:`compare_and_set`, this detects a value
-        that was changed and then changed back. ``lease`` works as in :meth:`put`.
+        that was changed and then changed back. ``lease`` and ``ttl_s`` work as in :meth:`put`.
         """
         check_count("revision", revision, 0)
-        if lease is KEEP:
+        if lease is KEEP and ttl_s is None:
             return bool(await self.txn([Compare.mod_revision(key, "==", revision)], [Put(key, value, KEEP)]))
         data = self._value(key, value)
-        number = await self._lease(lease)
-        result = await self._run(commands.encode_replace(self._key(key), data, revision, number), number)
+        result = await self._write(partial(commands.encode_replace, self._key(key), data, revision), lease, ttl_s)
         return commands.decode_outcome_result(result).done
 
     # -- multi-key writes ----------------------------------------------------------------------------------------------
@@ -698,8 +700,8 @@ class Store(LocalReads):
 
         Args:
             ttl_s: How long the keys outlive a process that has died, in seconds. Must be at least two heartbeat
-                intervals. If it is less than three times ``settings.election_timeout_s``, the lease may be lost during
-                a leader change.
+                intervals. If it is less than eight times ``settings.election_timeout_s``, the lease may be lost when
+                the leader fails.
             lazy: Grant the lease together with the first write that attaches a key to it, which saves a round trip. If
                 the grant fails, the lease counts as lost and the block raises the grant's error. Until that write
                 returns, do not rely on the lease, pass its ID to another process, or use it in :meth:`transact`.
@@ -708,7 +710,7 @@ class Store(LocalReads):
         self.check_thread()
         ttl_ms, sent, replicator = self._ttl_ms(ttl_s), trio.current_time(), self._replicator
         revoke = self._pinned().revoke_lease
-        if lazy and (chosen := self._choose_lease_id()):
+        if lazy and (chosen := choose_lease_id(replicator)):
             await trio.lowlevel.checkpoint_if_cancelled()
             grant = partial(replicator.propose_detached, MAP, commands.encode_grant_chosen(chosen, ttl_ms))
             lease = Lease(replicator, revoke, chosen, ttl_s, sent, grant)
@@ -752,9 +754,11 @@ class Store(LocalReads):
     async def keep_alive(self, lease: HeldLease | int) -> float:
         """Renew a lease for its full TTL, and return that TTL in seconds.
 
-        Renewal does not write to the log. Measure the TTL from just before the call, and leave a safety margin, because
-        your clock may differ from the leader's. If the call is cancelled or raises UnavailableError, the lease may
-        still have been renewed.
+        Measure the TTL from just before the call, and leave a safety margin, because your clock may differ from the
+        leader's. If the call is cancelled or raises UnavailableError, the lease may still have been renewed.
+
+        Regular renewals do not write to the log. The first one may, as may the first after a leader change or after an
+        unusually long gap.
 
         Raises:
             LeaseExpiredError: The lease has expired or was revoked.
@@ -843,20 +847,9 @@ class Store(LocalReads):
                 raise LeaseExpiredError(no_lease(number))
         return number
 
-    def _choose_lease_id(self) -> int:
-        """Return an ID for a new lease, or 0 if the lease has to be granted in a round of its own.
-
-        That is the case while the command version has no chosen IDs, and while the lease could not be recorded in
-        advance for revocation after a crash.
-        """
-        self._replicator.check_open()
-        self.check_thread()
-        replica = self._replicator.replica
-        if replica.cluster_settings.versions.commands < 2 or not self._replicator.can_record_leases():
-            return 0
-        return self._replicator.lease_holders.choose_id(replica.map.leases.table)
-
-    def _ttl_ms(self, ttl_s: Any) -> int:
+    def _ttl_ms(self, ttl_s: Any, lease: object = None) -> int:
+        if lease is not None:
+            raise ConfigurationError("a key can have only one lease; pass either lease= or ttl_s=, not both")
         least = 2 * self._settings.heartbeat_interval_s
         if isinstance(ttl_s, bool) or not isinstance(ttl_s, int | float) or not least <= ttl_s <= TTL_MS_MAX / 1000:
             rule = f"must be a number of seconds from {least:g} (two heartbeats) to {TTL_MS_MAX // 1000}, not {ttl_s!r}"
@@ -893,6 +886,14 @@ class Store(LocalReads):
         limit = self._settings.command_bytes_max
         if size > limit:
             raise ValueTooLargeError(f"the command is larger than {limit} bytes; split it, or raise command_bytes_max")
+
+    async def _write(self, encode: Callable[[int], bytes], lease: Any, ttl_s: float | None) -> bytes:
+        """Run a command that may set one key, with a lease or a TTL. ``encode`` takes the ID of the lease."""
+        if ttl_s is not None:
+            ttl_ms = self._ttl_ms(ttl_s, lease)
+            return await write_with_ttl(self._link.resolve(), ttl_ms, encode)
+        number = await self._lease(lease)
+        return await self._run(encode(number), number)
 
     async def _run(self, payload: bytes, *leases: int) -> bytes:
         result = await (self._propose_leased(payload, leases) if any(leases) else self._propose(MAP, payload))

@@ -109,6 +109,9 @@ class LocalReplicator:
         ttl_ms = self.leader.map.leases.table.get(lease, 0)
         return sent, ttl_ms, ttl_ms
 
+    def request_key_leases(self) -> bool:
+        return True
+
     def can_record_leases(self) -> bool:
         return True
 

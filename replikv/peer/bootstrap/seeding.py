@@ -292,10 +292,10 @@ async def _revoke_leases(state: Replica) -> None:
     """
     leases, keyspace = state.map.leases, state.keyspace
     for lease in list(leases.table):
+        leases.end(lease)
         while keys := keyspace.attachments.keys(lease, CHANGES_PER_STEP):
             keyspace.commit([(key, None, lease) for key in keys])
             await trio.lowlevel.checkpoint()
-        leases.end(lease)
 
 
 async def _skip(state: Replica, numbers: int) -> None:

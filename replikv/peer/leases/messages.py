@@ -49,12 +49,16 @@ class LeaseMessages:
             if context is not None:
                 self._node.read_index(context)
 
-    def send_responses(self, applied: int) -> None:
-        """Respond to the requests that were waiting for entries up to index ``applied`` to be applied."""
+    def send_responses(self, applied: int) -> bool:
+        """Respond to the requests that were waiting for entries up to index ``applied`` to be applied.
+
+        Return whether that leaves the lease server with a command to propose.
+        """
         if not self.lease_server.answerable(applied):
-            return
+            return False
         for sender, responses in self.lease_server.release(applied, trio.current_time()):
             if sender == self._node.raft.id:
                 self.lease_client.handle_responses(responses)
             else:
                 self._transport.send(sender, encode_lease_responses(responses))
+        return self.lease_server.has_command(piggyback=False)

@@ -1,26 +1,26 @@
 """The lease server, which tracks lease deadlines and revokes expired leases. It is active only on the leader.
 
-This is the only module that measures lease time. The lease table (machine/leases.py) stores each lease's TTL but no
-deadline, so replicas never depend on a clock and clocks need not agree. Each leader uses its own clock, and may expire
-a lease late but never early. The guarantee is:
+This is the only module that measures lease time, so replicas never depend on a clock and clocks need not agree. Each
+leader uses its own clock, and may expire a lease late but never early. The guarantee is:
 
     A holder that receives a response to a keep-alive owns the lease for its full TTL, counted from the time at which
     the holder *sent* the request.
 
 Rules:
 
-1. *A new leader grants every lease its full TTL*, starting from its first tick as the leader. It does not need to know
-   what earlier leaders promised. A majority confirmed the earlier leader after the request arrived, so the new leader
-   was elected later than that and counts from a later time.
-2. *A leader does the same after a stall*, meaning a gap of more than an election timeout between two ticks (the process
-   was paused, or the clock jumped) or a confirmation that takes that long. Requests sent during the stall may still be
-   waiting in a socket, or may have been lost.
+1. *A new leader grants a lease its full TTL, unless the lease has a recorded deadline* (``checkpoints.py``). It does
+   not need to know what earlier leaders promised. A majority confirmed the earlier leader after the request arrived, so
+   the new leader was elected later than that and counts from a later time. No leader responds to a keep-alive while the
+   lease has a recorded deadline, so such a deadline always includes the last acknowledged renewal.
+2. *A stall does not count*, meaning a gap of more than an election timeout between two readings of the clock. Either
+   the clock jumped, or the process was paused and requests could not reach it. The server's own clock starts at 0 in
+   each term, and leaves out such gaps.
 3. *A keep-alive counts from the time at which the leader receives it*, which is after it was sent, whether or not the
    leader manages to respond. The leader responds once a majority has confirmed its leadership through a message sent
    after that time (ReadIndex) and it has applied all entries committed until then. Hence no newer leader counts from an
    earlier time, and any lease revoked by a command in the log is already gone. All requests from one driver iteration
    share a round.
-4. *Only a REVOKE command terminates a lease.* The leader appends it to its own log without a session, and never
+4. *Only a REVOKE command expires a lease.* The leader appends it to its own log without a session, and never
    forwards it. From then on, the leader does not respond to requests for that lease unless the command was definitely
    not appended, because it cannot know whether the command will commit. If it does commit, any leader that responds
    later will have applied it (rule 3).
@@ -47,11 +47,16 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
+from replikv.machine.cluster_settings import EXPIRY_VERSION
 from replikv.machine.replica import Replica
+from replikv.peer.leases.checkpoints import Checkpoints
+from replikv.peer.leases.client import DISCARD_AFTER_TIMEOUTS
 from replikv.peer.network.protocol import LeaseRequests, LeaseResponses
 
-__all__ = ["LeaseServer"]
+__all__ = ["CHECKPOINT_REQUEST", "LeaseServer"]
 
+CHECKPOINT_REQUEST: Final = 0
+"""No lease has this id. A voter renews it to ask for a checkpoint before it shuts down."""
 ROUNDS_MAX: Final = 2
 """The maximum number of concurrent ReadIndex rounds. While one round is being confirmed, a second can serve the
 requests that arrived after the first one started."""
@@ -74,11 +79,22 @@ class Round(NamedTuple):
     requests: list[tuple[str, LeaseRequests]]
 
 
+class HeldRenewal(NamedTuple):
+    """A confirmed keep-alive whose response waits for a RENEW command."""
+
+    since: float
+    sender: str
+    request: int
+    lease: int
+
+
 class LeaseServer:
     """Holds the lease deadlines and pending requests for one leadership term. It is inactive unless this peer leads.
 
     Invariant: the heap has one item for each lease number in ``_deadlines``. The deadline in that item is never later
     than the lease's actual deadline.
+
+    Public methods take the time on trio's clock. All other times are on the server's own clock (rule 2).
     """
 
     def __init__(self, replica: Replica, stall_s: float, first_context: int) -> None:
@@ -95,7 +111,15 @@ class LeaseServer:
         self._heap: list[tuple[float, int]] = []
         # The highest lease number that has been given a deadline.
         self._newest = 0
-        self._last_tick_at = -math.inf
+        # The latest reading of trio's clock, and the time on that clock that corresponds to 0 on the server's.
+        self._read_at: float | None = None
+        self._origin = 0.0
+        self.checkpoints = Checkpoints(self._replica, self._deadline_of)
+        self._has_resumed = False
+        # Renewals that are dropped from this queue are retried by their senders.
+        self._held: deque[HeldRenewal] = deque(maxlen=REQUESTS_MAX)
+        # ``Leases.commands_applied`` when the held renewals were last examined.
+        self._held_checked = 0
         # Maps lease numbers to deadlines, for leases whose REVOKE has been proposed but not yet applied.
         self._proposed: dict[int, float] = {}
         # For each partially deleted lease (by number), how many keys it had when its REVOKE commands were proposed.
@@ -119,11 +143,23 @@ class LeaseServer:
             return
         self._request_count += len(requests.items)
         self._waiting.append((sender, requests))
-        leases, deadlines = self._replica.map.leases, self._deadlines
+        leases, now = self._replica.map.leases, self._elapsed(now)
         for lease, renew in requests.items:
-            number = leases.number_of(lease)
-            if renew and number in deadlines:
-                deadlines[number] = max(deadlines[number], now + leases.table.get(lease, 0) / 1000)
+            if renew and lease in leases.table:
+                self._renew(leases.number_of(lease), now)
+            elif renew and lease == CHECKPOINT_REQUEST and self._can_write:
+                self._track_new_leases(now)
+                self.checkpoints.is_due = True
+
+    def _renew(self, number: int, now: float) -> None:
+        ttl_ms = self._ttl_ms(number)
+        if not ttl_ms or number in self._proposed:
+            return
+        deadline = now + ttl_ms / 1000
+        if number not in self._deadlines:
+            self._set(number, deadline)
+        self.checkpoints.renewed(number, now, deadline - self._deadlines[number])
+        self._deadlines[number] = max(self._deadlines[number], deadline)
 
     @property
     def waiting(self) -> bool:
@@ -135,7 +171,7 @@ class LeaseServer:
         if not self.waiting or len(self._rounds) >= ROUNDS_MAX:
             return None
         self._context += 1
-        self._rounds[self._context] = Round(now, self._waiting)
+        self._rounds[self._context] = Round(self._elapsed(now), self._waiting)
         self._waiting = []
         self._due = False
         return self._context
@@ -148,28 +184,39 @@ class LeaseServer:
             self._confirmed.append((index, found.requests))
 
     def answerable(self, applied: int) -> bool:
-        """Return whether :meth:`release` would return any responses."""
+        """Return whether :meth:`release` has any work to do."""
+        if self._held and self._held_checked != self._replica.map.leases.commands_applied:
+            return True
         return bool(self._confirmed) and self._confirmed[0][0] <= applied
 
     def release(self, applied: int, now: float) -> list[tuple[str, LeaseResponses]]:
         """Return (requester, responses) pairs for the rounds whose read index has been applied."""
-        responses: list[tuple[str, LeaseResponses]] = []
-        while self.answerable(applied):
+        now, responses = self._elapsed(now), []
+        if self._held_checked != (count := self._replica.map.leases.commands_applied):
+            self._held_checked, held = count, list(self._held)
+            self._held.clear()
+            for (since, sender, request), group in itertools.groupby(held, lambda each: each[:3]):
+                requests = LeaseRequests(request, tuple((each.lease, True) for each in group))
+                responses.append((sender, self._respond(sender, requests, since, now)))
+        while self._confirmed and self._confirmed[0][0] <= applied:
+            self._resume()  # a read index is never before the first entry of the term
             for sender, requests in self._confirmed.popleft()[1]:
                 self._request_count -= len(requests.items)
-                number_of = self._replica.map.leases.number_of
-                items = tuple(
-                    self._response(lease, now)
-                    for lease, _ in requests.items
-                    if not self._may_have_ended(number_of(lease))
-                )
-                responses.append((sender, LeaseResponses(requests.number, items)))
+                responses.append((sender, self._respond(sender, requests, now, now)))
         return responses
 
+    def _respond(self, sender: str, requests: LeaseRequests, since: float, now: float) -> LeaseResponses:
+        """Respond to the requests that can be answered, and hold the renewals that have to go through the log."""
+        leases, blocks = self._replica.map.leases, self.checkpoints.blocks_renewal
+        items = [item for item in requests.items if not self._may_have_ended(leases.number_of(item[0]))]
+        held = {lease for lease, renew in items if renew and leases.alive(lease) and blocks(leases.number_of(lease))}
+        self._held.extend(HeldRenewal(since, sender, requests.number, lease) for lease in held)
+        # A mere query of such a lease waits too, because the client matches responses to requests by lease.
+        answers = tuple(self._response(lease, now) for lease, _ in items if lease not in held)
+        return LeaseResponses(requests.number, answers)
+
     def _ttl_ms(self, number: int) -> int:
-        """Return the TTL of the lease with this number, or 0 if it is being deleted or no longer exists."""
-        leases = self._replica.map.leases
-        return leases.table.get(leases.with_number(number), 0)
+        return self._replica.map.leases.ttl_ms_of(number)
 
     def _may_have_ended(self, number: int) -> bool:
         """Return whether a REVOKE for this lease is in flight, so that its fate is still unknown."""
@@ -186,33 +233,55 @@ class LeaseServer:
 
     # -- time ----------------------------------------------------------------------------------------------------------
 
+    def _elapsed(self, now: float) -> float:
+        """Convert the current time to the server's clock."""
+        if self._read_at is None:
+            self._origin = now
+        elif now - self._read_at > self._stall_s:
+            self._origin += now - self._read_at
+        self._read_at = now
+        return now - self._origin
+
     def tick(self, now: float, *, may_revoke: bool) -> None:
         """Process a leader tick. ``may_revoke`` means that the leader has applied an entry from its own term."""
-        stalled = now - self._last_tick_at > self._stall_s
-        self._last_tick_at = now
+        now = self._elapsed(now)
         if self._rounds and now - next(iter(self._rounds.values())).began > self._stall_s:
             for given_up in self._rounds.values():
                 self._request_count -= sum(len(requests.items) for _, requests in given_up.requests)
             self._rounds.clear()
-            stalled = True
-        if stalled or len(self._deadlines) > 2 * len(self._replica.map.leases) + STALE_DEADLINES_MAX:
-            self._rebuild(now, grant_again=stalled)
+        while self._held and now - self._held[0].since > DISCARD_AFTER_TIMEOUTS * self._stall_s:
+            self._held.popleft()
+        if len(self._deadlines) > 2 * len(self._replica.map.leases) + STALE_DEADLINES_MAX:
+            self._drop_stale()
+        if may_revoke:
+            self._resume()
         self._track_new_leases(now)
         if may_revoke:
             # These are in log order, so once one command is unapplied, all later ones are unapplied too.
             for number in list(itertools.takewhile(lambda number: not self._may_have_ended(number), self._proposed)):
                 del self._proposed[number]
+                self.checkpoints.forget(number)
             self._revoke_expired(now)
             self._continue_ending()
+            self.checkpoints.tick(now)
 
-    def _rebuild(self, now: float, *, grant_again: bool) -> None:
-        """Drop the deadlines of deleted leases. With ``grant_again``, reset all other leases to their full TTL."""
-        self._deadlines = {
-            number: now + ttl_ms / 1000 if grant_again else deadline
-            for number, deadline in self._deadlines.items()
-            if (ttl_ms := self._ttl_ms(number))
-        }
-        self._heap = [(deadline, number) for number, deadline in self._deadlines.items()]
+    def _resume(self) -> None:
+        """Adopt the recorded deadlines, once per term. Until its first entry is applied, a RENEW may erase some."""
+        if not self._has_resumed:
+            self._has_resumed = True
+            if recorded := self.checkpoints.resume():
+                self._deadlines |= recorded
+                self._rebuild()
+
+    def _drop_stale(self) -> None:
+        """Drop the deadlines of deleted leases."""
+        for number in list(itertools.filterfalse(self._replica.map.leases.ttl_ms_of, self._deadlines)):
+            del self._deadlines[number]
+            self.checkpoints.forget(number)
+        self._rebuild()
+
+    def _rebuild(self) -> None:
+        self._heap = list(zip(self._deadlines.values(), self._deadlines, strict=True))
         heapq.heapify(self._heap)
 
     def _track_new_leases(self, now: float) -> None:
@@ -224,13 +293,48 @@ class LeaseServer:
         if leases.next_id - self._newest > 2 * len(leases) + STALE_DEADLINES_MAX:
             numbers = [number for number in map(leases.number_of, leases.table) if number > self._newest]
         for number in numbers:
-            if ttl_ms := self._ttl_ms(number):
+            if number not in self._deadlines and (ttl_ms := leases.ttl_ms_of(number)):
                 self._set(number, now + ttl_ms / 1000)
+                self.checkpoints.track(number, now)
         self._newest = leases.next_id - 1
 
     def _set(self, number: int, deadline: float) -> None:
         self._deadlines[number] = deadline
         heapq.heappush(self._heap, (deadline, number))
+
+    def _deadline_of(self, number: int) -> float:
+        return self._proposed[number] if number in self._proposed else self._deadlines[number]
+
+    # -- checkpoints ---------------------------------------------------------------------------------------------------
+
+    @property
+    def _can_write(self) -> bool:
+        return self._has_resumed and self._replica.cluster_settings.versions.commands >= EXPIRY_VERSION
+
+    def has_command(self, *, piggyback: bool) -> bool:
+        """Return whether to call :meth:`take_command`. Only one such command is in flight at a time."""
+        is_wanted = bool(self._held) or self.checkpoints.is_wanted(piggyback=piggyback)
+        return is_wanted and self._can_write and self.checkpoints.is_settled
+
+    def take_command(self, now: float, most: int) -> bytes | None:
+        """Return a CHECKPOINT or RENEW for up to ``most`` leases. Report a failure to ``checkpoints.dropped``."""
+        now = self._elapsed(now)
+        if not self._held or self.checkpoints.is_wanted(piggyback=False):
+            return self.checkpoints.take(now, most)
+        numbers = {self._replica.map.leases.number_of(each.lease) for each in itertools.islice(self._held, most)}
+        for number in numbers:
+            self._renew(number, now)  # again, because a checkpoint may have taken the lease since the request
+        return self.checkpoints.erase(sorted(numbers))
+
+    def prepare_handover(self, now: float) -> bool:
+        """Catch up with the lease table, and return whether some lease needs a checkpoint to expire on time.
+
+        The leader must have applied an entry from its own term.
+        """
+        now = self._elapsed(now)
+        self._resume()
+        self._track_new_leases(now)
+        return self.checkpoints.loses_time(now)
 
     # -- revocation ----------------------------------------------------------------------------------------------------
 
@@ -248,6 +352,7 @@ class LeaseServer:
             if not self._ttl_ms(number):
                 heapq.heappop(heap)
                 del deadlines[number]
+                self.checkpoints.forget(number)
             elif deadlines[number] > heap_deadline:
                 heapq.heapreplace(heap, (deadlines[number], number))
             elif heap_deadline <= self._confirmed_at:

@@ -376,6 +376,16 @@ def _quota(seen: Observations) -> Iterator[str]:
             f"the map has {seen.keys:,} of {seen.keys_max:,} keys: new keys will be refused at the limit;"
             " delete some, or raise Settings.keys_max on every peer"
         )
+    if seen.key_leases >= QUOTA_SHARE * seen.leases_max:
+        yield (
+            f"the map has {seen.key_leases:,} of {seen.leases_max:,} keys with a TTL: new ones will be refused at the"
+            " limit; use a shorter ttl_s or fewer distinct keys, or raise Settings.leases_max on every peer"
+        )
+    if seen.other_leases >= QUOTA_SHARE * seen.leases_max:
+        yield (
+            f"the cluster has {seen.other_leases:,} of {seen.leases_max:,} leases: new leases, locks and job runs will"
+            " be refused at the limit; attach several keys to one lease, or raise Settings.leases_max on every peer"
+        )
 
 
 # -- the local disk ----------------------------------------------------------------------------------------------------

@@ -188,6 +188,7 @@ class HealthTracker:
         self._stall.record(max(0.0, now - runtime.tick_due), now)
         self._record_recovery(now)
         was_crowded = now - self._crowded_since >= CROWDED_S
+        leases = driver.replica.map.leases
         return Observations(
             node_id=own,
             address=runtime.identity.address,
@@ -218,6 +219,9 @@ class HealthTracker:
             state_bytes_max=driver.replica.cluster_settings.limits.state_bytes,
             keys=len(driver.replica.keyspace),
             keys_max=driver.replica.cluster_settings.limits.keys,
+            key_leases=len(leases.key_leases),
+            other_leases=len(leases) - len(leases.key_leases),
+            leases_max=driver.replica.cluster_settings.limits.leases,
             refused_by={
                 node_id: Rejection.parse(reason)
                 for node_id, reason in runtime.refusals.items()

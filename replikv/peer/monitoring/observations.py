@@ -134,6 +134,10 @@ class Observations:
     keys: int = 0
     keys_max: int = 1 << 62
     """The key limit. Like ``state_bytes_max``, this is the cluster-wide value that all replicas enforce."""
+    key_leases: int = 0
+    other_leases: int = 0
+    leases_max: int = 1 << 62
+    """The limit on the leases of keys with a TTL, and separately on all other leases."""
 
     # -- this process --------------------------------------------------------------------------------------------------
     unapplied_entries: int = 0

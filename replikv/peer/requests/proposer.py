@@ -15,8 +15,10 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
+import trio
+
 from replikv.errors import InternalError
-from replikv.machine.commands import encode_compact, encode_revoke
+from replikv.machine.commands import Operation, encode_compact, encode_revoke
 from replikv.machine.envelope import HEADER_BYTES, CommandKind, Envelope, pack_commands, unpack_commands
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.replica import Replica
@@ -37,6 +39,12 @@ __all__ = ["Compactor", "Proposer"]
 
 REVOKE_BYTES: Final = 64
 """An upper bound on the encoded size of a REVOKE. All revocations from one driver iteration must fit in one entry."""
+
+LEASES_PER_COMMAND: Final = 1024
+"""The maximum number of leases in a CHECKPOINT or RENEW, which then takes about a millisecond to apply."""
+
+_MAP: Final = int(CommandKind.MAP)
+_WITH_TTL: Final = bytes([Operation.WITH_TTL])
 
 RECENTLY_FORWARDED_MAX: Final = 1024
 """How many forwarded batches are remembered to detect duplicates."""
@@ -62,6 +70,7 @@ class Proposer:
         proposals: Proposals,
         lease_server: LeaseServer,
         first_batch: int,
+        on_ttl_write: Callable[[], None] = lambda: None,
     ) -> None:
         self._settings = settings
         self._sizes = sizes
@@ -70,6 +79,7 @@ class Proposer:
         self._replica = replica
         self._proposals = proposals
         self._lease_server = lease_server
+        self._on_ttl_write = on_ttl_write
         self._ticks = 0
         # Batches forwarded by other peers, to be proposed in this driver iteration.
         self._forwarded: list[Batch] = []
@@ -134,6 +144,10 @@ class Proposer:
             for command in commands:
                 if len(command) < HEADER_BYTES:
                     raise InternalError(f"a command of {len(command)} bytes is shorter than its header")
+                if command[1] == _MAP:
+                    if command.startswith(_WITH_TTL, HEADER_BYTES):
+                        self._on_ttl_write()
+                    continue
                 if command[1] == CommandKind.CLUSTER:
                     raise InternalError("only the leader may propose versions and limits")
                 unused |= command[1] == CommandKind.CUSTOM and not machine_in_use
@@ -197,6 +211,8 @@ class Proposer:
         if self._ticks >= self._paused_until_ticks:
             while self._proposals.waiting and (local := self._local_batch()) is not None:
                 batches.append(local)
+        if self._lease_server.has_command(piggyback=bool(batches)) and not self._node.raft.transferee:
+            batches += self._lease_command()
         if not batches:
             return
         self._forwarded = []
@@ -229,6 +245,22 @@ class Proposer:
                 self.pause()
                 return
             self._outstanding[self._batch] = (self._ticks, local.dropped)
+
+    def propose_final_checkpoint(self) -> None:
+        """Append the deadlines of all leases to the log right away, for the next leader."""
+        checkpoints = self._lease_server.checkpoints
+        checkpoints.record_all()
+        while checkpoints.is_wanted(piggyback=False):
+            if batches := self._lease_command():
+                self._propose_entry(batches)
+
+    def _lease_command(self) -> list[Batch]:
+        """Return the batch for the lease server's next command, if it has one."""
+        most = min(LEASES_PER_COMMAND, 1 + self._sizes.entry_bytes_max // REVOKE_BYTES)
+        if (payload := self._lease_server.take_command(trio.current_time(), most)) is None:
+            return []
+        command = Envelope(CommandKind.CLUSTER, 0, 0, 0, payload).encode()
+        return [Batch(pack_commands([command]), self._lease_server.checkpoints.dropped)]
 
     def _add_revocations(self, numbers: list[int], batches: list[Batch]) -> None:
         """Append the leader's commands that revoke leases. They are idempotent, so they need no session."""

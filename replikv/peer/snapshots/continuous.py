@@ -149,8 +149,9 @@ class ContinuousBackup:
         while True:
             await trio.sleep(least_s / 6)
             now, raft = trio.current_time(), self._runtime().driver.node.raft
-            if wanted <= self._saved < self._position():
-                wanted, changed_at = self._position(), now
+            changed = min(self._position(), self._runtime().replica.changed_position)
+            if wanted <= self._saved < changed:
+                wanted, changed_at = changed, now
             due_at = max(changed_at + least_s, self._saved_at + self._interval_s())
             if raft.role is Role.LEADER:
                 due_at = due_at if wanted > self._saved else listed_at + CHECK_S

@@ -19,7 +19,7 @@ __all__ = ["revision_made_by", "writes_of"]
 
 def revision_made_by(payload: bytes, result: bytes) -> int | None:
     """Return the revision that a command created, or None if it changed nothing."""
-    operation, body = payload[0], result[1:]
+    operation, body = commands.without_ttl(payload)[0], result[1:]
     if result[0]:
         return None
     if operation == Operation.TRANSACT:
@@ -51,6 +51,7 @@ def writes_of(payload: bytes, keyspace: Keyspace, fields: Collection[str]) -> It
 
     For a range deletion, only the keys in ``fields`` are included.
     """
+    payload = commands.without_ttl(payload)
     operation = payload[0]
     if operation in (Operation.PUT, Operation.SETDEFAULT, Operation.REPLACE, Operation.INCREMENT):
         header = commands.REPLACE if operation == Operation.REPLACE else commands.KEYED

@@ -244,13 +244,21 @@ class TypedStore(LocalReads, Generic[T]):
             raise KeyError(key)
         return default
 
-    async def setdefault(self, key: str, value: T, *, lease: HeldLease | int | None = None) -> T:
+    async def setdefault(
+        self, key: str, value: T, *, lease: HeldLease | int | None = None, ttl_s: float | None = None
+    ) -> T:
         """Set a key only if it does not exist, and return the key's resulting value. See :meth:`Store.setdefault`."""
         plain = self._schema.encode(key, value)
-        return self._schema.decode(key, await self._store.setdefault(key, plain, lease=lease))
+        return self._schema.decode(key, await self._store.setdefault(key, plain, lease=lease, ttl_s=ttl_s))
 
     async def compare_and_set(
-        self, key: str, expected: T | Absent, value: T | Absent, *, lease: HeldLease | int | Keep | None = None
+        self,
+        key: str,
+        expected: T | Absent,
+        value: T | Absent,
+        *,
+        lease: HeldLease | int | Keep | None = None,
+        ttl_s: float | None = None,
     ) -> bool:
         """Set a key only if its current value equals ``expected``, and return whether it was set.
 
@@ -260,21 +268,31 @@ class TypedStore(LocalReads, Generic[T]):
         old = None if expected is ABSENT else self._schema.encode(key, expected, is_written=False)
         new = ABSENT if value is ABSENT else self._schema.encode(key, value)
         if old is None:
-            return await self._store.compare_and_set(key, ABSENT, new, lease=lease)
+            return await self._store.compare_and_set(key, ABSENT, new, lease=lease, ttl_s=ttl_s)
         tried = self._as_stored(key, old)
-        while not await self._store.compare_and_set(key, tried, new, lease=lease):
+        while not await self._store.compare_and_set(key, tried, new, lease=lease, ttl_s=ttl_s):
             # This replica has now caught up, and may have received another stored form of the expected value.
             if (stored := self._as_stored(key, old)) is old or same_values(stored, tried):
                 return False
             tried = stored
         return True
 
-    async def replace(self, key: str, value: T, *, revision: int, lease: HeldLease | int | Keep | None = None) -> bool:
+    async def replace(
+        self,
+        key: str,
+        value: T,
+        *,
+        revision: int,
+        lease: HeldLease | int | Keep | None = None,
+        ttl_s: float | None = None,
+    ) -> bool:
         """Set a key only if its ``mod_revision`` still equals ``revision``, and return whether it was set.
 
         See :meth:`Store.replace`.
         """
-        return await self._store.replace(key, self._schema.encode(key, value), revision=revision, lease=lease)
+        return await self._store.replace(
+            key, self._schema.encode(key, value), revision=revision, lease=lease, ttl_s=ttl_s
+        )
 
     async def update(
         self, mapping: Mapping[str, T] | Iterable[tuple[str, T]], *, lease: HeldLease | int | Keep | None = None
