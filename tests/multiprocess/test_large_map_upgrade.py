@@ -3,67 +3,32 @@
 from __future__ import annotations
 
 import contextlib
-import json
-import os
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from release_process import CURRENT, ReleaseProcess, files_in
 from support.ports import ports_in_a_row
 from support.releases import check_out
 
-import replikv
 from replikv.demo.ports import free_ports
 
 RELEASE = "9b14919"
-CURRENT = Path(replikv.__file__).parents[1]
 SETTINGS = {"bulk_snapshot_keys": 10, "wal_segment_bytes": 1 << 20}
 ITEMS = {f"key {number}": number for number in range(300)}
 
 
-class Process:
-    """Runs ``large_map_peer.py`` with the package in ``source``."""
-
-    def __init__(self, source: Path, **arguments: object) -> None:
-        self.source = source
-        self.child = subprocess.Popen(
-            [sys.executable, Path(__file__).with_name("large_map_peer.py"), json.dumps(arguments, default=str)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            env={**os.environ, "PYTHONPATH": str(source)},
-        )
-
-    def read(self) -> dict[str, Any]:
-        for line in self.child.stdout:
-            if line.startswith(b"answer "):
-                return json.loads(line.removeprefix(b"answer "))
-        pytest.fail(f"the process exited with status {self.child.wait()}")
-
-    def wait_started(self) -> Process:
-        assert Path(self.read()["package"]).is_relative_to(self.source)
-        return self
+class Process(ReleaseProcess):
+    """A process that runs ``large_map_peer.py``."""
 
     def ask(self, items: dict[str, int] | None = None, *, snapshot: bool = False) -> dict[str, Any]:
         """Write the items, and return the map and the command version. Retries while the cluster is unavailable."""
-        while True:
-            os.write(self.child.stdin.fileno(), json.dumps({"items": items, "snapshot": snapshot}).encode() + b"\n")
-            if answer := self.read():
-                return answer
+        return self.request(items=items, snapshot=snapshot)
 
     def wait_version(self, version: int) -> None:
         while self.ask()["version"] != version:
             pass
-
-    def stop(self) -> None:
-        self.child.stdin.close()
-        assert self.child.wait() == 0
-
-    def kill(self) -> None:
-        with self.child:
-            self.child.kill()
 
 
 Start = Callable[..., Process]
@@ -74,7 +39,7 @@ def start() -> Iterator[Start]:
     with contextlib.ExitStack() as stack:
 
         def start(source: Path, **arguments: object) -> Process:
-            process = Process(source, settings=SETTINGS, **arguments)
+            process = Process("large_map_peer.py", source, settings=SETTINGS, **arguments)
             stack.callback(process.kill)
             return process
 
@@ -84,10 +49,6 @@ def start() -> Iterator[Start]:
 @pytest.fixture
 def released(tmp_path: Path) -> Path:
     return check_out(RELEASE, tmp_path / "released")
-
-
-def files_in(directory: Path) -> dict[Path, bytes]:
-    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file() and path.name != "lock"}
 
 
 @pytest.mark.slow
