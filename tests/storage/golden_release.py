@@ -25,6 +25,8 @@ VALUES = {
     "data/time": datetime(2030, 1, 2, tzinfo=UTC),
 }
 TTL_S = 3600
+ELAPSED_S = 1
+"""From command version 5, the files record that at least this much of each key's TTL has elapsed."""
 
 ADDRESS = LoopbackAddress(50123, b"9f" * 32)
 ADDRESS_PATH = "/srv/shop/a/control.sock"
@@ -55,8 +57,19 @@ def change_setting():
         client.call("put", key="settings/discount", value=20)
 
 
+async def write_lease_commands(cluster):
+    """From command version 5, record the deadlines of the existing leases, and then erase that of a new one."""
+    if cluster.status().commands_version < 5:
+        return
+    lease = await cluster.store.grant_lease(TTL_S, id=(1 << 52) + cluster.store.revision)
+    await trio.sleep(2 * ELAPSED_S)
+    for node in "ba":
+        await cluster.transfer_leadership(node)
+    await cluster.store.keep_alive(lease)
+
+
 async def write_cluster():
-    """Leave a lease with a peer-chosen ID in the snapshot, and another in the log that follows it."""
+    """Leave a key with a TTL in the snapshot, and another in the log that follows it."""
     network, stop = MemoryNetwork(), trio.Event()
     cluster, *others = (peer(node, Path(), network, backup="location") for node in MEMBERS)
     cluster.bind("settings/", Shop())
@@ -70,10 +83,14 @@ async def write_cluster():
                 await trio.sleep(0.05)
             await trio.to_thread.run_sync(change_setting)
             await store.put("leased/snapshot", 1, ttl_s=TTL_S)
+            await write_lease_commands(cluster)
             await cluster.snapshot()
             await store.put("leased/log", 2, ttl_s=TTL_S)
+            await write_lease_commands(cluster)
             await cluster.backup("one-off.backup")
             facts = {"revision": store.revision, "leases": sorted(store.leases()), "origin": cluster.status().origin}
+            if cluster.status().commands_version >= 5:
+                facts["key_leases"] = [store.entry(key).lease for key in store.keys("leased/")]
             for other in others:
                 await other.store.barrier()
             stop.set()

@@ -10,7 +10,7 @@ from pathlib import Path
 import golden_release
 import pytest
 import trio
-from golden_release import ADDRESS, ADDRESS_PATH, CLIENT_NONCE, PEER_NONCE, TTL_S, VALUES, ZONES, Shop, peer
+from golden_release import ADDRESS, ADDRESS_PATH, CLIENT_NONCE, ELAPSED_S, PEER_NONCE, TTL_S, VALUES, ZONES, Shop, peer
 from support.releases import check_out, releases_since
 
 from replikv import Cluster, MemoryNetwork, Settings
@@ -67,10 +67,43 @@ async def test_a_cluster_restarts_with_its_values_zones_leases_and_setting_histo
 
         assert LEASED == dict(a.store.items("leased/"))
         for lease in facts["leases"]:
-            assert lease in range(1 << 52, 1 << 53)  # chosen by a peer
+            if lease in facts.get("key_leases", ()):
+                assert (await a.store.time_to_live(lease)).remaining_s <= TTL_S - ELAPSED_S
+            else:
+                assert lease in range(1 << 52, 1 << 53)  # chosen by a peer
             assert TTL_S == await a.store.keep_alive(lease)
             assert await a.store.revoke_lease(lease)
         assert [] == list(a.store.keys("leased/"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("files", ["792d0ce"], indirect=True)
+async def test_leases_from_before_version_5_keep_their_elapsed_time_once_it_is_enabled(files, facts):
+    """After the restart, member a loads a snapshot in the new format, and b replays the commands of both versions."""
+    network = MemoryNetwork()
+    async with peer("a", files, network) as a, peer("b", files, network):
+        await a.store.put("mixed", 1, ttl_s=TTL_S)
+        assert 4 == a.status().commands_version  # c last ran the old release
+        await a.remove_member("c")
+        await a.store.put("upgraded", 1, ttl_s=TTL_S)
+        assert 5 == a.status().commands_version
+        await trio.sleep(0.5)
+        remaining_s = {lease: (await a.store.time_to_live(lease)).remaining_s for lease in a.store.leases()}
+        await a.transfer_leadership("b" if a.is_leader else "a")
+        await a.store.barrier()
+        await a.snapshot()
+
+    assert set(facts["leases"]) < set(remaining_s)
+    async with peer("a", files, network) as a, peer("b", files, network) as b:
+        for node, cluster in {"a": a, "b": b}.items():
+            await cluster.store.barrier()
+            await cluster.transfer_leadership(node)
+            assert LEASED == dict(cluster.store.items("leased/"))
+            for lease, before_s in remaining_s.items():
+                assert before_s - 300 < (await cluster.store.time_to_live(lease)).remaining_s < before_s + 0.01
+
+        await a.store.delete_prefix("leased/")
+        assert set(facts["leases"]) < set(a.store.leases())  # their IDs may be in use, so they are not reclaimed
 
 
 async def test_the_latest_epoch_of_a_backup_location_is_restored(autojump_clock, files, facts):
