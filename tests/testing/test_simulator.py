@@ -69,6 +69,8 @@ ENOUGH = {
     "leases kept alive": 1000,
     "leases expired": 1000,
     "leases revoked": 1000,
+    "keys expired": 300,
+    "leases renewed late": 200,
     "locks taken": 500,
     "progress notifications": 1000,
     "watches compacted": 100,
@@ -99,6 +101,19 @@ def test_drills_pass_in_a_sweep_that_asks_for_workers() -> None:
 
     assert report.failure is None, described(report)
     assert 1 == report.counts["drills"]
+
+
+@pytest.mark.slow
+def test_leases_keep_their_age_through_the_expiry_drill() -> None:
+    report = run(Options(seed=1, spares=0, clients=0, holders=0, watchers=0, chaos_s=0.0, drills=1, expiry_drill=True))
+
+    assert report.failure is None, described(report)
+    assert {
+        "keys expired",
+        "leases renewed late",
+        "leases that kept their age in a crash",
+        "leases that kept their age in a handover",
+    } <= report.counts.keys()
 
 
 @pytest.mark.long

@@ -22,6 +22,8 @@ QUICK = (
     "elect-by-one-vote",
     "forget-the-position-in-a-snapshot",
     "found-with-any-that-are-enough",
+    "hand-over-without-a-checkpoint",
+    "renew-without-erasing-the-deadline",
     "store-a-received-snapshot-without-its-end",
     "take-equal-arguments-for-one-cluster",
     "tell-no-previous-value",

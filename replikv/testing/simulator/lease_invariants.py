@@ -6,7 +6,7 @@ leases last                  only the holder can end a lease before its TTL is u
 ended leases are over        a request never succeeds for a lease that had already ended when the request was sent
 holders stop in time         once a leader has ended a lease, its holder no longer relies on it. A holder relies on a
                              lease for 90% of the TTL, measured by its own clock
-leases end                   the leader has a timer for each lease, or is revoking it
+leases end                   the leader has a timer for each lease, or is revoking it. See also ``expiry_invariants.py``
 holders expire first         a holder's deadline precedes the leader's, by a tenth of the TTL if clocks are exact
 lock exclusivity             at most one holder relies on a lock at a time
 tokens grow                  each holder of a lock gets a higher fencing token than the previous holder
@@ -25,7 +25,14 @@ from replikv.testing.simulator.base_process import BaseProcess
 from replikv.testing.simulator.options import SAFE_DRIFT_MAX
 from replikv.testing.simulator.world import World, violated
 
-__all__ = ["HeldLease", "LeaseInvariants", "ManagedLease"]
+__all__ = ["HeldLease", "LeaseInvariants", "ManagedLease", "remaining_s"]
+
+
+def remaining_s(leader: BaseProcess, driver: Driver, lease: int) -> float | None:
+    """Return the time left on a leader's timer for a lease, if it has one. Call this right after the leader's tick."""
+    server = driver.lease_messages.lease_server
+    deadline = server._deadlines.get(driver.replica.map.leases.number_of(lease))
+    return None if deadline is None else server._origin + deadline - leader.current_time()
 
 
 class HeldLease:
@@ -124,21 +131,22 @@ class LeaseInvariants:
             )
 
     def compare_deadlines(self, leader: BaseProcess, driver: Driver) -> None:
-        """Check that the current leader tracks every lease, and that each holder's deadline precedes the leader's.
+        """Check that the current leader tracks every lease, and that no timer would break a promise to a holder.
 
         Call this right after the leader's tick.
         """
         server, leases = driver.lease_messages.lease_server, driver.replica.map.leases
-        deadlines, number_of = server._deadlines, leases.number_of
-        log = driver.node.raft.log
+        log, number_of = driver.node.raft.log, leases.number_of
         ending = server._proposed.keys() if server._revocations or log.applied < log.last_index() else set()
         tracked = {number for _, number in server._heap} | ending
         for lease, ttl_ms in leases.table.items():
             if ttl_ms and number_of(lease) <= server._newest and number_of(lease) not in tracked:
                 violated("leases end", f"{leader.name} has no timer for lease {lease} and is not revoking it")
+            if ttl_ms and (left_s := remaining_s(leader, driver, lease)) is not None:
+                self._check_lasted(lease, self.world.now + max(0.0, left_s) / self._rate_max, "is set to expire")
         for lease, held in self._held_leases.items() if self._clocks_agree else ():
-            if (deadline := deadlines.get(number_of(lease))) is not None and held.is_relied_on():
-                granted_s = (deadline - leader.current_time()) / leader.host.rate
+            if (left_s := remaining_s(leader, driver, lease)) is not None and held.is_relied_on():
+                granted_s = left_s / leader.host.rate
                 counted_s = (held.expires - held.process.current_time()) / held.process.host.rate
                 margin_s = 0.0 if self.world.options.drift else held.ttl_s / 10
                 if counted_s + margin_s > granted_s + 1e-6:
@@ -148,14 +156,14 @@ class LeaseInvariants:
                         f" {leader.name} will expire it in {granted_s:.3f} s",
                     )
 
-    def _check_lasted(self, lease: int, ended: float) -> None:
+    def _check_lasted(self, lease: int, ended: float, verb: str = "expired") -> None:
         if lease not in self._promised:
             return  # the grant was never acknowledged to a holder
         sent, ttl_s = self._promised[lease]
         if ended < sent + ttl_s / self._rate_max - 1e-6:
             violated(
                 "leases last",
-                f"lease {lease} with a TTL of {ttl_s} s expired only {ended - sent:.3f} s after its last renewal"
+                f"lease {lease} with a TTL of {ttl_s} s {verb} only {ended - sent:.3f} s after its last renewal"
                 " request was sent",
             )
 

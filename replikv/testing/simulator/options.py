@@ -107,6 +107,8 @@ class Options:
     """The disasters that end the run, separated by ``+``. See ``disasters.py`` and ``recoveries.py``."""
     drills: int = 0
     """The number of drills (scripted scenarios, see ``drills/``) to run after the faults. Needs ``focus="drills"``."""
+    expiry_drill: bool = False
+    """Whether the drills end with the one for lease expiry, which takes minutes. Needs ``drills``."""
     clients: int = _one_of([1, 3, 5, 8], default=4)
     watchers: int = _one_of([1, 2], default=2)
     keys: int = _one_of([1, 3, 6], default=4)
@@ -209,6 +211,8 @@ class Options:
     # -- leases, sessions, limits, versions, history -------------------------------------------------------------------
     holders: int = _one_of([0, 1, 1, 3], default=2)
     """The number of clients that hold leases and locks."""
+    ttl_writers: int = 0
+    """The number of clients that write keys with a TTL. Half of the seeds without a focus have one."""
     users: int = _one_of([0, 0, 2, 3], default=0)
     """The number of clients that use the recipes."""
     jobs: int = _one_of([0, 0, 0, 0, 1], default=0)
@@ -261,6 +265,8 @@ class Options:
             drawn = dataclasses.replace(drawn, **FOCUSES[focus].draw(seed, random, without))
         elif random.random() < 0.15:  # a load light enough for peers to quiesce
             drawn = dataclasses.replace(drawn, clients=1, think_s=5.0, holders=0, users=0, jobs=0)
+        else:
+            drawn = dataclasses.replace(drawn, ttl_writers=Random(f"TTLs of {seed}").randrange(2))  # noqa: S311
         return drawn._with_safe_drift(random.random())
 
     def _with_safe_drift(self, chance: float) -> Options:
@@ -359,7 +365,7 @@ class Options:
         """
         without = (
             *["duplication", "snapshots", "absences", "remove_after_s", "late_starts", "in_memory", "workers"],
-            *["warm", "ambushes", "straggler", "backup", "jobs", "own_timing", "own_limits", "zones"],
+            *["warm", "ambushes", "straggler", "backup", "jobs", "own_timing", "own_limits", "zones", "ttl_writers"],
             *FAULT_GROUPS[1],
             *FAULT_GROUPS[2],
         )
@@ -402,7 +408,8 @@ class Options:
         if self.chaos_s > 2:
             yield replace(self, chaos_s=round(self.chaos_s / 2, 2))
             yield replace(self, chaos_s=round(self.chaos_s * 0.8, 2))
-        for name in ("clients", "watchers", "holders", "spares", "users", "jobs", "workers", "drills", "keys", "zones"):
+        actors = ("clients", "watchers", "holders", "ttl_writers")
+        for name in (*actors, "spares", "users", "jobs", "workers", "drills", "keys", "zones"):
             least = int(name in ("clients", "keys"))
             value = getattr(self, name)
             if value > least:
@@ -426,7 +433,7 @@ _PROBABILITIES: Final = (
 )
 """The options that must be between 0 and 1. All other float options are rates or durations."""
 _MAY_BE_ZERO: Final = frozenset(
-    {"spares", "zones", "clients", "watchers", "holders", "users", "jobs", "workers", "drills"}
+    {"spares", "zones", "clients", "watchers", "holders", "ttl_writers", "users", "jobs", "workers", "drills"}
 )
 _BOOLEANS: Final = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 

@@ -1,8 +1,8 @@
 """Cluster-wide invariants for Raft cores, disks, state machines and clients, checked on every event.
 
 tests/README.md lists them all. The Raft core's invariants are in ``replikv/raft/invariants.py``, election
-invariants in ``election_invariants.py``, lease invariants in ``lease_invariants.py`` and ``read_leases.py``, and the
-remaining checks in ``rules/``.
+invariants in ``election_invariants.py``, lease invariants in ``lease_invariants.py``, ``expiry_invariants.py`` and
+``read_leases.py``, and the remaining checks in ``rules/``.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from replikv.peer.driver import Driver
 from replikv.peer.membership.admission import SILENT
 from replikv.raft.entries import Entry, EntryKind, SnapshotMetadata
 from replikv.raft.membership import ChangeKind, Membership, MembershipChange
-from replikv.raft.messages import AppendEntriesResponse, Message, RequestVote, RequestVoteResponse
+from replikv.raft.messages import AppendEntriesResponse, Message, RequestVote, RequestVoteResponse, TimeoutNow
 from replikv.raft.roles import Role
 from replikv.raft.stable import MemoryStorage
 from replikv.storage.base import Storage
@@ -31,6 +31,7 @@ from replikv.testing import linearizability
 from replikv.testing.simulator.admission_probes import changes_after, check_refusals
 from replikv.testing.simulator.disks import Mount
 from replikv.testing.simulator.election_invariants import ElectionInvariants
+from replikv.testing.simulator.expiry_invariants import ExpiryInvariants
 from replikv.testing.simulator.lease_invariants import LeaseInvariants
 from replikv.testing.simulator.read_leases import ReadLeaseInvariants
 from replikv.testing.simulator.snapshot_invariants import SnapshotInvariants
@@ -85,8 +86,9 @@ class Oracle:
         self.closed = False
         """Whether checking has stopped."""
         self.lease_invariants = LeaseInvariants(world)
+        self.expiry = ExpiryInvariants(world, self.lease_invariants)
         self.read_leases = ReadLeaseInvariants(world)
-        self.listeners: list[Callable[[int, Changes | None], None]] = []
+        self.listeners: list[Callable[[int, Changes | None], None]] = [self.expiry.check_changes]
         """Callbacks that are called with each new revision and its changes.
 
         The changes are None if they were compacted before the oracle saw them.
@@ -272,6 +274,8 @@ class Oracle:
     def sending(self, node: ObservedNode, message: Message) -> None:
         """Check a message that a node is about to send."""
         self.core.record_vote(message)
+        if isinstance(message, TimeoutNow):
+            self.expiry.handing_over(node.driver, message.to)
         if self._is_bound(node):
             if isinstance(message, RequestVote):
                 self.observe(node)
@@ -301,6 +305,7 @@ class Oracle:
             self.read_leases.check(node.process, node.driver)
             if node.ticks != node.driver.ticks and node.raft.term == max(one.raft.term for one in self.nodes.values()):
                 self.lease_invariants.compare_deadlines(node.process, node.driver)
+                self.expiry.check_leader(node.process, node.driver)
         node.ticks = node.driver.ticks
         self.core.observe_quorum_contact(node.raft, node.driver.ticks, node.driver.voter_manager.last_contact)
         log = node.raft.log

@@ -57,6 +57,8 @@ RULES: Final = frozenset(
         *("graceful shutdowns", "reloads", "pods rolled", "simultaneous scale-downs"),
         *("outages survived: crashed", "outages survived: hung", "outages survived: partitioned"),
         *("followers quiesced", "read leases extended", "hosts suspended", "leases expired"),
+        *("keys expired", "leases renewed late"),
+        *("leases that kept their age in a handover", "leases that kept their age in a crash"),
         *("returns: continues", "returns: rejoins", "returns: RemovedError", "returns: WrongClusterError"),
         "members that returned after their removal was forgotten",
         *("job runs", "job runs repeated", "runs recorded as cut off", "runs recorded as not begun"),

@@ -46,6 +46,7 @@ from replikv.testing.simulator.reach import COUNTED_EVENTS
 from replikv.testing.simulator.recipes import QueueLedger, RecipeUser
 from replikv.testing.simulator.recoveries import Recoveries, check_recovery
 from replikv.testing.simulator.rules import check_rules
+from replikv.testing.simulator.ttl_writers import LONG_TTL_S, MEDIUM_TTL_S, TtlWriter
 from replikv.testing.simulator.watchers import Watcher, history_of
 from replikv.testing.simulator.world import BaseHost, InvariantViolationError, World, violated
 from replikv.testing.watch_validation import WatchStream, validate
@@ -120,6 +121,8 @@ class Simulation(World):
         self.watchers = [Watcher(site, f"w{number + 1}") for number in range(options.watchers)]
         for number in range(options.holders):
             LeaseHolder(site, f"h{number + 1}")
+        for number in range(options.ttl_writers):
+            TtlWriter(site, f"t{number + 1}")
         for number in range(options.users):
             RecipeUser(site, f"u{number + 1}", self._ledger)
 
@@ -245,7 +248,8 @@ class Simulation(World):
         healthy_since: tuple[int, float] = (-1, 0.0)
         # The longest TTL plus a margin. The margin lets recipe clients (such as lock holders) finish, and lets the
         # leader detect and commit the expiry.
-        lease_bound_s = 1.5 * options.lease_ttl_s + 2 * self.site.settings.election_timeout_s + 4.0
+        ttl_max_s = max(1.5 * options.lease_ttl_s, MEDIUM_TTL_S if options.ttl_writers else 0.0)
+        lease_bound_s = ttl_max_s + 2 * self.site.settings.election_timeout_s + 4.0
         suspects: set[int] | None = None  # the leases that looked abandoned in the previous check
         self.advance(min(_QUIET_S, options.calm_s))
         while self.now < began + options.calm_s:
@@ -277,11 +281,11 @@ class Simulation(World):
         return violated("liveness", f"{self.now - began:.1f} s after the last fault: {reason}")
 
     def _abandoned_leases(self, node: ObservedNode) -> set[int]:
-        """Return the leases on a replica that should expire, which is all of them except those held by jobs.
+        """Return the leases on a replica that should expire, which excludes long leases and those held by jobs.
 
         Jobs are the only lease holders that keep running after fault injection stops.
         """
-        leases = node.replica.map.leases.table.keys()
+        leases = {lease for lease, ttl_ms in node.replica.map.leases.table.items() if ttl_ms != 1000 * LONG_TTL_S}
         records = node.replica.keyspace.scan()
         of_jobs = {
             lease_of(record) for key, record in records if key.startswith((job_state.CANDIDATES, job_state.PREFIX))

@@ -21,6 +21,7 @@ class SnapshotInvariants:
     def __init__(self) -> None:
         self._held: tuple[Replica, Keyspace, list[bytes], Iterator[bytes]] | None = None
         self._ending: set[int] = set()
+        self._clock_ms = 0
 
     def sample(self, replica: Replica) -> None:
         """Read and verify the snapshot that the previous call started, and start a new one."""
@@ -31,16 +32,14 @@ class SnapshotInvariants:
         self._held = replica, replica.keyspace, list(replica.snapshot()), replica.snapshot()
 
     def applied(self, replica: Replica) -> None:
-        """Check that a snapshot preserves a partially revoked lease, so that the next leader can finish revoking it."""
+        """Check that a snapshot preserves what the next leader needs after a partial revocation or a checkpoint."""
         leases = replica.map.leases
-        if leases.ending - self._ending:
+        if leases.ending - self._ending or leases.clock_ms > self._clock_ms:
             self._ending |= leases.ending
+            self._clock_ms = max(self._clock_ms, leases.clock_ms)
             restored = Replica(OpaqueMachine())
             restored.restore(replica.snapshot())
-            copy = restored.map.leases
-            if (copy.table, copy.ending, copy.numbers) != (leases.table, leases.ending, leases.numbers):
-                violated(
-                    "equal snapshots",
-                    f"restoring a snapshot altered the leases {leases.table}, of which {leases.ending} are being"
-                    " revoked",
-                )
+            for name in ("table", "ending", "numbers", "key_leases", "clock_ms", "deadlines_ms"):
+                before, after = getattr(leases, name), getattr(restored.map.leases, name)
+                if before != after:
+                    violated("equal snapshots", f"restoring a snapshot changed Leases.{name} from {before} to {after}")

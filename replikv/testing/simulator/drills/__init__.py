@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from replikv.testing.simulator.drills import leaders, members, requests
 from replikv.testing.simulator.drills.cluster import DrillCluster
+from replikv.testing.simulator.drills.expiry import ExpiryDrill
 from replikv.testing.simulator.drills.returns import AbsenceDrill
 from replikv.testing.simulator.host import Site
 
@@ -30,4 +31,6 @@ def run_drills(site: Site) -> None:
         deck[number % len(deck)](cluster)
         cluster.settle()
         site.world.counts["drills"] += 1
+    if site.world.options.expiry_drill:
+        ExpiryDrill(cluster).run()
     cluster.restore_arguments()

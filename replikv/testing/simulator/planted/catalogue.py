@@ -55,6 +55,7 @@ _TUNED_BASE: Final = {
     "late_starts": 0,
     "absences": 0,
     "users": 0,
+    "ttl_writers": 0,
     "zones": 0,
     "calm_s": 25,
 }

@@ -20,7 +20,7 @@ def end_leases_with_their_leader(original: Original, self: LeaseServer, now: flo
     original(self, now)
     if not known:
         self._deadlines = dict.fromkeys(self._deadlines, now)
-        self._rebuild(now, grant_again=False)
+        self._rebuild()
 
 
 @bug()
@@ -28,7 +28,8 @@ def end_leases_by_what_was_known_before(patch: Patch) -> None:
     """Bug: a leader keeps using stale lease deadlines after a re-election or a pause (etcd#12528, #15247)."""
 
     def reset(self: LeaseServer) -> None:
-        known = {name: value for name, value in vars(self).items() if name in ("_deadlines", "_heap", "_newest")}
+        kept = ("_deadlines", "_heap", "_newest", "_origin", "_read_at")
+        known = {name: value for name, value in vars(self).items() if name in kept}
         original(self)
         vars(self).update(known)
 

@@ -107,11 +107,11 @@ def let_any_comparison_hold(patch: Patch) -> None:
 
 @bug()
 @replaces(KeyValueMachine, "_increment")
-def increment_what_was_there(original: Original, self: KeyValueMachine, data: bytes, offset: int) -> bytes:
+def increment_what_was_there(original: Original, self: KeyValueMachine, *arguments: object) -> bytes:
     """Bug: an increment is applied to a stale value of the key."""
     with Patch() as inner:
         inner.set(Keyspace, "get", lambda self, key: self.version_at(key, max(self.floor, self.revision - 3)))
-        return original(self, data, offset)
+        return original(self, *arguments)
 
 
 @bug()

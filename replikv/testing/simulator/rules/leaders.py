@@ -128,6 +128,9 @@ class LeaderChecks(Checks):
     def _record_lease_request(self, process: Process, _: LeaseMessages, sender: str, content: object) -> None:
         if isinstance(content, LeaseRequests):
             self._commit_at_request.setdefault((sender, content.number), process.oracle.committed_index)
+            for lease, renew in content.items:
+                if renew:
+                    process.oracle.expiry.renewal_arrived(lease)
 
     def _check_lease_responses(
         self, process: Process, server: LeaseServer, *_: object, result: list[tuple[str, LeaseResponses]]
