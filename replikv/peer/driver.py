@@ -26,7 +26,7 @@ from replikv.peer.applier import Applier
 from replikv.peer.bootstrap.disk_rollback import RollbackCheck
 from replikv.peer.cluster_settings import ClusterSettingsKeeper
 from replikv.peer.divergence import DivergenceCheck
-from replikv.peer.leases.messages import LeaseMessages
+from replikv.peer.leases.messages import STOP_NOTICE, LeaseMessages
 from replikv.peer.leases.server import LeaseServer
 from replikv.peer.membership.admission import Admission
 from replikv.peer.membership.voters import VoterManager
@@ -216,6 +216,8 @@ class Driver:
         self._role = node.raft.role
         # The last commit index that was sent on its own, without entries.
         self._sent_commit_index = 0
+        # The voters that have announced their shutdown, and have not reconnected since.
+        self._stopping: set[str] = set()
         # The last term that is counted in leader_changes.
         self._led_term = 0
         # Whether another task is running an iteration inline, and any exception it raised, which ``run`` re-raises.
@@ -294,6 +296,7 @@ class Driver:
 
     def connected(self, node_id: str) -> None:
         """Handle a new connection. If it is to the leader, resend any requests that may have been lost."""
+        self._stopping.discard(node_id)
         if node_id == self.node.raft.leader:
             self._retry_all()
         self.record_activity()
@@ -366,6 +369,14 @@ class Driver:
         if keeper.enables(EXPIRY_VERSION):
             self._proposer.propose_final_checkpoint()
         self._woken.set()
+
+    def _voter_stopping(self, node_id: str) -> None:
+        """Propose a checkpoint if this is the last chance, because the leader loses its quorum with that voter."""
+        voters, statistics = self.node.raft.membership.voters, self.transport.statistics()
+        self._stopping = (self._stopping | {node_id}) & voters
+        others = [each for each in voters - self._stopping if statistics.get(each, {}).get("connected")]
+        if self.node.raft.role is _LEADER and len({self.node_id, *others}) <= len(voters) // 2:
+            self.checkpoint_leases()
 
     # -- iterations ----------------------------------------------------------------------------------------------------
 
@@ -477,6 +488,8 @@ class Driver:
                 self._proposer.handle_refusal(content)
             elif isinstance(content, LeaseRequests | LeaseResponses):
                 self.lease_messages.handle(sender, content)
+                if isinstance(content, LeaseRequests) and (STOP_NOTICE, True) in content.items:
+                    self._voter_stopping(sender)
             elif isinstance(content, Moved):
                 self._hooks.moved(content)
             elif isinstance(content, LoadReport):

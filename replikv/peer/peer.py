@@ -165,7 +165,9 @@ class Peer:
 
     def request_key_leases(self) -> bool:
         """Implement :meth:`Replicator.request_key_leases`."""
-        self.access.check()
+        if not self.access.is_open:
+            return True  # proposing the command either waits for a worker to join, or raises the right error
+        self.check_thread()
         return self.supervisor.driver.settings_keeper.request_key_leases()
 
     def can_record_leases(self) -> bool:

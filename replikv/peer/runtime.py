@@ -16,13 +16,12 @@ from functools import partial
 import trio
 
 from replikv.errors import AuthenticationError, ReplikvError
-from replikv.machine.cluster_settings import EXPIRY_VERSION
 from replikv.machine.replica import Replica
 from replikv.peer.bootstrap.decisions import Decisions
 from replikv.peer.bootstrap.static import StaticBootstrap
 from replikv.peer.config import PeerConfig
 from replikv.peer.driver import Driver, DriverHooks
-from replikv.peer.leases.server import CHECKPOINT_REQUEST
+from replikv.peer.leases.messages import STOP_NOTICE
 from replikv.peer.membership.addresses import AddressBook
 from replikv.peer.membership.admission import EMPTY, REJOINS, Admission, is_in_memory
 from replikv.peer.membership.changes import MembershipChanges
@@ -224,7 +223,7 @@ class Runtime:
         """
         node, driver = self.driver.node, self.driver
         if self.running and node.raft.role is Role.FOLLOWER:
-            await self._request_checkpoint(deadline)
+            await self._notify_leader(deadline)
         if not self.running or node.raft.role is not Role.LEADER:
             return
         if not node.transfer_leadership(driver.successor()):
@@ -235,15 +234,14 @@ class Runtime:
             while node.raft.leader in (NO_NODE, self.identity.node_id) and self.running:
                 await driver.leader_changed.wait()
 
-    async def _request_checkpoint(self, deadline: float) -> None:
-        """Ask the leader to record the elapsed time of leases, which it may be unable to do once this voter is gone."""
+    async def _notify_leader(self, deadline: float) -> None:
+        """Give the leader a chance to record the elapsed time of leases, in case its quorum goes with this voter."""
         driver, raft = self.driver, self.driver.node.raft
-        is_useful = driver.replica.map.leases and driver.replica.cluster_settings.versions.commands >= EXPIRY_VERSION
-        if is_useful and raft.leader != NO_NODE and raft.membership.is_voter(raft.id):
+        if driver.replica.map.leases and raft.leader != NO_NODE and raft.membership.is_voter(raft.id):
             driver.wake()
             # The leader sends the entry before its response, and a shutdown flushes the entries that have arrived.
             with self._briefly(deadline), contextlib.suppress(ReplikvError):
-                await driver.lease_messages.lease_client.request(CHECKPOINT_REQUEST, renew=True, deadline=deadline)
+                await driver.lease_messages.lease_client.request(STOP_NOTICE, renew=True, deadline=deadline)
 
     async def _checkpoint_without_successor(self, deadline: float) -> None:
         """Record the elapsed time of leases. A sole voter also applies that entry, so that its final backup has it."""

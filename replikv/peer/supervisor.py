@@ -477,6 +477,7 @@ class Supervisor:
                     if warning and self.runtime.bootstrap and self.replica.position < NUMBERS_LEFT_OUT:
                         self._log.warning("cluster bootstrapped empty", reason=warning)
                     while driver.node.raft.leader != NO_NODE and not driver.ended:
+                        self.lease_holders.leader_found()
                         await driver.leader_changed.wait()
                 self.caught_up = False
         except ClusterClosedError:

@@ -368,9 +368,12 @@ class Lease(ProcessLocal):
             try:
                 if self._grant is not None:
                     await self._confirm()
-                interval_max_s = FIRST_INTERVAL_MAX_S
+                holders = self._replicator.lease_holders
+                interval_max_s, new_leader = FIRST_INTERVAL_MAX_S, holders.new_leader
                 while True:
-                    await trio.sleep_until(self._sent + min(self._span_s / RENEWALS, interval_max_s))
+                    with trio.move_on_at(self._sent + min(self._span_s / RENEWALS, interval_max_s)):
+                        await new_leader.wait()
+                    new_leader = holders.new_leader
                     with contextlib.suppress(UnavailableError):  # the holder's deadline still applies while retrying
                         await self._renew()
                         interval_max_s = INTERVAL_MAX_S

@@ -147,7 +147,7 @@ async def test_a_new_leader_grants_full_time(autojump_clock: trio.abc.Clock) -> 
         assert 7.0 <= gone - led <= 8.0 + ENDS_WITHIN_S
 
 
-async def test_a_reelected_leader_grants_full_time(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_reelected_leader_forgets_its_earlier_deadlines(autojump_clock: trio.abc.Clock) -> None:
     """Another leader may have renewed leases meanwhile, so earlier deadlines do not count (etcd#15247)."""
     async with running() as peers:
         leader = await peers.leader()
@@ -155,9 +155,10 @@ async def test_a_reelected_leader_grants_full_time(autojump_clock: trio.abc.Cloc
         lease = await leader.store.grant_lease(3.0)
         await leader.store.put("key", 1, lease=lease)
         await trio.sleep(2.5)
+        await leader.transfer_leadership(id_of(other))
         asked = trio.current_time()
-        for successor in (other, leader):
-            await leader.transfer_leadership(id_of(successor))
+        await leader.store.keep_alive(lease)
+        await leader.transfer_leadership(id_of(leader))
         assert (True, True) == (leader.is_leader, trio.current_time() - asked < peers.settings.election_timeout_s)
 
         assert 2.9 <= await wait_gone(other, "key") - asked <= 3.0 + ENDS_WITHIN_S
@@ -183,11 +184,10 @@ async def test_an_old_leader_expires_no_lease(autojump_clock: trio.abc.Clock) ->
 
 
 async def test_a_clock_jump_on_the_leader_expires_no_lease(autojump_clock: trio.testing.MockClock) -> None:
-    """After an hour without renewals, every lease gets its full time again. Elsewhere, a stalled leader ended leases
-    (etcd#12528)."""
+    """The jumps do not count, but the time between them does. See etcd#12528."""
     async with running() as peers:
         leader = await peers.leader()
-        lease = await leader.store.grant_lease(4.0)
+        lease = await leader.store.grant_lease(10.0)
         await leader.store.put("key", 1, lease=lease)
         await trio.sleep(2.0)
         for _ in range(3):
@@ -195,7 +195,7 @@ async def test_a_clock_jump_on_the_leader_expires_no_lease(autojump_clock: trio.
             await trio.sleep(2.0)
             assert "key" in leader.store
         before = trio.current_time()
-        assert 1.0 <= await wait_gone(leader, "key") - before <= 4.0 + ENDS_WITHIN_S
+        assert 2.0 <= await wait_gone(leader, "key") - before <= 2.5 + ENDS_WITHIN_S
 
 
 @pytest.mark.slow

@@ -269,6 +269,8 @@ async def test_a_quota_error_leaves_nothing_behind(autojump_clock: trio.abc.Cloc
     async with running(**{limit: 1}) as peers:
         cluster = await slow_follower(peers)
         await cluster.store.put("other", 1, ttl_s=TTL_S)
+        if limit == "leases_max":
+            await cluster.store.grant_lease(TTL_S)
         before = await left_behind(cluster)
         with pytest.raises(QuotaExceededError, match=limit):
             await use(cluster)
@@ -365,7 +367,7 @@ async def test_an_applied_transaction_returns_even_if_its_lazy_lease_is_lost(aut
     async with running(leases_max=1) as peers:
         cluster = await slow_follower(peers)
         if loss is QuotaExceededError:
-            await cluster.store.put("other", 1, ttl_s=TTL_S)
+            await cluster.store.put("other", 1, lease=await cluster.store.grant_lease(TTL_S))
         with pytest.raises(loss):  # noqa: PT012  # the block raises
             async with cluster.store.lease(ttl_s=1.0, lazy=True) as lease:
                 nursery.start_soon(write, lease)

@@ -279,7 +279,7 @@ async def test_the_holder_counts_from_its_renewal_request(
     """The leader may count from the arrival of the request, not from its answer. A tenth of the time is not used."""
     async with store.lease(ttl_s=6) as lease:
         replicator.answer_after_s = 2.0
-        await trio.sleep(4.0)  # asked after 2 s, answered 2 s later
+        await trio.sleep(2.5)  # asked after 0.5 s, answered 2 s later
         await trio.testing.wait_all_tasks_blocked()
         assert pytest.approx(5.4 - 2.0) == lease.remaining_s
 

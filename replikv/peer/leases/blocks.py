@@ -38,6 +38,8 @@ class LeaseHolders:
         self.ungranted: dict[int, Callable[[], Callable[[], Awaitable[None]]]] = {}
         """Maps each lazy lease that is not confirmed yet to a function that proposes its grant, unless that was already
         done. The function returns another one, which waits for the confirmation."""
+        self.new_leader = trio.Event()
+        """Set and replaced when there is a new leader. Holders then renew at once, to show that they are alive."""
         self._id_offsets = itertools.count(id_offset)
         # Maps each lease to the function that cancels its ``async with`` block.
         self._stops: dict[int, Callable[[], None]] = {}
@@ -47,6 +49,11 @@ class LeaseHolders:
         self._aborted = False
         # Set and replaced when a block exits, or when the peer can no longer revoke leases.
         self._changed = trio.Event()
+
+    def leader_found(self) -> None:
+        """Wake the tasks that wait for :attr:`new_leader`."""
+        found, self.new_leader = self.new_leader, trio.Event()
+        found.set()
 
     def choose_id(self, taken: Container[int]) -> int:
         """Return an ID for a new lease, skipping those in ``taken``."""

@@ -27,13 +27,11 @@ INTERVAL_S: Final = 60.0
 POLL_S: Final = 0.5
 """How often the leader checks whether a checkpoint is due."""
 FIRST_RENEWAL_S: Final = 1.0
-"""A new lease counts as unrenewed if its first renewal takes longer than this."""
+"""A lease counts as unrenewed if it gets no renewal this soon after its grant or the start of the term."""
 SILENCE_S: Final = 30.0
-"""Any other lease counts as unrenewed after this long without a renewal, unless it is always renewed more slowly."""
+"""A renewed lease counts as unrenewed after this long without a renewal, unless it is renewed more slowly."""
 INTERVAL_SLACK: Final = 1.5
 """By what factor a slowly renewed lease may exceed its longest renewal interval, and still count as renewed."""
-SHORT_TERM_S: Final = 5.0
-"""A term this short says nothing about an inherited lease. With the default TTL, a lock is renewed every 3.3 s."""
 PIGGYBACK_LEASES: Final = 64
 """How many new key leases it takes to add a checkpoint to another entry. Their deadlines take 1 KiB."""
 
@@ -46,8 +44,8 @@ class Checkpoints:
         self._deadline_of = deadline_of
         self.is_due = False
         """Whether a checkpoint should be proposed now. This is also what makes a cluster need command version 5."""
-        # The lease clock at the start of the term, and the highest lease number from earlier terms.
-        self._base_ms = self._inherited = 0
+        # The lease clock at the start of the term.
+        self._base_ms = 0
         # When each lease was last renewed or first seen, unless its current deadline is recorded.
         self._unrecorded: dict[int, float] = {}
         # For each lease that was renewed in this term, how long it may go without a renewal.
@@ -67,7 +65,7 @@ class Checkpoints:
         """Continue the lease clock, and return the recorded deadlines. All earlier terms must have been applied."""
         leases = self._replica.map.leases
         self._base_ms = base_ms = leases.clock_ms
-        self._inherited, self._expected = leases.next_id - 1, leases.commands_applied
+        self._expected = leases.commands_applied
         renewed = self._grace_s
         deadlines = {
             number: (ms - base_ms) / 1000 for number, ms in leases.deadlines_ms.items() if number not in renewed
@@ -93,12 +91,11 @@ class Checkpoints:
         self._unrecorded.pop(number, None)
         self._grace_s.pop(number, None)
 
-    def _is_unrenewed(self, number: int, silent_s: float, inherited_grace_s: float = SILENCE_S) -> bool:
+    def _is_unrenewed(self, number: int, silent_s: float) -> bool:
         leases = self._replica.map.leases
         if leases.key_leases.get(number):
             return True
-        grace_s = self._grace_s.get(number, inherited_grace_s if number <= self._inherited else FIRST_RENEWAL_S)
-        return silent_s >= grace_s and leases.ttl_ms_of(number) > 0
+        return silent_s >= self._grace_s.get(number, FIRST_RENEWAL_S) and leases.ttl_ms_of(number) > 0
 
     # -- when to write -------------------------------------------------------------------------------------------------
 
@@ -113,7 +110,7 @@ class Checkpoints:
 
     def loses_time(self, now: float) -> bool:
         """Return whether handing over without a checkpoint would extend a lease that nobody seems to renew."""
-        return any(self._is_unrenewed(number, now - since, SHORT_TERM_S) for number, since in self._unrecorded.items())
+        return any(self._is_unrenewed(number, now - since) for number, since in self._unrecorded.items())
 
     def record_all(self) -> None:
         """Start a checkpoint that includes the leases that are being renewed."""

@@ -53,10 +53,8 @@ from replikv.peer.leases.checkpoints import Checkpoints
 from replikv.peer.leases.client import DISCARD_AFTER_TIMEOUTS
 from replikv.peer.network.protocol import LeaseRequests, LeaseResponses
 
-__all__ = ["CHECKPOINT_REQUEST", "LeaseServer"]
+__all__ = ["LeaseServer"]
 
-CHECKPOINT_REQUEST: Final = 0
-"""No lease has this id. A voter renews it to ask for a checkpoint before it shuts down."""
 ROUNDS_MAX: Final = 2
 """The maximum number of concurrent ReadIndex rounds. While one round is being confirmed, a second can serve the
 requests that arrived after the first one started."""
@@ -147,9 +145,6 @@ class LeaseServer:
         for lease, renew in requests.items:
             if renew and lease in leases.table:
                 self._renew(leases.number_of(lease), now)
-            elif renew and lease == CHECKPOINT_REQUEST and self._can_write:
-                self._track_new_leases(now)
-                self.checkpoints.is_due = True
 
     def _renew(self, number: int, now: float) -> None:
         ttl_ms = self._ttl_ms(number)
@@ -175,6 +170,11 @@ class LeaseServer:
         self._waiting = []
         self._due = False
         return self._context
+
+    def _abandon_rounds(self) -> None:
+        for given_up in self._rounds.values():
+            self._request_count -= sum(len(requests.items) for _, requests in given_up.requests)
+        self._rounds.clear()
 
     def confirm(self, context: int, index: int) -> None:
         """Confirm a round, so that its requests are answered once ``index`` has been applied."""
@@ -239,6 +239,7 @@ class LeaseServer:
             self._origin = now
         elif now - self._read_at > self._stall_s:
             self._origin += now - self._read_at
+            self._abandon_rounds()
         self._read_at = now
         return now - self._origin
 
@@ -246,9 +247,7 @@ class LeaseServer:
         """Process a leader tick. ``may_revoke`` means that the leader has applied an entry from its own term."""
         now = self._elapsed(now)
         if self._rounds and now - next(iter(self._rounds.values())).began > self._stall_s:
-            for given_up in self._rounds.values():
-                self._request_count -= sum(len(requests.items) for _, requests in given_up.requests)
-            self._rounds.clear()
+            self._abandon_rounds()
         while self._held and now - self._held[0].since > DISCARD_AFTER_TIMEOUTS * self._stall_s:
             self._held.popleft()
         if len(self._deadlines) > 2 * len(self._replica.map.leases) + STALE_DEADLINES_MAX:
@@ -307,14 +306,14 @@ class LeaseServer:
 
     # -- checkpoints ---------------------------------------------------------------------------------------------------
 
-    @property
-    def _can_write(self) -> bool:
-        return self._has_resumed and self._replica.cluster_settings.versions.commands >= EXPIRY_VERSION
-
     def has_command(self, *, piggyback: bool) -> bool:
         """Return whether to call :meth:`take_command`. Only one such command is in flight at a time."""
-        is_wanted = bool(self._held) or self.checkpoints.is_wanted(piggyback=piggyback)
-        return is_wanted and self._can_write and self.checkpoints.is_settled
+        return (
+            (bool(self._held) or self.checkpoints.is_wanted(piggyback=piggyback))
+            and self._has_resumed
+            and self._replica.cluster_settings.versions.commands >= EXPIRY_VERSION
+            and self.checkpoints.is_settled
+        )
 
     def take_command(self, now: float, most: int) -> bytes | None:
         """Return a CHECKPOINT or RENEW for up to ``most`` leases. Report a failure to ``checkpoints.dropped``."""

@@ -175,14 +175,14 @@ def test_a_new_leader_grants_full_time() -> None:
 
 
 @pytest.mark.parametrize("gap_s", [STALL_S + 0.1, 3600.0])
-def test_a_stalled_leader_grants_full_time(gap_s: float) -> None:
+def test_a_stall_neither_counts_nor_restarts_the_ttl(gap_s: float) -> None:
     """If its process was stopped or its machine slept, unread questions may wait in its sockets. Elsewhere, a stalled
     leader ended leases (etcd#12528, #15247)."""
     leader = Leader()
     lease = leader.grant()
-    leader.pass_time(TTL_S - 0.2)
+    leader.pass_time(TTL_S - 2.0)
     leader.tick(after_s=gap_s)
-    leader.pass_time(TTL_S - 0.2)
+    leader.pass_time(1.8)
     assert {lease} == leader.leases
     leader.pass_time(1.0)
     assert set() == leader.leases
@@ -199,7 +199,6 @@ def test_a_leader_that_is_a_little_late_goes_on_counting() -> None:
 
 
 def test_a_leader_without_a_quorum_ends_nothing() -> None:
-    """No due lease ends. When the leader has a quorum again, each lease gets its full time."""
     leader = Leader()
     lease = leader.grant()
     leader.confirms = False
@@ -207,9 +206,7 @@ def test_a_leader_without_a_quorum_ends_nothing() -> None:
     assert ({lease}, []) == (leader.leases, leader.log)
     leader.confirms = True
     leader.turn()
-    leader.pass_time(TTL_S - 1.0)
-    assert {lease} == leader.leases
-    leader.pass_time(2.0)
+    leader.pass_time(0.5)
     assert set() == leader.leases
 
 
@@ -551,7 +548,7 @@ def test_ten_thousand_leases_cost_little() -> None:
         spent_s += time.process_time() - started
     assert len(leases) == len(leader.leases)
     started = time.process_time()
-    leader.lease_server._rebuild(leader.now, grant_again=False)
+    leader.lease_server._drop_stale()
     assert spent_s / ticks < (time.process_time() - started) / 2
 
 
