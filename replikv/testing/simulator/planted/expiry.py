@@ -62,9 +62,9 @@ def hand_over_without_a_checkpoint(patch: Patch) -> None:
 
 
 @bug(_DRILL, seeds=20)
-@replaces(Runtime, "_request_checkpoint")
+@replaces(Runtime, "_notify_leader")
 async def take_the_quorum_away_without_a_checkpoint(*_: object) -> None:
-    """Bug: followers shut down without asking for a checkpoint, which the leader cannot commit after they are gone."""
+    """Bug: followers shut down without notifying the leader, which cannot commit a checkpoint once they are gone."""
 
 
 @bug(_DRILL, seeds=5)
