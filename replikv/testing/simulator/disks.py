@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from random import Random
@@ -208,12 +209,23 @@ class SimulatedPersister(Persister):
         self._failures, self._failed = trio.open_memory_channel[BaseException](1)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Wait for a disk error and raise it. On cancellation, writes that have not started are lost."""
+        """Wait for a disk error and raise it. On cancellation, flush the queued writes if the disk works."""
         task_status.started()
         try:
             raise await self._failed.receive()
+        except trio.Cancelled:
+            has_failed = self.full or self._failed.statistics().current_buffer_used
+            if not (has_failed or self._mount.hangs or self._mount.process.exited):
+                self._flush()
+            raise
         finally:
             self._stopping = True
+
+    def _flush(self) -> None:
+        with contextlib.suppress(StorageFullError):
+            while not self._queue.empty():
+                if durable := [write for write in self._next_batch()[0] if write.must_sync]:
+                    self._storage.write(durable)
 
     def _pass_to_thread(self) -> None:
         super()._pass_to_thread()
