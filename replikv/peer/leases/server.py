@@ -148,13 +148,15 @@ class LeaseServer:
 
     def _renew(self, number: int, now: float) -> None:
         ttl_ms = self._ttl_ms(number)
-        if not ttl_ms or number in self._proposed:
+        if not ttl_ms:
             return
         deadline = now + ttl_ms / 1000
-        if number not in self._deadlines:
+        # If a pending revocation is dropped, this renewal is acknowledged after all.
+        deadlines = self._proposed if number in self._proposed else self._deadlines
+        if number not in deadlines:
             self._set(number, deadline)
-        self.checkpoints.renewed(number, now, deadline - self._deadlines[number])
-        self._deadlines[number] = max(self._deadlines[number], deadline)
+        self.checkpoints.renewed(number, now, deadline - deadlines[number])
+        deadlines[number] = max(deadlines[number], deadline)
 
     @property
     def waiting(self) -> bool:

@@ -338,6 +338,21 @@ def test_a_lease_is_renewable_if_its_expiry_was_not_appended() -> None:
     assert dead not in leader.leases
 
 
+def test_a_renewal_counts_if_it_arrives_before_a_revocation_is_dropped():
+    leader = Leader()
+    lease = leader.grant()
+    while not leader.log:
+        leader.tick()
+    leader.confirms = False
+    request = leader.ask(lease)
+    leader.lease_server.dropped([leader.log.pop()])
+    leader.confirms = True
+    leader.turn()
+    assert TTL_S * 1000 == leader.answers[request][lease][0]
+    leader.pass_time(TTL_S - 0.2)
+    assert {lease} == leader.leases
+
+
 def test_questions_of_an_earlier_leadership_are_not_answered() -> None:
     """The confirmation was for another leadership."""
     leader = Leader()
