@@ -19,6 +19,7 @@ import replikv
 from benchmarks.children import ChildFailedError
 from benchmarks.compare import IN_FLIGHT, compare
 from benchmarks.embedded import measure_embedded, measure_failover
+from benchmarks.expiry import measure_expiry
 from benchmarks.features import measure_features
 from benchmarks.frames import measure_frames
 from benchmarks.growth import measure_growth
@@ -77,6 +78,11 @@ def _frames(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
 
 def _features(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
     return [measure_features(directory, rounds=given.rounds or (20 if given.quick else 80))]
+
+
+def _expiry(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
+    seconds, rounds = (1, 1) if given.quick else (4, 3)
+    return [measure_expiry(directory, seconds=given.seconds or seconds, rounds=given.rounds or rounds)]
 
 
 def _guard(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
@@ -154,6 +160,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
     "startup": Benchmark(
         "imports, worker starts, memory and snapshots, from 100,000 to a million keys", _startup, by_default=True
     ),
+    "expiry": Benchmark("a rate limiter and deduplication, with keys that expire", _expiry),
     "workers": Benchmark("CPU time and latency of a put with 6, 24 and 48 workers", _workers, by_default=True),
     "failover": Benchmark("how long puts stall when the leader is killed or stopped", _failover, by_default=True),
     "embedded": Benchmark("idle CPU usage, callback latency, and a CPU-bound leader", _embedded, by_default=True),

@@ -11,6 +11,7 @@ import pytest
 import replikv
 from benchmarks.children import ChildFailedError
 from benchmarks.deployment import deployments
+from benchmarks.expiry import measure_expiry
 from benchmarks.memory import measure_memory
 from benchmarks.service import Effort, measure_service
 from benchmarks.systems import SYSTEMS
@@ -42,6 +43,13 @@ def test_memory_is_measured_with_and_without_the_hosts_peer(tmp_path: Path) -> N
 
     assert ["worker", "worker that runs the host's peer"] == [row["process"] for row in rows]
     assert all(row["after MB"] > 0 for row in rows)
+
+
+def test_writes_with_a_ttl_are_measured_beside_plain_puts(tmp_path):
+    rows = measure_expiry(tmp_path, seconds=0.3, rounds=1).json()["rows"]
+
+    assert 2 * ["put", "rate limiter", "deduplication"] == [row["operation"] for row in rows]
+    assert all(row["calls per second"] > 0 for row in rows)
 
 
 def test_a_baseline_runs_its_own_version_and_a_failure_kills_all_workers(tmp_path: Path) -> None:
