@@ -216,6 +216,22 @@ async def test_a_held_lock_survives_handovers_and_needs_no_new_command_version(a
         assert version == peers["a"].status().commands_version
 
 
+async def test_deadlines_that_were_recorded_along_with_other_writes_survive_a_crash(autojump_clock):
+    async with running() as peers:
+        leader, store, ages_s = await peers.leader(), (await peers.followers())[0].store, []
+        store.subscribe(lambda change: ages_s.append(trio.current_time() - change.previous), kinds={"expire"})
+        for number in range(280):
+            await store.put(str(number), trio.current_time(), ttl_s=15)
+            await trio.sleep(0.04)
+        crashed_at = trio.current_time()
+        await peers.kill(id_of(leader))
+        await peers.leader()
+        leaderless_s = trio.current_time() - crashed_at
+        await trio.sleep(16)
+        assert 280 == len(ages_s)
+        assert 15 <= min(ages_s) <= max(ages_s) < 15 + leaderless_s + 3
+
+
 async def test_restarting_one_follower_writes_no_checkpoint(autojump_clock, tmp_path):
     async with running(disks=tmp_path) as peers:
         leader = await peers.leader()

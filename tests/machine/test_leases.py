@@ -13,6 +13,7 @@ from replikv.errors import InternalError
 from replikv.machine import commands
 from replikv.machine.cluster_settings import KNOWN_VERSION, Limits, Versions, encode_set_limits, encode_upgrade
 from replikv.machine.envelope import CommandKind, Envelope, ResultStatus
+from replikv.machine.lease_commands import encode_checkpoint, encode_renew
 from replikv.machine.leases import ID_MAX, NUMBERS, Leases, LeasesRestorer
 from replikv.machine.record import lease_of
 from replikv.machine.replica import Replica
@@ -464,3 +465,39 @@ class LeasesMachine(RuleBasedStateMachine):
 
 LeasesMachine.TestCase.settings = settings(max_examples=examples(60), stateful_step_count=40)
 TestLeases = LeasesMachine.TestCase
+
+
+@pytest.mark.parametrize(
+    ("version", "kind", "payload"),
+    [
+        (4, CommandKind.MAP, commands.encode_with_ttl(1, commands.encode_put(b"new", VALUE))),
+        (4, CommandKind.CLUSTER, encode_checkpoint(5, {1: 9})),
+        (4, CommandKind.CLUSTER, encode_renew([1])),
+        (5, CommandKind.MAP, commands.encode_with_ttl(0, commands.encode_put(b"new", VALUE))),
+        (5, CommandKind.MAP, commands.encode_with_ttl(1, commands.encode_put(b"new", b""))),
+        (5, CommandKind.MAP, commands.encode_with_ttl(1, commands.encode_delete(b"key"))),
+        (5, CommandKind.MAP, commands.encode_with_ttl(1, commands.encode_with_ttl(1, b""))),
+        (5, CommandKind.MAP, commands.encode_with_ttl(1, b"")),
+        (5, CommandKind.CLUSTER, encode_checkpoint(5, {1: 9, 2: 9})[:-1]),
+        (5, CommandKind.CLUSTER, encode_checkpoint(5, {})[:-1]),
+        (5, CommandKind.CLUSTER, encode_renew([1, 2])[:-1]),
+    ],
+)
+def test_an_expiry_command_that_is_malformed_or_not_enabled_changes_nothing(version, kind, payload):
+    replica = upgraded(version=version)
+    put(replica, b"key", grant(replica))
+    before = list(replica.map.leases.snapshot())
+    assert ResultStatus.OK != replica.apply(Envelope(kind, 0, 0, 0, payload).encode())[0]
+    assert (before, ["key"]) == (list(replica.map.leases.snapshot()), keys(replica))
+
+
+def test_a_recorded_deadline_never_applies_to_a_later_lease_with_the_same_id():
+    replica = upgraded()
+    choose(replica, 7)
+    checkpoint = Envelope(CommandKind.CLUSTER, 0, 0, 0, encode_checkpoint(5, {NUMBERS.start: 9})).encode()
+    replica.apply(checkpoint)
+    assert {NUMBERS.start: 9} == replica.map.leases.deadlines_ms
+    revoke(replica, 7)
+    choose(replica, 7)
+    replica.apply(checkpoint)
+    assert {} == replica.map.leases.deadlines_ms
