@@ -150,7 +150,7 @@ class Leases:
         del self.table[lease]
         self.ending.discard(lease)
         self.key_leases.pop(lease, None)
-        self.deadlines_ms.pop(self.numbers.get(lease, lease), None)
+        self.deadlines_ms.pop(self.number_of(lease), None)
         number = self.numbers.pop(lease, None)
         if number is not None:
             del self._chosen[number]

@@ -61,6 +61,7 @@ from replikv.raft.entries import NO_NODE, Entry, EntryKind, SnapshotMetadata
 from replikv.raft.membership import Membership
 from replikv.raft.messages import AppendEntries, InstallSnapshot, Message, RequestVote
 from replikv.raft.node import RawNode
+from replikv.raft.quorum import VoteResult, vote_result
 from replikv.raft.roles import Role
 from replikv.settings import Settings
 from replikv.storage.base import Storage
@@ -375,7 +376,8 @@ class Driver:
         voters, statistics = self.node.raft.membership.voters, self.transport.statistics()
         self._stopping = (self._stopping | {node_id}) & voters
         others = [each for each in voters - self._stopping if statistics.get(each, {}).get("connected")]
-        if self.node.raft.role is _LEADER and len({self.node_id, *others}) <= len(voters) // 2:
+        keeps_quorum = vote_result(voters, dict.fromkeys([self.node_id, *others], True)) is VoteResult.WON
+        if self.node.raft.role is _LEADER and not keeps_quorum:
             self.checkpoint_leases()
 
     # -- iterations ----------------------------------------------------------------------------------------------------

@@ -17,7 +17,17 @@ from replikv.errors import (
 from replikv.machine.envelope import ResultStatus
 from replikv.machine.ranges import KeyRange
 
-__all__ = ["RAISE", "check_count", "check_key", "check_mapping", "check_text", "range_of", "refusal", "short_repr"]
+__all__ = [
+    "RAISE",
+    "check_count",
+    "check_key",
+    "check_mapping",
+    "check_text",
+    "range_of",
+    "refusal",
+    "short_repr",
+    "unwrap",
+]
 
 RAISE: Final = object()
 """The sentinel default for ``pop``, meaning that a missing key raises KeyError."""
@@ -120,3 +130,10 @@ def refusal(result: bytes) -> ReplikvError:
             if phrase in stored:
                 return error(message.format(*(int(word) for word in stored.split() if word.isdecimal())))
     return error(stored)
+
+
+def unwrap(result: bytes) -> bytes:
+    """Return a command's result without its status, or raise its :func:`refusal`."""
+    if result[0]:
+        raise refusal(result)
+    return result[1:]

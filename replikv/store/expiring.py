@@ -16,7 +16,7 @@ from replikv.machine import commands
 from replikv.machine.envelope import CommandKind, ResultStatus
 from replikv.machine.keyvalue import no_operation
 from replikv.machine.values import decode_value
-from replikv.store.arguments import refusal
+from replikv.store.arguments import unwrap
 from replikv.store.grants import choose_lease_id, granted, not_granted, propose_behind
 from replikv.store.leases import KEEP
 from replikv.store.link import Run
@@ -29,7 +29,8 @@ _NOT_ENABLED: Final = bytes([ResultStatus.FAILED]) + no_operation(commands.Opera
 
 async def write_with_ttl(run: Run, ttl_ms: int, encode: Callable[[int], bytes]) -> bytes:
     """Propose the command that ``encode(lease)`` returns, and return its result without the status."""
-    if (result := await _in_one_command(run, ttl_ms, encode(0))) is not None:
+    unleased = encode(0)
+    if (result := await _in_one_command(run, ttl_ms, unleased)) is not None:
         return result
     if lease := choose_lease_id(run.replicator):
         grant = run.replicator.propose_detached(CommandKind.MAP, commands.encode_grant_chosen(lease, ttl_ms))
@@ -40,9 +41,9 @@ async def write_with_ttl(run: Run, ttl_ms: int, encode: Callable[[int], bytes]) 
     else:
         lease = await _grant(run, ttl_ms)
         result = await run.propose(CommandKind.MAP, encode(lease))
-    if result[0] or encode(lease)[0] != commands.Operation.PUT:
+    if result[0] or unleased[0] != commands.Operation.PUT:
         await _revoke_if_empty(run, lease)
-    return _checked(result)
+    return unwrap(result)
 
 
 async def increment_with_ttl(run: Run, ttl_ms: int, key: bytes, by: bytes) -> int:
@@ -75,12 +76,12 @@ async def _in_one_command(run: Run, ttl_ms: int, payload: bytes) -> bytes | None
     if not run.replicator.request_key_leases():
         return None
     result = await run.propose(CommandKind.MAP, commands.encode_with_ttl(ttl_ms, payload))
-    return None if result == _NOT_ENABLED else _checked(result)
+    return None if result == _NOT_ENABLED else unwrap(result)
 
 
 async def _grant(run: Run, ttl_ms: int) -> int:
     try:
-        return commands.decode_grant_result(_checked(await run.propose(CommandKind.MAP, commands.encode_grant(ttl_ms))))
+        return commands.decode_grant_result(unwrap(await run.propose(CommandKind.MAP, commands.encode_grant(ttl_ms))))
     except OutcomeUnknownError as exc:
         raise not_granted() from exc
 
@@ -90,9 +91,3 @@ async def _revoke_if_empty(run: Run, lease: int) -> None:
     if not run.replicator.replica.keyspace.attachments.count(lease):
         with contextlib.suppress(ReplikvError):
             await run.propose(CommandKind.MAP, commands.encode_revoke(lease))
-
-
-def _checked(result: bytes) -> bytes:
-    if result[0]:
-        raise refusal(result)
-    return result[1:]

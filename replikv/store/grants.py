@@ -8,7 +8,7 @@ from replikv.errors import LeaseExistsError, OutcomeUnknownError, ReplikvError, 
 from replikv.machine.commands import decode_grant_chosen_result
 from replikv.machine.envelope import CommandKind, ResultStatus
 from replikv.peer.requests.detached import DetachedProposal
-from replikv.store.arguments import refusal
+from replikv.store.arguments import unwrap
 from replikv.store.replicator import Propose, Replicator
 
 __all__ = ["choose_lease_id", "granted", "not_granted", "propose_behind"]
@@ -29,10 +29,7 @@ def choose_lease_id(replicator: Replicator) -> int:
 
 async def granted(lease: int, grant: DetachedProposal) -> None:
     """Wait for the grant of a lease whose ID this peer chose, and raise an error unless it succeeded."""
-    result = await grant.wait()
-    if result[0]:
-        raise refusal(result)
-    if not decode_grant_chosen_result(result[1:]):
+    if not decode_grant_chosen_result(unwrap(await grant.wait())):
         raise LeaseExistsError(f"another process chose the lease ID {lease} at the same moment; try again")
 
 

@@ -30,7 +30,16 @@ from replikv.machine.reserved_keys import RESERVED_PREFIX, hides_reserved
 from replikv.machine.txn import TransactResult, decode_transact_result, encode_transact
 from replikv.machine.values import decode_value, encode_value
 from replikv.process.callers import repeatable
-from replikv.store.arguments import RAISE, check_count, check_key, check_mapping, check_text, refusal, short_repr
+from replikv.store.arguments import (
+    RAISE,
+    check_count,
+    check_key,
+    check_mapping,
+    check_text,
+    refusal,
+    short_repr,
+    unwrap,
+)
 from replikv.store.change import Change, Kind
 from replikv.store.clearing import clear
 from replikv.store.entry import ABSENT, Absent
@@ -897,9 +906,7 @@ class Store(LocalReads):
 
     async def _run(self, payload: bytes, *leases: int) -> bytes:
         result = await (self._propose_leased(payload, leases) if any(leases) else self._propose(MAP, payload))
-        if result[0]:
-            raise refusal(result)
-        return result[1:]
+        return unwrap(result)
 
     def _propose_leased(self, payload: bytes, leases: Iterable[int]) -> Awaitable[bytes]:
         """Propose a command that attaches keys to these leases, preceded by the grants of those that are lazy."""
