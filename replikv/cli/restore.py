@@ -10,7 +10,7 @@ from typing import Final
 from replikv.cli.recover import bullet_list, parse_members, start_steps
 from replikv.cluster.config import check_node_id
 from replikv.errors import ConfigurationError
-from replikv.offline.locations import list_backups, restore_to_location
+from replikv.offline.locations import cancel_restore, list_backups, restore_to_location
 from replikv.offline.restore import Restored, check_backup, restore
 from replikv.storage.backups import Backup
 from replikv.storage.system_calls import user_id
@@ -26,6 +26,7 @@ several members, restore the same backup on each of their hosts, with the same -
 
 If the cluster has a continuous backup location, use --location instead. Without BACKUP, it lists the backups in the
 location. With BACKUP, it makes that backup the newest one, which the peers restore when they start without data.
+Until they do, --cancel undoes that choice.
 """
 
 
@@ -38,6 +39,9 @@ def add_restore(parser: argparse.ArgumentParser) -> None:
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--check", action="store_true", help="verify and describe the backup without restoring it")
     mode.add_argument("--location", metavar="LOCATION", help="the cluster's backup location, as in REPLIKV_BACKUP")
+    parser.add_argument(
+        "--cancel", action="store_true", help="with --location, cancel a pending restore, so that backups resume"
+    )
     parser.add_argument(
         "--data-dir", type=Path, metavar="DIR", help="the new data directory, which must be missing or empty"
     )
@@ -63,6 +67,8 @@ def add_restore(parser: argparse.ArgumentParser) -> None:
 
 def run_restore(options: argparse.Namespace) -> int:
     """Run the restore and return the exit code. Raise ReplikvError on failure."""
+    if options.cancel and (options.location is None or options.backup is not None):
+        raise ConfigurationError("--cancel needs --location, and takes no backup")
     if options.location is not None:
         return _run_in_location(options)
     if options.backup is None:
@@ -88,6 +94,10 @@ def run_restore(options: argparse.Namespace) -> int:
 def _run_in_location(options: argparse.Namespace) -> int:
     if options.data_dir or options.node_id or options.address or options.listen or options.members:
         raise ConfigurationError("--location writes no data directory, so it combines only with --cluster-name")
+    if options.cancel:
+        cancel_restore(options.location, cluster_name=options.cluster_name)
+        print("The restore is cancelled. The peers keep their current data, and resume backups without a restart.")
+        return 0
     if options.backup is None:
         if not (names := list_backups(options.location, cluster_name=options.cluster_name)):
             raise ConfigurationError("there are no backups: check --location and --cluster-name")
@@ -97,7 +107,8 @@ def _run_in_location(options: argparse.Namespace) -> int:
     steps = [
         "Stop all peers. If they are still running, they keep their current data and no longer back it up.",
         "Move their data directories aside (a Deployment loses them anyway), and start the peers again.",
-        "To undo this, restore the previous backup in the same way. Nothing was deleted.",
+        "To keep the current data and resume backups instead, run this command with --cancel in place of the backup.",
+        "To undo this after the restart, restore the previous backup and restart again. Nothing was deleted.",
     ]
     print(f"""\
 READY TO RESTORE

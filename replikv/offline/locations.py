@@ -12,10 +12,10 @@ import uuid
 from replikv.errors import ConfigurationError
 from replikv.offline.restore import read_backup, read_state
 from replikv.storage.backups import Backup, BackupWriter
-from replikv.storage.generations import Generation, Listing, hash_name, labels_in
+from replikv.storage.generations import CHOSEN_PREFIX, Generation, Listing, hash_name, labels_in, newest_backup
 from replikv.storage.locations import BackupLocation
 
-__all__ = ["list_backups", "restore_to_location"]
+__all__ = ["cancel_restore", "list_backups", "restore_to_location"]
 
 
 def list_backups(location: str | os.PathLike[str], *, cluster_name: str | None = None) -> list[str]:
@@ -32,8 +32,8 @@ def restore_to_location(
     """Make a backup the newest one in a location, so that the next cluster to bootstrap starts from it.
 
     This verifies the backup and writes a copy whose revisions continue above all those used so far. Nothing is deleted.
-    A cluster that is still running keeps its data but can no longer write to the location, so restart all of its peers
-    with empty directories.
+    A cluster that is still running keeps its data but can no longer write to the location. Stop all of its peers, move
+    their data directories aside and start them again, or call :func:`cancel_restore`.
 
     Args:
         backup: a name from :func:`list_backups`, or the path of a backup file.
@@ -48,7 +48,7 @@ def restore_to_location(
         ConfigurationError: the location is invalid, or ``cluster_name`` is needed.
         StorageError: the backup or the location cannot be accessed.
     """
-    target, origin = BackupLocation(location), uuid.uuid4().hex
+    target, origin = BackupLocation(location), CHOSEN_PREFIX + uuid.uuid4().hex[len(CHOSEN_PREFIX) :]
     if (name := os.fspath(backup)) in _backup_names(target, cluster_name):
         with target.read(name) as reader:
             metadata, state = reader.backup, read_state(reader)
@@ -68,6 +68,32 @@ def restore_to_location(
     finally:
         writer.abort()
     return metadata
+
+
+def cancel_restore(location: str | os.PathLike[str], *, cluster_name: str | None = None) -> None:
+    """Undo :func:`restore_to_location` before any cluster has started from the chosen backup.
+
+    This deletes only the copies that were written for the restore. A running cluster then resumes its backups.
+
+    Raises:
+        ConfigurationError: no restore is pending, the location has no other backup, or ``cluster_name`` is needed.
+        StorageError: the location cannot be accessed.
+    """
+    target = BackupLocation(location)
+    listing = _list(target, cluster_name, "")
+    if not (pending := listing.pending):
+        raise ConfigurationError(
+            f"no restore is pending in {target.name}; if the peers have already started from the chosen backup, go"
+            " back by restoring the last backup from before that"
+        )
+    if newest_backup(listing.own[: -len(pending)]) is None:
+        raise ConfigurationError(
+            f"{target.name} has no other backup, so this may be the only copy of the data; to cancel the restore,"
+            f" move {', '.join(each.name for each in pending)} out of the location"
+        )
+    # Oldest first, so that an interruption does not change the choice. The labels stay, to keep revisions increasing.
+    for copy in pending:
+        target.remove(copy.name)
 
 
 def _backup_names(location: BackupLocation, cluster_name: str | None) -> list[str]:

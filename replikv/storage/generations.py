@@ -14,12 +14,22 @@ which release 0.2.0 neither reads nor writes, so a cluster without a label count
 from __future__ import annotations
 
 import hashlib
+import itertools
 import re
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple, Self
 
-__all__ = ["Generation", "Label", "Listing", "generations_in", "hash_name", "labels_in", "newest_backup"]
+__all__ = [
+    "CHOSEN_PREFIX",
+    "Generation",
+    "Label",
+    "Listing",
+    "generations_in",
+    "hash_name",
+    "labels_in",
+    "newest_backup",
+]
 
 HOURS_KEPT: Final = 25
 """The number of hourly backups to keep: one for the current hour, and one for each of the 24 hours before it."""
@@ -33,6 +43,9 @@ POSITIONS_PER_S: Final = 1_000_000
 
 ABANDONED_AFTER: Final = timedelta(days=1)
 """The age at which an unfinished upload is deleted."""
+
+CHOSEN_PREFIX: Final = "0" * 16
+"""The start of the origin under which ``replikv restore --location`` copies a backup. No cluster has such an origin."""
 
 _TIME: Final = "%Y%m%dT%H%M%SZ"
 _PREFIX: Final = r"([0-9]{6,})-([0-9a-f]{32})-([0-9]{20})-"
@@ -149,6 +162,16 @@ class Listing:
         Another name's backup is used only if this name has none, as after a rename or in a copy of the location.
         """
         return newest_backup(self.own) or newest_backup(self._foreign)
+
+    @property
+    def pending(self) -> list[Generation]:
+        """The copies from ``replikv restore --location`` that no cluster has started from yet, oldest first."""
+        return sorted(itertools.takewhile(lambda each: each.origin.startswith(CHOSEN_PREFIX), reversed(self.own)))
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether only a pending restore keeps this cluster from writing."""
+        return bool(self.pending) and all(each.origin == self._origin for each in self.own[: -len(self.pending)][-1:])
 
     def is_final(self, backup: Generation) -> bool:
         """Return whether the backup has every write, because its cluster shut down gracefully and had no successor."""

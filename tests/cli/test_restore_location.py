@@ -82,6 +82,42 @@ async def test_a_cluster_that_is_still_running_does_not_undo_the_choice(location
         assert "later writes may be lost" in cluster.doctor()[0]
 
 
+async def wait_until(condition):
+    with trio.fail_after(60):
+        while not condition():  # noqa: ASYNC110  # nothing to wait on
+            await trio.sleep(0.01)
+
+
+async def test_cancelling_a_pending_restore_resumes_backups_without_a_restart(location, restore):
+    await deploy(location, 15)
+    async with Cluster("a", backup=location, settings=Settings(backup_interval_s=0.05)) as cluster:
+        names = await restore()
+        for name in (names[0], names[-1]):
+            assert "--cancel" in " ".join(await restore(name))
+        await cluster.store.put("discount", 20)
+        await wait_until(lambda: "backups are failing" in str(cluster.doctor()))
+        assert "replikv restore --cancel --location" in str(cluster.doctor())
+        assert "another cluster" not in str(cluster.doctor())
+        await restore("--cancel")
+        await wait_until(lambda: "backups are failing" not in str(cluster.doctor()))
+        highest = await token(cluster)
+    found, issued = await deploy(location)
+    assert (20, True) == (found, issued > highest)
+
+
+async def test_cancelling_spares_the_only_backup_and_a_finished_restore(tmp_path, location, restore):
+    async with Cluster("a") as cluster:
+        await cluster.store.put("discount", 15)
+        await cluster.backup(tmp_path / "monday.backup")
+    await restore(tmp_path / "monday.backup")
+    assert "the only copy" in await restore("--cancel", code=1)
+    assert "takes no backup" in await restore("--cancel", "monday.backup", code=1)
+    assert 15 == (await deploy(location))[0]
+    before = set(location.iterdir())
+    assert "no restore is pending" in await restore("--cancel", code=1)
+    assert before == set(location.iterdir())
+
+
 async def test_a_shared_location_needs_the_cluster_name(location, restore):
     for discount, name in ((15, ""), (20, ""), (99, "staging")):
         await deploy(location, discount, name)

@@ -181,6 +181,11 @@ class ContinuousBackup:
             if listing.has_label:
                 # This cluster was displaced, but has outlived its successor, whose final backup thus misses writes.
                 await self._remove(listing.stopped)
+            if listing.is_paused:
+                raise StorageError(
+                    "a restore is pending: to finish it, stop all peers, move their data directories aside and start"
+                    f" them; to keep the current data, run 'replikv restore --cancel --location {self.location.name}'"
+                )
             raise StorageError(
                 f"{self.location.name} belongs to another cluster (origin {listing.own[-1].origin[:8]}): if that"
                 " cluster replaces this one, stop this one; otherwise, give each its own location, or move the other"
@@ -237,8 +242,8 @@ class ContinuousBackup:
                 if self._saved > self._position():
                     raise StorageError(
                         f"{self.location.name} has newer data than this cluster, whose disks went back in time: to"
-                        " restore that data, restart all peers with empty directories; to keep the current data, use"
-                        " a new location"
+                        " restore that data, stop all peers, move their data directories aside and start them; to keep"
+                        " the current data, use a new location"
                     )
 
     # -- reading -------------------------------------------------------------------------------------------------------
