@@ -136,6 +136,7 @@ def _report(recovered: Recovered) -> str:
     if others:
         steps += [
             f"Move the old directories of {others} away. The new cluster rejects them.",
+            "Keep those directories, because they may hold the only copy of later writes.",
             "Do not start a majority of the old voters with their old data, or both clusters will run side by side.",
             (
                 f"Start {others} with an empty data_dir. Unless they use from_env() or join=True, pass node_id,"

@@ -44,6 +44,7 @@ OLD_SNAPSHOT_DAMAGED: Final = (
 ADVICE: Final = """\
 Check the disk and the kernel log, because the damage may happen again.
 If a majority is running without this peer, remove the peer, move DIR away, and let it rejoin. Nothing is lost.
+Otherwise, as on a single host, keep DIR: it may hold the only copy of the data.
 Do not restore an older copy of the directory, because it lacks votes and entries that the peer has since acknowledged.
 If a majority is permanently lost, run `replikv recover` on an intact survivor, or use `replikv restore`.
 """.splitlines()

@@ -23,7 +23,7 @@ from typing import NamedTuple
 from replikv.errors import CorruptionError
 from replikv.raft.entries import NO_NODE, Entry, EntryKind, HardState, SnapshotMetadata
 from replikv.raft.membership import MembershipChange
-from replikv.storage.base import Identity
+from replikv.storage.base import REPAIR_ADVICE, Identity
 from replikv.storage.meta import META_NAME
 from replikv.storage.replay import Replay
 
@@ -125,8 +125,5 @@ def _leads_to(replay: Replay, older: SnapshotMetadata, lost: SnapshotMetadata) -
 
 
 def _corruption_error(path: Path, problem: str) -> CorruptionError:
-    advice = (
-        "Restore the whole directory, or remove this peer from the cluster and let it join again with an empty"
-        " directory"
-    )
+    advice = f"If files were moved, put them back. {REPAIR_ADVICE}"
     return CorruptionError(f"{path} is damaged: {problem}. {advice}", str(path), 0)

@@ -13,7 +13,22 @@ from replikv.raft.entries import SnapshotMetadata
 from replikv.raft.stable import MemoryStorage, Write
 from replikv.storage.uring import IoUring
 
-__all__ = ["Identity", "NoDescriptorError", "SnapshotWriter", "Storage", "StorageFullError", "random_id"]
+__all__ = [
+    "REPAIR_ADVICE",
+    "Identity",
+    "NoDescriptorError",
+    "SnapshotWriter",
+    "Storage",
+    "StorageFullError",
+    "random_id",
+]
+
+REPAIR_ADVICE = (
+    "If a majority of the voters is running without this peer, move its data directory aside, remove it from the"
+    " cluster and let it join again. Otherwise keep the directory, which may hold the only copy of the data, and run"
+    " `replikv recover` on an intact member, or restore a backup into a new directory"
+)
+"""What to do about a damaged data directory. The storage cannot tell whether any other peer has the data."""
 
 
 class StorageFullError(StorageError):

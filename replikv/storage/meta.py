@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from replikv.errors import CorruptionError, StorageError
-from replikv.storage.base import Identity, StorageFullError
+from replikv.storage.base import REPAIR_ADVICE, Identity, StorageFullError
 from replikv.storage.filesystem import TEMPORARY_SUFFIX, FileSystem
 
 __all__ = [
@@ -148,7 +148,7 @@ def _checksum(line: bytes) -> bytes:
 
 
 def _corruption_error(path: Path, problem: str) -> CorruptionError:
-    advice = "Remove this peer from the cluster, and let it join again with an empty directory"
+    advice = REPAIR_ADVICE
     if path.name == META_NAME:
-        advice = "Check the disk and delete this file; the next startup recreates it from the log"
+        advice = "Check the disk and move this file aside; the next startup recreates it from the log"
     return CorruptionError(f"{path} is damaged at byte 0: {problem}. {advice}", str(path), 0)

@@ -13,7 +13,7 @@ from typing import Final
 
 from replikv.errors import CorruptionError, StorageError
 from replikv.raft.entries import Entry, HardState, SnapshotMetadata
-from replikv.storage.base import StorageFullError
+from replikv.storage.base import REPAIR_ADVICE, StorageFullError
 from replikv.storage.filesystem import File, FileSystem
 from replikv.storage.frames import FIRST_SEQUENCE, Tail, classify_tail, decode_frame
 from replikv.storage.records import Marker, Record, decode_records
@@ -209,8 +209,5 @@ def failed_sync(error: StorageFullError) -> StorageError:
 
 
 def _corruption_error(path: Path, offset: int, problem: str) -> CorruptionError:
-    advice = (
-        "`replikv verify` lists all damage. Remove this peer from the cluster and let it join again with an empty"
-        " directory"
-    )
+    advice = f"`replikv verify` lists all damage. {REPAIR_ADVICE}"
     return CorruptionError(f"{path} is damaged at byte {offset}: {problem}. {advice}", str(path), offset)

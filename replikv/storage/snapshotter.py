@@ -16,7 +16,7 @@ from typing import Final
 
 from replikv.errors import InternalError, StorageError
 from replikv.raft.entries import SnapshotMetadata
-from replikv.storage.base import SnapshotWriter, StorageFullError
+from replikv.storage.base import REPAIR_ADVICE, SnapshotWriter, StorageFullError
 from replikv.storage.chunkfile import ChunkFileReader, ChunkFileWriter, ChunkFormat
 from replikv.storage.filesystem import TEMPORARY_SUFFIX, FileSystem, remove_temporaries
 from replikv.storage.records import pack_snapshot, unpack_snapshot
@@ -27,8 +27,7 @@ _FORMAT: Final = ChunkFormat(
     b"replikvS",
     1,
     "snapshot",
-    "`replikv verify` lists all damage. Remove this peer from the cluster and let it join again with an empty"
-    " directory",
+    f"`replikv verify` lists all damage. {REPAIR_ADVICE}",
 )
 _NAME: Final = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.snap")
 
