@@ -78,6 +78,11 @@ class Persister:
         """Whether the disk hung during shutdown, in which case the writer thread is still using the storage."""
         self._log = get_logger("persister")
 
+    @property
+    def lacks_space(self) -> bool:
+        """Whether writes are waiting for disk space, rather than for a file descriptor."""
+        return self.full and not self.no_descriptor
+
     def submit(self, write: Write) -> None:
         """Queue a write. It completes immediately if the storage is in memory or there is nothing to sync."""
         if not self._storage.blocking:

@@ -26,6 +26,7 @@ from replikv.peer.membership.addresses import AddressBook
 from replikv.peer.membership.admission import EMPTY, REJOINS, Admission, is_in_memory
 from replikv.peer.membership.changes import MembershipChanges
 from replikv.peer.monitoring.doctor import RECENT_S
+from replikv.peer.monitoring.full_disks import report_full_disk
 from replikv.peer.monitoring.restore_progress import RestoreProgress
 from replikv.peer.monitoring.unavailability import why_unavailable
 from replikv.peer.network.protocol import SnapshotHeader
@@ -44,7 +45,7 @@ from replikv.raft.membership import Membership
 from replikv.raft.messages import Message
 from replikv.raft.roles import Role
 from replikv.settings import Settings
-from replikv.storage.base import Identity, Storage
+from replikv.storage.base import Identity, Storage, StorageFullError
 from replikv.transport.base import Channel, Hello, Transport
 from replikv.transport.refusals import Refused
 
@@ -99,6 +100,7 @@ class Runtime:
         self._declined: dict[str, tuple[float, str]] = {}
         self._transport = transport
         self._release_leases = release_leases
+        self._reports_full_disk = False
         image = storage.image
         snapshot, waits_for_all = image.snapshot(), config.may_replace and not config.expect
         self.admission = Admission(
@@ -380,7 +382,15 @@ class Runtime:
             driver.voter_manager.last_contact.update(dict.fromkeys(connected, driver.ticks))
         if self.leaderless:
             self._leaderless_waiters.unpark_all()
+        if driver.persister.lacks_space and not self._reports_full_disk and self._nursery is not None:
+            self._reports_full_disk = True
+            self._nursery.start_soon(self._report_full_disk)
         self.observe()
+
+    @trio.lowlevel.enable_ki_protection
+    async def _report_full_disk(self) -> None:
+        await report_full_disk(self.driver, self.greet)
+        self._reports_full_disk = False
 
     async def wait_leaderless(self) -> bool:
         """Wait until :attr:`leaderless` is true, and return whether it already was."""
@@ -426,18 +436,26 @@ class Runtime:
     async def send_first_snapshot(self, channel: Channel, node_id: str, index: int) -> None:
         """Send a snapshot to a new member, first taking one if there is none at ``index`` or later.
 
-        Raises a trio resource error if the channel is closed or broken.
+        If the disk has no room for a snapshot, the state is sent from memory. Raises a trio resource error if the
+        channel is closed or broken.
         """
         driver = self.driver
         await driver.barriers.wait_applied(index, driver.deadline())
-        await driver.snapshots.take(index)
-        await self.sender.send_over(channel, driver.node.raft.term, index, node_id)
+        serialize = None
+        try:
+            await driver.snapshots.take(index)
+        except StorageFullError:
+            serialize = driver.snapshots.serialize
+        await self.sender.send_over(channel, driver.node.raft.term, index, node_id, serialize)
 
     async def send_reference(self, channel: Channel, node_id: str, index: int) -> None:
         """Like :meth:`send_first_snapshot`, but for a worker that can read this peer's data directory."""
         driver = self.driver
         await driver.barriers.wait_applied(index, driver.deadline())
-        metadata, chunks = await driver.snapshots.reference(index)
+        try:
+            metadata, chunks = await driver.snapshots.reference(index)
+        except StorageFullError:
+            metadata, chunks = await driver.snapshots.serialize()  # a worker also accepts the state itself
         await self.sender.send_reference(channel, SnapshotHeader(driver.node.raft.term, metadata), chunks, node_id)
 
 

@@ -18,7 +18,7 @@ from replikv.raft.entries import NO_NODE, HardState, SnapshotMetadata
 from replikv.raft.stable import MemoryStorage, Write
 from replikv.settings import Settings
 from replikv.storage.assembly import assemble, encode_owner, find_owner
-from replikv.storage.base import Identity, SnapshotWriter, Storage, random_id
+from replikv.storage.base import Identity, SnapshotWriter, Storage, StorageFullError, random_id
 from replikv.storage.filesystem import TEMPORARY_SUFFIX, File, FileSystem, OsFileSystem, remove_temporaries
 from replikv.storage.meta import (
     INCARNATION_NAME,
@@ -212,8 +212,8 @@ class DiskStorage(Storage):
         if missing:
             raise StorageError(
                 f"{missing[0]} was deleted, moved or replaced while this peer was running. Find the cause, such as a"
-                " cleanup job, and restart the peer. If its log is gone, restore the directory first, or remove this"
-                " peer from the cluster and let it join again with an empty directory"
+                " cleanup job, put back anything that was moved, and restart the peer. If files are gone, run"
+                " `replikv verify` first, and keep what is left: it may be the only copy of the data"
             )
 
     @property
@@ -252,8 +252,9 @@ class DiskStorage(Storage):
     def _check_writable(self, directory: Path) -> None:
         """Probe for write permission, so that a problem shows up now rather than when the first segment fills up."""
         probe = directory / f"probe{TEMPORARY_SUFFIX}"
-        self._filesystem.open(probe, create=True).close()
-        self._filesystem.unlink(probe)
+        with contextlib.suppress(StorageFullError):  # the data is still readable
+            self._filesystem.open(probe, create=True).close()
+            self._filesystem.unlink(probe)
 
     def _open(self) -> None:
         meta = read_meta(self._filesystem, self._directory)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from replikv.peer.driver import Driver
+from replikv.peer.monitoring.full_disks import full_voters
 from replikv.process.stalls import recent_stall
 from replikv.raft.elections import lacks_log
 from replikv.raft.entries import NO_NODE
@@ -12,7 +13,8 @@ __all__ = ["unreachable_voters", "why_unavailable"]
 
 def why_unavailable(driver: Driver) -> str:
     """Return the most likely reason why requests are timing out, as far as this peer knows."""
-    causes = filter(None, (_obstacle(driver), recent_stall(driver.settings.request_timeout_s)))
+    full = [f"the disk of {node_id} is full" for node_id in full_voters(driver)]
+    causes = filter(None, (*full, _obstacle(driver), recent_stall(driver.settings.request_timeout_s)))
     leader = driver.node.raft.leader
     return "; ".join(causes) or (
         f"{leader} is the leader and every voter is connected: either the cluster is overloaded, or a link delivers"
@@ -31,7 +33,7 @@ def _obstacle(driver: Driver) -> str:
     if persister.lost:
         return persister.lost
     if persister.full:
-        return f"the disk of {node_id} is full"
+        return persister.no_descriptor or f"the disk of {node_id} is full"
     if driver.write_pending_ticks >= driver.settings.election_ticks:
         return f"the disk of {node_id} is not responding"
     if raft.leader == NO_NODE and missing:

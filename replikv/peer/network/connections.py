@@ -10,8 +10,9 @@ import trio
 from replikv.errors import ClusterClosedError, ConfigurationError, UnavailableError
 from replikv.peer.bootstrap.cloned_directory import deny_copy, is_copy
 from replikv.peer.bootstrap.joining import serve_joiner
-from replikv.peer.membership.admission import EMPTY, REJOINS, WORKER_OF
+from replikv.peer.membership.admission import CATCHING_UP, EMPTY, REJOINS, WORKER_OF
 from replikv.peer.membership.messages import is_request
+from replikv.peer.monitoring.full_disks import DISK_FULL
 from replikv.peer.network.protocol import MalformedFrameError, SnapshotHeader, decode
 from replikv.peer.runtime import Runtime
 from replikv.peer.snapshots.channel import TransferError
@@ -53,6 +54,8 @@ class Connections:
         runtime = self._runtime()
         hello = runtime.admission.hello()
         attributes = {**hello.attributes, **self._progress()}
+        if runtime.driver.persister.lacks_space:
+            attributes[CATCHING_UP] = DISK_FULL
         if runtime.driver.ended:
             attributes[REJOINS] = runtime.last_commit
         return dataclasses.replace(hello, attributes=attributes)

@@ -42,6 +42,8 @@ from replikv.transport.base import Channel, Transport
 
 __all__ = ["RateLimiter", "SendSlots", "SnapshotSender"]
 
+Serialize = Callable[[], Awaitable[tuple[SnapshotMetadata, Iterator[bytes]]]]
+
 READ_CHUNKS: Final = 16
 """The number of chunks to read and hash in each call to the worker thread. At the default chunk size, this is 1 MiB."""
 
@@ -74,7 +76,7 @@ class SnapshotSender:
         settings: Settings,
         report: Callable[[str, bool], None],
         frame_bytes_of: Callable[[str], int | None],
-        serialize: Callable[[], Awaitable[tuple[SnapshotMetadata, Iterator[bytes]]]] | None = None,
+        serialize: Serialize | None = None,
     ) -> None:
         self._storage = storage
         # Returns a snapshot of the replica. If it is given, it is used instead of the snapshots in the storage.
@@ -114,7 +116,7 @@ class SnapshotSender:
                 transfer.waiting = False
                 channel = await self._transport.open_channel(node_id)
                 try:
-                    await self._send(channel, node_id, term, index, transfer)
+                    await self._send(channel, node_id, term, index, transfer, self._serialize)
                     failed = False
                     self.failures.pop(node_id, None)
                 finally:
@@ -140,11 +142,14 @@ class SnapshotSender:
         delay_s = RETRY_DELAY_MIN_S if before is None else min(2 * before.delay_s, RETRY_DELAY_MAX_S)
         self.failures[node_id] = SendFailure(reason, trio.current_time(), delay_s)
 
-    async def send_over(self, channel: Channel, term: int, index: int, node_id: str) -> SnapshotMetadata:
+    async def send_over(
+        self, channel: Channel, term: int, index: int, node_id: str, serialize: Serialize | None = None
+    ) -> SnapshotMetadata:
         """Send the newest snapshot, whose index is at least ``index``, over a channel that ``node_id`` opened.
 
         The usual transfer limits apply, but the outcome is not reported. Returns the metadata once the snapshot is
-        durable on the receiver. If the call is cancelled or fails, the caller must close the channel.
+        durable on the receiver. If the call is cancelled or fails, the caller must close the channel. With
+        ``serialize``, the snapshot comes from that function instead of the storage.
 
         Raises InternalError if there is no such snapshot. May also raise TransferError, CorruptionError or a trio
         resource error.
@@ -153,7 +158,7 @@ class SnapshotSender:
         try:
             async with self._slots.acquire(lambda: send_frame(channel, KEEPALIVE), KEEPALIVE_INTERVAL_S):
                 transfer.waiting = False
-                return await self._send(channel, node_id, term, index, transfer)
+                return await self._send(channel, node_id, term, index, transfer, serialize or self._serialize)
         finally:
             if self.joining.get(node_id) is transfer:  # otherwise, the node retried and has a newer transfer
                 del self.joining[node_id]
@@ -161,23 +166,23 @@ class SnapshotSender:
     async def send_reference(
         self, channel: Channel, header: SnapshotHeader, chunks: Iterator[bytes], node_id: str
     ) -> None:
-        """Like :meth:`send_over`, but send a snapshot by reference to a worker on this host.
+        """Like :meth:`send_over`, but send the chunks, normally a snapshot by reference, to a worker on this host.
 
-        The transfer limits do not apply, because the chunks are few and do not leave the host.
+        The transfer limits do not apply, because the chunks do not leave the host.
         """
         transfer = Transfer(trio.current_time(), waiting=False)
         await self._stream(channel, node_id, header, partial(_encode, chunks), transfer, RateLimiter(math.inf))
 
     async def _send(
-        self, channel: Channel, node_id: str, term: int, index: int, transfer: Transfer
+        self, channel: Channel, node_id: str, term: int, index: int, transfer: Transfer, serialize: Serialize | None
     ) -> SnapshotMetadata:
         with contextlib.ExitStack() as opened:
             read: Callable[[ChunkDigest], Awaitable[list[bytes]]]
-            if self._serialize is None:
+            if serialize is None:
                 metadata, chunks = opened.enter_context(self._storage.open_snapshot(index))
                 read = partial(call_storage, self._storage, self._read, chunks)
             else:
-                metadata, chunks = await self._serialize()
+                metadata, chunks = await serialize()
                 read = partial(_encode, chunks)
             await self._stream(channel, node_id, SnapshotHeader(term, metadata), read, transfer, self._rate_limiter)
         return metadata
