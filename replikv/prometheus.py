@@ -51,6 +51,7 @@ COUNTERS: Final = (
         "applied_commands", "Commands from all peers that this replica has applied.", lambda m: m.applied_commands
     ),
     MetricSpec("leader_changes", "Terms in which this peer has seen a leader.", lambda m: m.leader_changes),
+    MetricSpec("failovers", "Elections that this peer has won after a leader was lost.", lambda m: m.failovers),
 )
 
 GAUGES: Final = (
@@ -141,6 +142,7 @@ class ClusterCollector(Collector):
             "Number of log entries that a member is missing. Reported only by the leader.",
             labels=["member"],
         )
+        yield _gauge("zone_voters", "Number of voters in a zone.")
         yield CounterMetricFamily("replikv_job_runs", "Finished runs of a job in the whole cluster, by outcome.")
         yield SummaryMetricFamily("replikv_job_duration_seconds", "Duration of a job's runs, whatever their outcome.")
         yield _gauge("job_last_duration_seconds", "Duration of a job's last finished run.")
@@ -175,6 +177,8 @@ class ClusterCollector(Collector):
                     add(spec.name, value)
             for member, lag in host.lags.items():
                 add("member_lag_entries", lag, member=member)
+            for zone, count in host.zone_voters.items():
+                add("zone_voters", count, voter_zone=zone)  # scrape targets often have a "zone" label of their own
         # A stale replica would report jobs as overdue, and one that is catching up would look like a counter reset.
         for sample in self._job_samples() if is_ready else ():
             family = families[sample.family]

@@ -28,6 +28,17 @@ groups:
           summary: "{{ $labels.job }} will lose its quorum if one more voter fails"
           description: Start the voters that are down, or remove those that will not return.
 
+      # The example manifests use the Kubernetes node as the zone. Delete this rule if you have fewer than three zones.
+      - alert: ReplikvVotersShareZone
+        expr: >-
+          max by (job, voter_zone) (replikv_zone_voters / ignoring (voter_zone) group_left () (replikv_voters >= 3))
+          >= 0.5
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} will lose its quorum if {{ $labels.voter_zone }} fails"
+          description: At least half of the voters run there. Move one of them to another zone or node.
+
       - alert: ReplikvNotReady
         expr: replikv_ready == 0
         for: 10m
@@ -52,12 +63,14 @@ groups:
           summary: "commands are failing on {{ $labels.instance }}"
           description: Commands did not complete within Settings.request_timeout_s.
 
+      # A graceful restart transfers leadership, which is not a failover. Only the winner counts an election, hence
+      # sum(). increase() extrapolates, and would turn 3 into slightly more without round().
       - alert: ReplikvManyElections
-        expr: max by (job) (increase(replikv_leader_changes_total[15m])) > 3
+        expr: round(sum by (job) (increase(replikv_failovers_total[15m]))) > 3
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} is changing leaders frequently"
-          description: Likely causes are blocked event loops, slow disks or an unreliable network.
+          description: Likely causes are crashes, blocked event loops, slow disks or an unreliable network.
 
       - alert: ReplikvSlowCommits
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(replikv_commit_latency_seconds_bucket[5m]))) > 0.5

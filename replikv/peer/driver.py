@@ -59,7 +59,7 @@ from replikv.peer.wakeup import Wakeup
 from replikv.process.logs import get_logger
 from replikv.raft.entries import NO_NODE, Entry, EntryKind, SnapshotMetadata
 from replikv.raft.membership import Membership
-from replikv.raft.messages import AppendEntries, InstallSnapshot, Message, RequestVote
+from replikv.raft.messages import AppendEntries, InstallSnapshot, Message, RequestVote, TimeoutNow
 from replikv.raft.node import RawNode
 from replikv.raft.quorum import VoteResult, vote_result
 from replikv.raft.roles import Role
@@ -195,6 +195,8 @@ class Driver:
         """Whether a disk rollback was detected, which excludes this peer from consensus (``disk_rollback.py``)."""
         self.leader_changes = 0
         """The number of terms in which this peer has known a leader."""
+        self.failovers = 0
+        """The number of elections that this peer has won after losing a leader, rather than through a transfer."""
         self.ticks = 0
         # The last tick at which the disk either completed a write or was idle.
         self._written_ticks = 0
@@ -221,6 +223,8 @@ class Driver:
         self._stopping: set[str] = set()
         # The last term that is counted in leader_changes.
         self._led_term = 0
+        # The last term in which a leader asked this peer to take over.
+        self._transfer_term = 0
         # Whether another task is running an iteration inline, and any exception it raised, which ``run`` re-raises.
         self._iterating = False
         self._failure: BaseException | None = None
@@ -509,6 +513,8 @@ class Driver:
             if not self.accepts(message):
                 return
             self.bootstrapping = isinstance(message, RequestVote) and message.pre_vote
+        if type(message) is TimeoutNow:
+            self._transfer_term = message.term + 1
         leader = self.node.raft.leader
         if (evidence := self._rollback_check.inspect(message)) is None:
             self.node.step(message)
@@ -601,6 +607,8 @@ class Driver:
         if raft.leader != NO_NODE:
             self.leader_found_at = trio.current_time()
             if raft.term != self._led_term:
+                if raft.role is Role.LEADER and self._led_term and raft.term != self._transfer_term:
+                    self.failovers += 1
                 self._led_term = raft.term
                 self.leader_changes += 1
         if route != self._route:

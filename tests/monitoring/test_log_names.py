@@ -110,6 +110,7 @@ EVENTS = [
     "leadership lost",
     "leases of the former process revoked",
     "listed peer is no member",
+    "listening on loopback only",
     "lost leadership",
     "malformed frame",
     "malformed snapshot",
@@ -121,6 +122,8 @@ EVENTS = [
     "no control socket",
     "no file descriptor",
     "no process runs a job",
+    "no socket file",
+    "node name ignored",
     "not connected to peer",
     "partial snapshot discarded",
     "peer refused",
@@ -160,6 +163,7 @@ EVENTS = [
     "waiting to found a cluster",
     "waiting to join",
     "waiting to recover the quorum",
+    "worker cannot connect",
     "workers do not inherit subscriptions",
 ]
 

@@ -5,10 +5,12 @@ Each component keeps its own counters, and updates them once per batch or fsync 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from replikv.peer.driver import Driver
+from replikv.peer.membership.admission import ZONE
 from replikv.peer.monitoring.histograms import Histogram
 from replikv.peer.monitoring.unavailability import unreachable_voters
 from replikv.raft.roles import Role
@@ -75,6 +77,11 @@ class Metrics:
     """The number of log entries by which each other member is behind. Empty unless this peer is the leader."""
     failing_backups: int = 0
     """The number of members whose last continuous backup attempt failed."""
+    failovers: int = 0
+    """The number of elections that this peer has won after a leader failed or lost its quorum. Leadership transfers,
+    as in a graceful shutdown, are not counted, and neither is the first leader after this peer starts."""
+    zone_voters: Mapping[str, int] = field(default_factory=dict)
+    """The number of voters in each ``Settings.zone``. Voters without a zone are left out."""
 
 
 def metrics_of(storage: Storage, driver: Driver, *, watches: int, failing_backups: int) -> Metrics:
@@ -82,6 +89,7 @@ def metrics_of(storage: Storage, driver: Driver, *, watches: int, failing_backup
     raft, replica, proposals = driver.node.raft, driver.replica, driver.proposals
     image, membership = storage.image, driver.admission.membership
     last_index = raft.log.last_index()
+    zones = (membership.members[node_id].attributes.get(ZONE) for node_id in sorted(membership.voters))
     return Metrics(
         node_id=driver.node_id,
         leader=raft.leader or None,
@@ -92,6 +100,7 @@ def metrics_of(storage: Storage, driver: Driver, *, watches: int, failing_backup
         failed_proposals=proposals.failed,
         applied_commands=driver.applier.commands,
         leader_changes=driver.leader_changes,
+        failovers=driver.failovers,
         commit_index=raft.log.committed,
         applied_index=driver.applier.index,
         log_entries=image.last_index() + 1 - image.first_index(),
@@ -106,6 +115,7 @@ def metrics_of(storage: Storage, driver: Driver, *, watches: int, failing_backup
         watches=watches,
         failing_backups=failing_backups,
         voters=len(membership.voters),
+        zone_voters=dict(Counter(filter(None, zones))),
         learners=len(membership.learners),
         unreachable_voters=len(unreachable_voters(driver)),
         lags={

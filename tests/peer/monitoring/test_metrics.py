@@ -45,6 +45,15 @@ async def test_metrics_count_the_activity_of_a_cluster(autojump_clock: trio.abc.
         assert after.applied_index == after.commit_index == leader.metrics().commit_index
 
 
+async def test_only_the_successor_of_a_lost_leader_counts_a_failover(autojump_clock: trio.abc.Clock) -> None:
+    async with running("abc") as peers:
+        await (await peers.leader()).transfer_leadership()
+        leader = await peers.leader()
+        assert [0, 0, 0] == [peer.metrics().failovers for peer in peers.all]
+        await peers.kill(leader.metrics().node_id)
+        assert [1, 0] == [peer.metrics().failovers for peer in (await peers.leader(), *await peers.followers())]
+
+
 async def test_the_latency_is_that_of_the_oldest_command_of_a_batch(autojump_clock: trio.abc.Clock) -> None:
     """A hundred commands at once are one or two batches. The time runs from the call, also if it first has to wait for
     a leader. Calls that were cancelled, or have failed, are not measured."""
