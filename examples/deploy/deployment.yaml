@@ -46,7 +46,12 @@ spec:
           labelSelector:
             matchLabels: {app: shop}
           matchLabelKeys: [pod-template-hash] # during a rollout, don't count the pods that are being replaced
-      securityContext: {runAsNonRoot: true, runAsUser: 1000, runAsGroup: 1000, fsGroup: 1000}
+      securityContext: # with the container's securityContext, this meets the restricted Pod Security level
+        runAsNonRoot: true
+        runAsUser: 1000
+        runAsGroup: 1000
+        fsGroup: 1000
+        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: shop
           image: registry.example.org/shop:1 # your image, or one built from the Dockerfile in this directory
@@ -81,7 +86,7 @@ spec:
             httpGet: {path: /healthy, port: http}
             timeoutSeconds: 10 # without a quorum, every worker may be waiting for a write
             failureThreshold: 6
-          securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false}
+          securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: tmp, mountPath: /tmp} # gunicorn needs a writable /tmp

@@ -42,12 +42,18 @@ spec:
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
-          # Only a preference, because a volume can tie its pod to one node or zone. Check the placement with
-          # `kubectl get pods -o wide`: a node that runs two of three pods takes the quorum down with it.
-          whenUnsatisfiable: ScheduleAnyway
+          # A node that runs two of three pods takes the quorum down with it, so a pod stays Pending instead.
+          whenUnsatisfiable: DoNotSchedule
+          minDomains: 3 # even while only two nodes are usable; remove this line if you have fewer than three nodes
+          nodeTaintsPolicy: Honor # don't count control plane, cordoned or unreachable nodes
           labelSelector:
             matchLabels: {app: shop}
-      securityContext: {runAsNonRoot: true, runAsUser: 1000, runAsGroup: 1000, fsGroup: 1000}
+      securityContext: # with the container's securityContext, this meets the restricted Pod Security level
+        runAsNonRoot: true
+        runAsUser: 1000
+        runAsGroup: 1000
+        fsGroup: 1000
+        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: shop
           image: registry.example.org/shop:1 # your image, or one built from the Dockerfile in this directory
@@ -82,6 +88,7 @@ spec:
             httpGet: {path: /healthy, port: http}
             timeoutSeconds: 10 # without a quorum, every worker may be waiting for a write
             failureThreshold: 6
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           volumeMounts: [{name: data, mountPath: /data}]
   volumeClaimTemplates:
     - metadata:

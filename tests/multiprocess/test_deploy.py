@@ -412,6 +412,13 @@ def test_the_compose_volumes_do_not_depend_on_the_directory_name() -> None:
     assert "name" in yaml.safe_load((DEPLOY / "compose.yaml").read_text("utf-8"))
 
 
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("docker-compose") is None, reason="docker-compose is not installed")
+def test_compose_accepts_the_file() -> None:
+    command = ["docker-compose", "--file", DEPLOY / "compose.yaml", "config", "--quiet"]
+    subprocess.run(command, env={**os.environ, "REPLIKV_SECRET": SECRET}, check=True)
+
+
 # -- real processes ----------------------------------------------------------------------------------------------------
 
 

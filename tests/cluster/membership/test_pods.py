@@ -99,6 +99,30 @@ async def test_a_pod_takes_the_address_of_an_initial_member_that_never_connected
 
 
 @pytest.mark.slow
+async def test_one_pod_acknowledges_writes_alone_while_two_containers_restart(autojump_clock, tmp_path):
+    """This is a documented limit of Deployments: those writes are lost with that pod."""
+    async with deployment(tmp_path) as pods:
+        await pods.begin()
+        await pods.stop("b")
+        await pods.stop("c")
+        await pods["a"].store.put("discount", 20)
+        assert "a" == pods.voters()
+        await pods.kill("a")
+        pods.start("bcd")
+        await pods.check(discount=15)
+
+
+@pytest.mark.slow
+async def test_a_durable_member_never_acknowledges_writes_alone(autojump_clock, tmp_path):
+    async with deployment(tmp_path, ephemeral=False) as pods:
+        await pods.begin()
+        await pods.stop("b")
+        await pods.stop("c")
+        with pytest.raises(trio.TooSlowError), trio.fail_after(5):
+            await pods["a"].store.put("discount", 20)
+
+
+@pytest.mark.slow
 async def test_a_durable_member_keeps_its_vote_when_it_stops(autojump_clock, tmp_path):
     """That is what ``expect=`` with a directory means unless it is declared ephemeral."""
     async with deployment(tmp_path, ephemeral=None) as pods:
