@@ -159,12 +159,12 @@ class Cluster(ClusterBase):
         """Create a cluster for any number of worker processes, configured from ``REPLIKV_*`` environment variables.
 
         The variables are REPLIKV_NODE (which defaults to the hostname), REPLIKV_MEMBERS, REPLIKV_JOIN, REPLIKV_ADDRESS,
-        REPLIKV_LISTEN, REPLIKV_EXPECT, REPLIKV_DATA_DIR, REPLIKV_EPHEMERAL, REPLIKV_BACKUP, REPLIKV_SECRET and
-        REPLIKV_ZONE (which applies if ``settings.zone`` is empty). Explicit arguments take precedence, and have the
-        same meaning as for :class:`Cluster`. If no address is set, processes that share a data directory form a
-        single-host cluster. The default directory is the project's ``.replikv``, which is also found from a
-        subdirectory; pytest, ``python -m unittest`` and ``manage.py test`` use a temporary one instead. For the
-        variables, see docs/clustering.md.
+        REPLIKV_LISTEN, REPLIKV_EXPECT, REPLIKV_DATA_DIR, REPLIKV_EPHEMERAL, REPLIKV_BACKUP, REPLIKV_SECRET,
+        REPLIKV_LEARNER (which applies if ``learner`` is false) and REPLIKV_ZONE (if ``settings.zone`` is empty).
+        Explicit arguments take precedence, and have the same meaning as for :class:`Cluster`. If no address is set,
+        processes that share a data directory form a single-host cluster, even from separate containers. The default
+        directory is the project's ``.replikv``, which is also found from a subdirectory; pytest, ``python -m unittest``
+        and ``manage.py test`` use a temporary one instead. For the variables, see docs/clustering.md.
 
         ``lazy`` concerns clusters that start on first use: those of the threads API, and those in an isolated test.
         With ``lazy=True``, obtaining the store or a lock does not start such a cluster.
@@ -475,8 +475,8 @@ class Cluster(ClusterBase):
     async def remove_member(self, node_id: str, *, force: bool = False) -> None:
         """Remove a member from the cluster. The member may be this peer or the leader.
 
-        The removed peer stops with RemovedError, and can rejoin with an empty ``data_dir``. With ``force``, the member
-        is removed even if the voters that are still running would not form a majority.
+        The removed peer stops with RemovedError, and rejoins if restarted with ``join=``. With ``force``, the member is
+        removed even if the voters that are still running would not form a majority.
 
         Returns once this peer has applied the final configuration. Raises the same errors as :meth:`add_member`, and
         ConfigurationError if the node is not a member or is the last voter.

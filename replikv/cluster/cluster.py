@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 from replikv.cluster.base import ClusterBase
 from replikv.cluster.callbacks import CallbackFunction, Invoker, invoke_in_task
 from replikv.cluster.config import ClusterConfig, check_address, check_node_id
-from replikv.cluster.environment import arguments_from_env, can_create, has_data_dir
+from replikv.cluster.environment import arguments_from_env, can_create, has_data_dir, is_sandboxed
 from replikv.cluster.instances import created_from_env, instances
 from replikv.cluster.lifecycle import Lifecycle
 from replikv.cluster.runner import Runner
@@ -197,12 +197,12 @@ class Cluster(ClusterBase):
         """Create a cluster for any number of worker processes, configured from ``REPLIKV_*`` environment variables.
 
         The variables are REPLIKV_NODE (which defaults to the hostname), REPLIKV_MEMBERS, REPLIKV_JOIN, REPLIKV_ADDRESS,
-        REPLIKV_LISTEN, REPLIKV_EXPECT, REPLIKV_DATA_DIR, REPLIKV_EPHEMERAL, REPLIKV_BACKUP, REPLIKV_SECRET and
-        REPLIKV_ZONE (which applies if ``settings.zone`` is empty). Explicit arguments take precedence, and have the
-        same meaning as for :class:`Cluster`. If no address is set, processes that share a data directory form a
-        single-host cluster. The default directory is the project's ``.replikv``, which is also found from a
-        subdirectory; pytest, ``python -m unittest`` and ``manage.py test`` use a temporary one instead. For the
-        variables, see docs/clustering.md.
+        REPLIKV_LISTEN, REPLIKV_EXPECT, REPLIKV_DATA_DIR, REPLIKV_EPHEMERAL, REPLIKV_BACKUP, REPLIKV_SECRET,
+        REPLIKV_LEARNER (which applies if ``learner`` is false) and REPLIKV_ZONE (if ``settings.zone`` is empty).
+        Explicit arguments take precedence, and have the same meaning as for :class:`Cluster`. If no address is set,
+        processes that share a data directory form a single-host cluster, even from separate containers. The default
+        directory is the project's ``.replikv``, which is also found from a subdirectory; pytest, ``python -m unittest``
+        and ``manage.py test`` use a temporary one instead. For the variables, see docs/clustering.md.
 
         ``lazy`` concerns clusters that start on first use: those of the threads API, and those in an isolated test.
         With ``lazy=True``, obtaining the store or a lock does not start such a cluster.
@@ -220,26 +220,30 @@ class Cluster(ClusterBase):
             data_dir=data_dir,
             secret=secret,
             expect=expect,
+            learner=learner or None,
             ephemeral=ephemeral,
             backup=backup,
             settings=settings,
         ) as arguments:
             local = not arguments["address"] and not arguments["members"]
-            if local and not workers and arguments["node_id"] is None:
+            if has_default_name := local and not workers and arguments["node_id"] is None:
                 arguments["node_id"] = socket.gethostname()
             if arguments["expect"] is not None and not has_data_dir(data_dir) and arguments["ephemeral"] is not False:
                 arguments["ephemeral"] = True  # the default directory is on the pod's own file system
                 if not workers and not can_create(arguments["data_dir"]):
                     arguments["data_dir"] = None
-            cluster = cls(
-                **arguments,
-                learner=learner,
-                workers=workers and not local,
-                transport=transport,
-                machine=machine,
-            )
+            cluster = cls(**arguments, workers=workers and not local, transport=transport, machine=machine)
         runner = cluster._runner
-        runner.config = dataclasses.replace(runner.config, from_env=True, lazy=lazy, single_host=local and workers)
+        runner.configure(
+            dataclasses.replace(
+                runner.config,
+                from_env=True,
+                lazy=lazy,
+                single_host=local and workers,
+                has_default_name=has_default_name,
+                has_default_dir=not has_data_dir(data_dir) and not is_sandboxed(runner.data_dir),
+            )
+        )
         created_from_env(cluster)
         return cluster
 
@@ -620,7 +624,7 @@ class Cluster(ClusterBase):
     async def remove_member(self, node_id: str, *, force: bool = False) -> None:
         """Remove a member from the cluster. The member may be this peer or the leader.
 
-        The removed peer stops with RemovedError, and can rejoin with an empty ``data_dir``. With ``force``, the member
+        The removed peer stops with RemovedError, and rejoins if restarted with ``join=``. With ``force``, the member
         is removed even if the voters that are still running would not form a majority.
 
         Returns once this peer has applied the final configuration. Raises the same errors as :meth:`add_member`, and

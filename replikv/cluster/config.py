@@ -48,6 +48,10 @@ class ClusterConfig:
     """Whether obtaining the store or a lock leaves a cluster that starts on first use unstarted."""
     single_host: bool = False
     """Whether this is a cluster of workers that has no configured address, and keeps one in its data directory."""
+    has_default_name: bool = False
+    """Whether ``node_id`` is merely the hostname of a peer without an address, so the name on disk overrides it."""
+    has_default_dir: bool = False
+    """Whether ``data_dir`` is the project's ``.replikv``, because neither the user nor a test run chose a directory."""
 
     def __post_init__(self) -> None:
         self._check_types(self.ephemeral, self.settings, self.members, self.data_dir, self.machine)
@@ -89,7 +93,10 @@ class ClusterConfig:
         for joined in self.join:
             check_address("join", joined)
         if self.learner and (not self.join or self.may_bootstrap):
-            raise ConfigurationError("learner=True needs join=, because initial members are always voters")
+            raise ConfigurationError(
+                "learner=True needs join=, and a node_id that is not in members, because initial members are always"
+                " voters"
+            )
         if self.join and not self.may_bootstrap and self.address is None and self.data_dir is None:
             raise ConfigurationError("address is missing; the members need it to connect to a joining peer")
         if self.address is not None:

@@ -108,6 +108,7 @@ VARIABLES: Final[Mapping[str, tuple[str, Callable[..., object]]]] = {
     "MEMBERS": ("members", _members),
     "JOIN": ("join", _join),
     "EXPECT": ("expect", _expect),
+    "LEARNER": ("learner", _boolean),
     "ADDRESS": ("address", _address),
     "LISTEN": ("listen", partial(_address, listening=True)),
     "DATA_DIR": ("data_dir", _directory),
@@ -201,6 +202,7 @@ def _add_defaults(arguments: dict[str, Any]) -> None:
     members = arguments["members"]
     if arguments["join"] is None:
         arguments["join"] = bool(members)
+    arguments["learner"] = bool(arguments["learner"])
     name = LOCAL_NODE_DIR
     if members or any(arguments[argument] for argument in ("join", "address", "listen")):
         name = arguments["node_id"] = arguments["node_id"] or socket.gethostname()
@@ -223,6 +225,7 @@ def _check_spelling(given: Mapping[str, Any]) -> None:
     for variable in os.environ:
         name = variable.removeprefix(PREFIX)
         if name != variable and name not in known:
-            for meant in difflib.get_close_matches(name, known, n=1, cutoff=0.7):
+            # LEARNER is too close to names that applications use, such as REPLIKV_LEADER.
+            for meant in difflib.get_close_matches(name, known.keys() - {"LEARNER"}, n=1, cutoff=0.7):
                 if PREFIX + meant not in os.environ and given.get(known[meant]) is None:
                     raise ConfigurationError(f"{variable} is not a replikv variable; did you mean {PREFIX}{meant}?")

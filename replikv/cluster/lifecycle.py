@@ -271,7 +271,7 @@ class Lifecycle:
         while (run := self._run) is not None and self._state is State.STOPPING:
             await run.ended.wait()
         if run is None or not self.is_running:
-            run = self._begin()
+            run = self._begin(use)
             nursery.start_soon(self._run_shared, run, surround)
         user, error = User(use, run=run), None
         with self.using(user):
@@ -401,8 +401,8 @@ class Lifecycle:
 
     # -- running -------------------------------------------------------------------------------------------------------
 
-    def _begin(self) -> _Run:
-        """Discard the state of the previous run, and go to STARTING."""
+    def _begin(self, use: Use = Use.BLOCK) -> _Run:
+        """Discard the state of the previous run, and go to STARTING. ``use`` describes the first user."""
         self.check_caller()
         if self.is_running:
             raise ClusterClosedError("this cluster is already running; use it directly, or enter it with 'async with'")
@@ -414,7 +414,9 @@ class Lifecycle:
         if not (is_isolated := self._mode is Mode.ISOLATED):
             self._mode = Mode.CONNECTION if timeouts_s else Mode.MEMBER
         variable = None if is_isolated else jobs_variable()
-        self.runner.prepare(self._mode, max(timeouts_s, default=0.0))
+        has_settings = bool(self.registrations.bindings) and use is not Use.COMMAND
+        is_application = has_settings or use is Use.SERVICE or bool(self._count(Use.LIFESPAN))
+        self.runner.prepare(self._mode, max(timeouts_s, default=0.0), is_application=is_application)
         situation = Situation(
             is_isolated=is_isolated, is_sandboxed=is_sandboxed(self.runner.data_dir), variable=variable
         )

@@ -23,8 +23,10 @@ from replikv.cluster.startup import Startup
 from replikv.cluster.state_dir import create_for_workers, prepare_state_dir
 from replikv.cluster.states import Mode
 from replikv.cluster.unstarted import has_data
+from replikv.cluster.workers.connectivity import ConnectivityCheck
 from replikv.cluster.workers.local import acquire_local_slot
 from replikv.cluster.workers.reports import worker_socket
+from replikv.cluster.workers.reserve import acquire_with_reserve
 from replikv.cluster.workers.slots import (
     HostedPeer,
     WorkerSlots,
@@ -76,12 +78,11 @@ class Runner:
         new_host: Callable[[ClusterConfig, Runner], Lifecycle],
         worker: Runner | None = None,
     ) -> None:
-        self.config = config
         self.served = served
         self._new_host = new_host
         self._worker = worker
         self._settings = config.settings
-        self.startup = Startup(config, local_dir=Path(STATE_DIR, LOCAL_NODE_DIR))
+        self.configure(config)
         self.registrations: Registrations = Registrations(
             config.settings, self.data_dir, None if worker is None else worker.registrations
         )
@@ -92,6 +93,11 @@ class Runner:
         if config.workers:
             self._for_workers(config)  # validates the arguments
 
+    def configure(self, config: ClusterConfig) -> None:
+        """Set the configuration, before the first run."""
+        self.config = config
+        self.startup = Startup(config, local_dir=Path(STATE_DIR, LOCAL_NODE_DIR))
+
     def forget_run(self) -> object:
         """Discard the state of the most recent run, and return it."""
         previous = vars(self).copy()
@@ -100,6 +106,7 @@ class Runner:
         self._before_shutdown: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         self.host: Lifecycle | None = None
         """With ``workers``, the lifecycle of the host's peer, whether or not this process is running it."""
+        self._connectivity: ConnectivityCheck | None = None
         self.socket: Path | None = None
         """The control socket of this process's own peer."""
         self.created_peer: Peer | None = None
@@ -130,11 +137,15 @@ class Runner:
         """Whether the peer has a leader and has caught up with it. Thread-safe."""
         return (peer := self.created_peer) is not None and peer.supervisor.caught_up
 
+    @property
+    def _connectivity_finding(self) -> str:
+        return "" if (check := self._connectivity) is None else check.finding
+
     def findings(self) -> list[str]:
         """Return what ``doctor()`` finds in the peers, the settings and the callbacks. Thread-safe."""
         if (peer := self.created_peer) is None:
             return []  # the data directory is being opened
-        problems = peer.monitor.doctor()
+        problems = [*filter(None, [self._connectivity_finding]), *peer.monitor.doctor()]
         if self.host is not None and (hosted := self.host.runner.created_peer) is not None:
             problems += hosted.monitor.doctor()
         return list(dict.fromkeys(problems + self.registrations.problems()))
@@ -144,9 +155,10 @@ class Runner:
         slots = WorkerSlots(config, self.data_dir)
         host = self._new_host(variants.for_host(config, self.data_dir), self)
         host.runner.startup.must_exist = self._mode is Mode.CONNECTION
+        host.runner.startup.seen_by_worker = slots.host_peer
         return slots, host
 
-    def prepare(self, mode: Mode, connect_timeout_s: float) -> None:
+    def prepare(self, mode: Mode, connect_timeout_s: float, *, is_application: bool = False) -> None:
         """Prepare the next run. Raises ConfigurationError."""
         if self._worker is None and not getattr(sys, "_is_gil_enabled", lambda: True)():
             reason = (
@@ -157,6 +169,7 @@ class Runner:
         if self.config.from_env and mode is not Mode.ISOLATED and is_sandboxed(self.data_dir):
             self._stay_in_sandbox()
         self.startup.prepare()
+        self.startup.is_application = is_application if self._worker is None else self._worker.startup.is_application
         self.forget_run()
         self._mode, self._connect_timeout_s = mode, connect_timeout_s
 
@@ -222,7 +235,7 @@ class Runner:
                 try:
                     await self._run_member(started)
                 except (NoClusterError, DataDirInUseError) as exc:
-                    refusal, self.host, self.socket = exc, None, None
+                    refusal, self.host, self.socket, self._connectivity = exc, None, None, None
             if (guest := await run_in_thread(guest_config, self.config)) is None:
                 raise refusal
             startup = Startup(guest)
@@ -233,23 +246,30 @@ class Runner:
                 if not isinstance(refusal, NoClusterError):
                     raise refusal from exc
                 raise NoClusterError(f"{refusal}, and {exc}") from None
+        advice = "run 'replikv doctor' to find out why, or pass a longer timeout_s if the map is large"
         raise UnavailableError(
-            f"cannot connect to the cluster within {timeout_s:g} s; run 'replikv doctor' to find out why, or pass a"
-            " longer timeout_s if the map is large"
+            f"cannot connect to the cluster within {timeout_s:g} s; {self._connectivity_finding or advice}"
         )
 
     async def _run_worker(self, task_status: trio.TaskStatus[None]) -> None:
         data_dir = self.data_dir
         assert data_dir is not None
         first, self._first_slot = self._first_slot, 1
+        wait = self._mode is Mode.MEMBER
         with contextlib.ExitStack() as held:
             if (config := self.config).single_host:
-                slot, config = await run_in_thread(acquire_local_slot, data_dir, config, held, first)
+                acquire = partial(acquire_local_slot, data_dir, config, first=first)
+                slot, config = await acquire_with_reserve(data_dir, held, acquire, wait=wait)
             else:
-                slot = await run_in_thread(acquire_slot, data_dir, held, first)
+                slot = await acquire_with_reserve(
+                    data_dir, held, partial(acquire_slot, data_dir, first=first), wait=wait
+                )
             if control_path(data_dir, self._settings.control_socket) is not None:
                 self.socket = worker_socket(data_dir, slot)
             slots, self.host = self._for_workers(config)
+            if ConnectivityCheck.supports(config):
+                host = self.host
+                self._connectivity = ConnectivityCheck(config, data_dir, slot, lambda: host.is_running)
             hosted = HostedPeer(
                 partial(self.host.run, trio.TASK_STATUS_IGNORED), self.host.open_peer, self._wait_disconnected
             )
@@ -287,6 +307,8 @@ class Runner:
         run = None
         try:
             async with trio.open_nursery() as nursery:
+                if self._connectivity is not None:
+                    nursery.start_soon(self._connectivity.run, peer)
                 socket = control_path(self.data_dir, self._settings.control_socket)
                 if self.host is None or socket is None:
                     async with trio.open_nursery() as starting:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import dataclasses
 import os
 import threading
 from collections.abc import Iterator
@@ -23,7 +24,7 @@ from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
 from replikv.raft.entries import SnapshotMetadata
 from replikv.raft.membership import Membership
-from replikv.storage.base import Identity, Storage
+from replikv.storage.base import Identity, Storage, StorageFullError
 from replikv.storage.lease_notes import LeaseNotes
 from replikv.storage.memory import VolatileStorage
 from replikv.transport.memory import MemoryTransport
@@ -66,6 +67,18 @@ class Startup:
         self._lease_notes = lease_notes
         self.must_exist = False
         """Whether to raise NoClusterError instead of creating a cluster or waiting for one."""
+        self.is_application = False
+        """Whether the process is a server or has bound settings, as opposed to a script or a command."""
+        self.seen_by_worker: HostPeer | None = None
+        """For a host's peer, what the worker that runs it has observed of it so far."""
+
+    @property
+    def _warns_of_default_dir(self) -> bool:
+        return self._config.has_default_dir and self.is_application
+
+    @property
+    def _is_takeover(self) -> bool:
+        return self.seen_by_worker is not None and self.seen_by_worker.was_member
 
     @property
     def data_dir(self) -> Path | None:
@@ -140,6 +153,8 @@ class Startup:
         try:
             if self.must_exist and (disk.identity is None or disk.unused):
                 raise NoClusterError(f"the cluster in {directory} has never started")
+            if self.must_exist and disk.abandoned and not self._is_takeover:
+                raise NoClusterError(f"the peer in {directory} was removed from its cluster")
             self._discard_unused_bootstrap(disk)
             if disk.identity is not None:
                 self._check_against_disk(disk, disk.identity, directory)
@@ -151,6 +166,9 @@ class Startup:
                 )
             elif self._config.may_bootstrap and not disk.outdated:
                 self._initialize(disk)
+                # A lone voter with nothing to restore has no bootstrap phase, at whose end the peer would log this.
+                if self._warns_of_default_dir and not (self._config.members or self._config.backup):
+                    get_logger("peer").warning("cluster bootstrapped empty", reason=self._empty_warning())
             incarnation = disk.draw_incarnation() if disk.identity is None else disk.identity.incarnation
             self._lease_notes = SYSTEM.get().lease_notes(directory, incarnation)
         except BaseException:
@@ -193,10 +211,12 @@ class Startup:
         ``members`` only matters for the first start, so it is allowed to change.
         """
         config = self._config
-        if config.node_id is not None and config.node_id != identity.node_id:
+        if config.node_id not in (None, name := identity.node_id) and not config.has_default_name:
             raise ConfigurationError(
-                f"node_id={config.node_id!r} conflicts with {directory}, which belongs to {identity.node_id!r};"
-                f" a copied data directory keeps its identity, so start {config.node_id!r} with an empty one and join="
+                f"node_id={config.node_id!r} conflicts with {directory}, which belongs to {name!r}; a member cannot be"
+                f" renamed, so to keep its data, set REPLIKV_NODE (node_id=) to {name!r}, and use that name in any list"
+                f" of members. Only if this is a copied data directory and {name!r} still runs elsewhere, give"
+                f" {config.node_id!r} a directory of its own and join="
             )
         if config.members is None or config.join:
             return
@@ -217,7 +237,11 @@ class Startup:
         # Without ``listen=``, a peer binds its advertised address.
         listen = self._config.listen or (address if identity.listen == identity.address else identity.listen)
         if (address, listen) != (identity.address, identity.listen):
-            storage.move(address, listen)
+            try:
+                storage.move(address, listen)
+            except StorageFullError as exc:  # the next start with this address records it
+                storage.identity = dataclasses.replace(identity, address=address, listen=listen)
+                get_logger("startup").warning("disk full", reason=str(exc))
 
     def make_peer(self, storage: Storage) -> Peer:
         """Create the peer for this storage. Raises ConfigurationError."""
@@ -242,6 +266,7 @@ class Startup:
             directory=self._data_dir,
             host=self._host_peer,
             must_exist=self.must_exist,
+            taken_over=self._is_takeover,
             empty_warning=self._empty_warning(),
         )
         return Peer(Supervisor(storage, transport, peer_config, machine=config.machine, lease_notes=self._lease_notes))
@@ -249,11 +274,16 @@ class Startup:
     def _empty_warning(self) -> str:
         """Return the warning to log when a cluster starts without any data.
 
-        Single-host clusters get no warning, so the result is an empty string for them.
+        The result is empty for a single-host cluster whose directory the user chose, or that a script starts.
         """
         hosts = {address.rpartition(":")[0] for address in (self._config.members or {}).values()}
         if len(hosts) < 2 and not self._config.expect:
-            return ""
+            if not self._warns_of_default_dir:
+                return ""
+            return (
+                f"this is a new cluster in {self._data_dir}, so all settings have their defaults; in production, set"
+                " REPLIKV_DATA_DIR to a directory that outlives your releases"
+            )
         warning = "this is a new cluster without any data, which is expected only on the very first start"
         if self._config.backup is not None:
             warning += f"; {self._config.backup.name} has no backup"
@@ -261,6 +291,7 @@ class Startup:
             warning += "; set backup= or REPLIKV_BACKUP to keep the data when all members stop"
         else:
             warning += f"; otherwise check that {self._data_dir} is the right directory and survives deployments"
+            warning += ", or set REPLIKV_DATA_DIR" if self._config.has_default_dir else ""
         if (
             self._local_dir
             and os.path.isdir(self._local_dir / "wal")

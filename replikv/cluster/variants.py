@@ -30,6 +30,8 @@ _MEMBER_DEFAULTS: Final[dict[str, Any]] = {
     "backup": None,
     "workers": False,
     "single_host": False,
+    "has_default_name": False,
+    "has_default_dir": False,
 }
 """The defaults of the fields that place a member in its cluster and locate its data. No other peer may inherit them."""
 

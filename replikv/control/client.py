@@ -6,6 +6,7 @@ import contextlib
 import getpass
 import json
 import os
+import shutil
 import socket
 from collections.abc import Generator
 from pathlib import Path
@@ -22,6 +23,9 @@ __all__ = ["ControlClient", "HeldError", "NoPeerError", "open_connection", "sock
 
 ANSWER_TIMEOUT_S: Final = 30.0
 """The timeout for a response. A healthy peer responds within ``Settings.request_timeout_s``."""
+
+SOCKET_SPACE_BYTES: Final = 512 * 1024
+"""The free space below which XFS may refuse to create a file."""
 
 GREETING_TIMEOUT_S: Final = 10.0
 """The timeout for the peer's first line, which it sends immediately after accepting a connection."""
@@ -228,4 +232,10 @@ def _unreachable(path: Path, reason: Exception) -> ReplikvError:
     if isinstance(reason, PermissionError):
         return ConfigurationError(f"cannot use {path}: only root and the user who runs the peer can connect to it")
     detail = getattr(reason, "strerror", None) or reason
+    with contextlib.suppress(OSError):
+        if shutil.disk_usage(path.parent).free < SOCKET_SPACE_BYTES:
+            return NoPeerError(
+                f"no peer is listening at {path} ({detail}), and that disk is full, which can keep a running peer from"
+                " creating the socket; free some space, and start the peer if it is not running"
+            )
     return NoPeerError(f"no peer is listening at {path} ({detail}); start it, or specify a running peer's data_dir")

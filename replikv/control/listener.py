@@ -25,7 +25,7 @@ from replikv.storage.filesystem import TEMPORARY_SUFFIX
 from replikv.storage.ownership import give_to_parent_owner
 from replikv.transport.sending import NoSigpipeStream
 
-__all__ = ["Handshakes", "listen"]
+__all__ = ["Handshakes", "listen", "listen_unix"]
 
 HANDSHAKES_MAX: Final = 64
 """The maximum number of unfinished handshakes. The oldest is dropped, so idle connections cannot lock the owner out."""
@@ -43,7 +43,7 @@ def listen(path: Path, backlog: int) -> tuple[socket.socket, LoopbackAddress | N
     with contextlib.ExitStack() as undo:
         undo.callback(temporary.unlink, missing_ok=True)
         try:
-            listener = undo.enter_context(_listen_unix(temporary, backlog))
+            listener = undo.enter_context(listen_unix(temporary, backlog))
         except OSError as exc:
             listener = undo.enter_context(socket.create_server((HOST, 0), backlog=backlog))
             address = LoopbackAddress(listener.getsockname()[1], random_field())
@@ -55,7 +55,8 @@ def listen(path: Path, backlog: int) -> tuple[socket.socket, LoopbackAddress | N
     return listener, address
 
 
-def _listen_unix(path: Path, backlog: int) -> socket.socket:
+def listen_unix(path: Path, backlog: int) -> socket.socket:
+    """Replace the file at ``path`` with a listening Unix socket that only its owner can use. Raises OSError."""
     path.unlink(missing_ok=True)
     listener = unix_socket()
     try:
@@ -68,6 +69,7 @@ def _listen_unix(path: Path, backlog: int) -> socket.socket:
         listener.listen(backlog)
     except BaseException:
         listener.close()
+        path.unlink(missing_ok=True)
         raise
     return listener
 

@@ -25,6 +25,7 @@ import trio
 
 from replikv.control.inspection import describe_record, holders, search
 from replikv.control.jobs import describe_job, describe_jobs, steer_job
+from replikv.control.notices import read_notices
 from replikv.control.settings import LiveSettings
 from replikv.errors import (
     ClusterClosedError,
@@ -37,7 +38,11 @@ from replikv.errors import (
 from replikv.jobs.status import collect_job_findings
 from replikv.machine.json_values import from_json, to_json
 from replikv.machine.reserved_keys import RESERVED_PREFIX
+from replikv.peer.monitoring.full_disks import full_voters
+from replikv.peer.snapshots.backup import capture_backup
+from replikv.peer.snapshots.slices import chunks_in_slices
 from replikv.process.threads import run_in_thread
+from replikv.storage.backups import Backup
 from replikv.storage.filesystem import TEMPORARY_SUFFIX
 from replikv.store.bound.secrets import HIDDEN
 from replikv.store.change import Change, Kind
@@ -384,6 +389,9 @@ class Operations:
             with contextlib.suppress(ClusterClosedError):
                 found += await collect_job_findings(self._cluster.store, is_current=self._lifecycle.runner.is_current)
             found += self._lifecycle.registrations.idle_jobs.findings
+        runner = self._lifecycle.runner
+        if runner.host is not None and runner.data_dir is not None:
+            found += [notice for notice in await run_in_thread(read_notices, runner.data_dir) if notice not in found]
         return found
 
     async def add_member(self, node_id: str, address: str, learner: bool = False, force: bool = False) -> None:
@@ -415,8 +423,10 @@ class Operations:
         """
         status, driver = await self.status(), self._lifecycle.open_peer().supervisor.driver
         replica = driver.replica
-        reached = [member["reachable"] for member in status["members"].values() if member["role"] == "voter"]
-        if 2 * sum(reached) > len(reached) or not replica.position:
+        voters = {name: member for name, member in status["members"].items() if member["role"] == "voter"}
+        # Joining is a write, so a full disk prevents it just as a lost quorum does.
+        writable = {name for name, member in voters.items() if member["reachable"]}.difference(full_voters(driver))
+        if (2 * len(writable) > len(voters) and not driver.persister.full) or not replica.position:
             return None
         chunks = (await driver.snapshots.reference(driver.applier.index))[1] if by_reference else replica.snapshot()
         for chunk in filter(None, chunks):
@@ -440,7 +450,26 @@ class Operations:
             nursery.cancel_scope.cancel()
         if failure is not None:
             raise failure
-        return dataclasses.asdict(backup) | {"created": backup.created.isoformat()}
+        return _backup(backup)
+
+    async def file_id(self, path: str) -> tuple[int, int] | None:
+        """Return a path's device and inode numbers, or None if this peer cannot see it."""
+        try:
+            found = await run_in_thread(Path(path).stat)
+        except (OSError, ValueError):
+            return None
+        return found.st_dev, found.st_ino
+
+    async def stream_backup(self, local: bool = False) -> None:
+        """Stream a backup's description and then its chunks in Base64, for a client that writes the file itself."""
+        if not local:
+            await self._cluster.store.barrier()
+        peer = self._lifecycle.open_peer()
+        with capture_backup(peer.replica, peer.identity) as (backup, chunks):
+            await self._send(_backup(backup))
+            while batch := await chunks_in_slices(chunks):
+                for chunk in batch:
+                    await self._send(base64.b64encode(chunk).decode())
 
     async def _report_size(self, path: Path) -> None:
         """Periodically send the size of the backup's temporary file, which is next to ``path``."""
@@ -475,6 +504,10 @@ async def call(operations: Operations, name: object, arguments: object) -> Any:
     except TypeError as exc:
         raise ConfigurationError(f"{name}: {exc}") from exc
     return await getattr(operations, name)(**arguments)
+
+
+def _backup(backup: Backup) -> dict[str, Any]:
+    return dataclasses.asdict(backup) | {"created": backup.created.isoformat()}
 
 
 def _entry(entry: Entry) -> dict[str, Any]:

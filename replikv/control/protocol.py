@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-__all__ = ["LINE_BYTES_MAX", "VERSION", "control_path", "short_path", "startup_path", "unix_socket"]
+__all__ = ["LINE_BYTES_MAX", "VERSION", "control_path", "short_path", "startup_path", "unix_socket", "worker_sockets"]
 
 VERSION: Final = 1
 
@@ -59,6 +59,11 @@ def control_path(data_dir: Path | None, setting: str) -> Path | None:
         return None
     path = Path(setting) if data_dir is None else data_dir.absolute() / setting
     return path if path.is_absolute() else None
+
+
+def worker_sockets(data_dir: Path) -> list[Path]:
+    """Return the control sockets of a directory's workers, including any that a killed worker left behind."""
+    return sorted((data_dir / "workers").glob("[1-9]*/control.sock"))
 
 
 def startup_path(path: Path) -> Path:

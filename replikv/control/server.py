@@ -7,6 +7,7 @@ affecting the peer.
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -55,15 +56,20 @@ async def serve_control(
 ) -> None:
     """Serve clients until cancelled. ``task_status.started()`` is called once clients can connect.
 
-    If the socket cannot be created, log a warning and let the peer run without it.
+    If the socket cannot be created, log a warning and let the peer run without it. On a full disk, keep trying.
     """
     log = get_logger("control")
-    try:
-        listener, address = await run_in_thread(listen, path, CLIENTS_MAX)
-    except OSError as exc:
-        log.warning("no control socket", path=str(path), reason=exc.strerror or str(exc))
-        task_status.started()
-        return
+    while True:
+        try:
+            listener, address = await run_in_thread(listen, path, CLIENTS_MAX)
+            break
+        except OSError as exc:
+            log.warning("no control socket", path=str(path), reason=exc.strerror or str(exc))
+            task_status.started()
+            if exc.errno not in (errno.ENOSPC, errno.EDQUOT):
+                return
+        task_status = trio.TASK_STATUS_IGNORED
+        await trio.sleep(ACCEPT_RETRY_S)
     accepting = trio.SocketListener(trio.socket.from_stdlib_socket(listener))
     sockets = _Sockets(accepting.socket)
     handshakes = None if address is None else Handshakes(address)

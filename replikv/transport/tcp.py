@@ -103,7 +103,7 @@ class TcpTransport(LinkedTransport):
         if tls_names and tls is None:
             raise ConfigurationError("tls_names=True checks the names in certificates, so it needs tls=")
         super().__init__()
-        self._listeners: Sequence[trio.SocketListener] = ()
+        self._listeners: list[trio.SocketListener] = []
         self._random = random.Random()  # noqa: S311 - for jitter, not for secrets
         register_at_fork(self)  # another thread may fork at any point after this
         self._dialer = Dialer()
@@ -162,12 +162,11 @@ class TcpTransport(LinkedTransport):
                     nursery.start_soon(self._watch_certificates, self._tls)
                 bound = Address(address.host, listeners[0].socket.getsockname()[1])
                 task_status.started(str(bound))
-                for listener in listeners:
-                    nursery.start_soon(self._accept_from, listener)
+                self._start_accepting(nursery)
         finally:
             self._nursery = None
             with trio.CancelScope(shield=True):
-                for listener in listeners:
+                for listener in self._listeners:
                     await trio.aclose_forcefully(listener)
                 for connection in list(self._channels_out):
                     await connection.aclose()
@@ -349,6 +348,10 @@ class TcpTransport(LinkedTransport):
         raise ConnectionLostError(f"{address} did not answer within {timeout_s} s")
 
     # -- accepting -----------------------------------------------------------------------------------------------------
+
+    def _start_accepting(self, nursery: trio.Nursery) -> None:
+        for listener in self._listeners:
+            nursery.start_soon(self._accept_from, listener)
 
     @trio.lowlevel.enable_ki_protection
     async def _accept_from(self, listener: trio.SocketListener) -> None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from replikv.cluster.cluster import Cluster
 from replikv.control.client import ANSWER_TIMEOUT_S, ControlClient, NoPeerError, socket_of
+from replikv.control.host_client import HostClient
 from replikv.control.local import LocalClient
 from replikv.errors import ClusterClosedError, ConfigurationError
 
@@ -36,7 +37,7 @@ def connect(target: Target, answer_s: float = ANSWER_TIMEOUT_S) -> Iterator[Clie
     Nothing is kept between requests, so the cluster is free to restart, fork or be isolated by a test.
     """
     if isinstance(target, str | os.PathLike):
-        with ControlClient(socket_of(Path(target)), answer_s=answer_s) as client:
+        with HostClient(socket_of(Path(target)), answer_s=answer_s) as client:
             yield client
         return
     cluster = target if isinstance(target, Cluster) else target._wrapped

@@ -15,6 +15,7 @@ import click
 from replikv.cli.escapes import discard_output, is_broken_pipe, printable
 from replikv.cli.suggestions import option_suggestion
 from replikv.control.client import ControlClient, NoPeerError, socket_of
+from replikv.control.host_client import HostClient
 from replikv.control.protocol import startup_path
 from replikv.errors import (
     ClusterClosedError,
@@ -132,7 +133,7 @@ def connect(data_dir: Path) -> ControlClient:
     """Connect to a running peer, given its data directory or the path of its control socket."""
     path = socket_of(data_dir)
     try:
-        return ControlClient(path)
+        return HostClient(path)
     except NoPeerError as exc:
         if startup := _describe_startup(path):
             raise NoPeerError(startup) from exc

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from replikv.cli.client import keys, locks, members
+from replikv.cli.client.backup import backup
 from replikv.cli.client.command import run
 from replikv.cli.client.jobs import jobs
 from replikv.cli.client.settings import settings
@@ -31,7 +32,7 @@ COMMANDS = {
         members.member,
         members.transfer_leader,
         members.snapshot,
-        members.backup,
+        backup,
     )
 }
 

@@ -1,12 +1,10 @@
-"""Cluster administration commands: status, members, doctor, member, transfer-leader, snapshot and backup."""
+"""Cluster administration commands: status, members, doctor, member, transfer-leader and snapshot."""
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import click
-from rich.progress import BarColumn, DownloadColumn, Progress
 from rich.text import Text
 
 from replikv.cli.client.command import Exit, command
@@ -15,7 +13,7 @@ from replikv.cli.client.times import format_time
 from replikv.control.client import ControlClient
 from replikv.transport.addresses import parse_address
 
-__all__ = ["backup", "doctor", "member", "member_table", "members", "snapshot", "status", "transfer_leader"]
+__all__ = ["doctor", "member", "member_table", "members", "snapshot", "status", "transfer_leader"]
 
 
 @command("status", "status", "status --json | jq .leader")
@@ -41,6 +39,11 @@ def status(peer: ControlClient, as_json: bool) -> None:
     screen.print(summary)
     screen.print()
     screen.print(member_table(info))
+    if len(voters := [name for name, each in info["members"].items() if each["role"] == "voter"]) == 2:
+        print(
+            f"\nWrites need both {printable(' and '.join(voters))}, because they are the only voters. Add a third host,"
+            " or remove one of the two and restart it with REPLIKV_LEARNER=true."
+        )
     for reason in peer.call("doctor"):
         print(f"\n{styled(printable(reason), 'bad')}")
 
@@ -150,31 +153,3 @@ def snapshot(peer: ControlClient) -> None:
     """Take a snapshot of this peer's state now to compact its log. To save the state to a file, use 'backup'."""
     peer.call("snapshot")
     print_if_tty("done")
-
-
-@command("backup", "backup /backups/monday.backup", "backup monday.backup --json | jq .keys")
-@click.argument("file", type=click.Path(path_type=Path))
-@click.option("--local", is_flag=True, help="Back up this peer's replica, even without a leader.")
-def backup(peer: ControlClient, file: Path, local: bool, as_json: bool) -> None:
-    """Write a backup of the cluster's state from this peer to a file.
-
-    An existing file is replaced only once the backup is complete. Use 'replikv restore' to create a new cluster from
-    the backup.
-    """
-    metrics = peer.call("metrics")
-    sizes = peer.items("backup", path=str(file.absolute()), **({"local": True} if local else {}))
-    screen = console()
-    with Progress(
-        BarColumn(), DownloadColumn(), console=screen, transient=True, disable=not screen.is_terminal
-    ) as progress:
-        task = progress.add_task("backup", total=metrics["state_bytes"] + metrics["history_bytes"])  # an estimate
-        while True:
-            try:
-                progress.update(task, completed=next(sizes))
-            except StopIteration as stop:
-                info = stop.value
-                break
-    if as_json:
-        write_json(info)
-    else:
-        print_if_tty(f"{file}: {info['keys']:,} keys at revision {info['revision']:,}")

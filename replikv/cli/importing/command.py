@@ -18,7 +18,8 @@ from replikv.cli.importing.files import FORMATS, ReadOptions, literals_of, read_
 from replikv.cli.importing.running import Difference, compare, fit_to_settings, masked, write
 from replikv.cli.restore import checked_address, leased_keys_note, report
 from replikv.cluster.config import check_node_id
-from replikv.control.client import ControlClient, socket_of
+from replikv.control.client import socket_of
+from replikv.control.host_client import HostClient
 from replikv.control.lookalikes import ineffective_writes
 from replikv.errors import ConfigurationError, EncodingError, StorageError, UnavailableError
 from replikv.machine.json_values import to_json
@@ -134,7 +135,7 @@ def _import_running(options: argparse.Namespace) -> None:
                 f"--{name.replace('_', '-')} only applies to a new cluster; add --node-id to create one"
             )
     try:
-        peer = ControlClient(socket_of(options.data_dir))
+        peer = HostClient(socket_of(options.data_dir))
     except UnavailableError as exc:
         raise UnavailableError(f"{exc}. To create a new cluster there, add --node-id") from exc
     with peer:

@@ -12,20 +12,24 @@ import secrets
 import socket
 import time
 import zlib
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 from replikv.cluster.config import ClusterConfig
 from replikv.cluster.variants import for_single_host
 from replikv.cluster.workers.slots import acquire_slot, all_slots_free, open_lock
+from replikv.cluster.workers.sockets import SocketFileTransport, remove_peer_sockets
+from replikv.control.loopback import HOST
 from replikv.errors import ConfigurationError, StorageError
-from replikv.storage.filesystem import OsFileSystem
+from replikv.process.logs import get_logger
+from replikv.storage.base import StorageFullError
+from replikv.storage.filesystem import TEMPORARY_SUFFIX, OsFileSystem, storage_error
 from replikv.storage.meta import read_meta
 from replikv.storage.ownership import open_file
+from replikv.transport.tcp import TcpTransport
 
 __all__ = ["acquire_local_slot"]
-
-HOST: Final = "127.0.0.1"
 
 RANGES: Final = range(10240, 19968, 128)
 """The first port of each candidate range. All ranges lie above common server ports and below the ephemeral ports."""
@@ -49,17 +53,32 @@ def acquire_local_slot(
                 identity = read_meta(OsFileSystem(), data_dir)  # the hostname may have changed
                 name = config.node_id or (socket.gethostname() if identity is None else identity.node_id)
                 address = f"{HOST}:{_reserve_range(data_dir, held) + 1}"
+                remove_peer_sockets(data_dir)
                 _write(path, {"format": FORMAT, "node_id": name, "address": address, "secret": secrets.token_hex(32)})
-            found = json.loads(path.read_bytes())
-            config = for_single_host(config, found["node_id"], found["address"], found["secret"])
+            config = _complete(config, data_dir, json.loads(path.read_bytes()))
             return acquire_slot(data_dir, held, first), config
     except (StorageError, ConfigurationError):
         raise
     except (OSError, ValueError, KeyError) as exc:
         raise StorageError(
-            f"cannot use {path}: {exc}; set REPLIKV_DATA_DIR to a directory that this user can write to and that no"
-            " other cluster uses, or stop all processes of this cluster and restart them"
+            f"cannot use {path}: {exc}; all processes that share REPLIKV_DATA_DIR must run as the same user, and have"
+            " the same REPLIKV_* variables; if they do, stop all processes of this cluster and restart them"
         ) from exc
+
+
+def _complete(config: ClusterConfig, data_dir: Path, found: dict[str, str]) -> ClusterConfig:
+    """Complete the configuration with the contents of ``local.json``."""
+    if config.node_id not in (None, name := found["node_id"]):
+        reason = (
+            f"the processes that share {data_dir} are one host, which is named {name!r}, not {config.node_id!r};"
+            " unset REPLIKV_NODE, or this process will fail when it is the first to start"
+        )
+        get_logger("startup").warning("node name ignored", reason=reason)
+    config = for_single_host(replace(config, node_id=name), name, found["address"], found["secret"])
+    tcp = config.transport or TcpTransport(secret=config.secret)
+    if type(tcp) is not TcpTransport:
+        return config
+    return replace(config, transport=SocketFileTransport(data_dir, tcp), secret=None)
 
 
 def _write(path: Path, fields: dict[str, Any]) -> None:
@@ -67,9 +86,20 @@ def _write(path: Path, fields: dict[str, Any]) -> None:
 
     No fsync is needed, because after a reboot the first process to start rewrites the file.
     """
-    path.unlink(missing_ok=True)
-    with open(path, "x", encoding="utf-8", opener=open_file) as file:
-        json.dump(fields, file)
+    data, temporary = json.dumps(fields).encode(), path.with_name(path.name + TEMPORARY_SUFFIX)
+    try:
+        temporary.unlink(missing_ok=True)
+        with open(temporary, "xb", opener=open_file) as new:
+            new.write(data)
+        temporary.replace(path)
+    except OSError as exc:
+        if not isinstance(full := storage_error("write to", path, exc), StorageFullError):
+            raise
+        try:
+            with open(path, "r+b") as old:  # overwriting needs no space, and nobody else is reading the file
+                old.write(data.ljust(path.stat().st_size))
+        except OSError:
+            raise full from exc
 
 
 def _reserve_range(data_dir: Path, held: contextlib.ExitStack) -> int:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from replikv.control.client import ControlClient
-from replikv.control.protocol import control_path
+from replikv.control.protocol import control_path, worker_sockets
 from replikv.errors import ConfigurationError, ReplikvError
 from replikv.peer.monitoring.metrics import Histogram, Metrics
 
@@ -63,8 +63,7 @@ def host_reports(lifecycle: Lifecycle) -> list[PeerReport]:
     assert host_socket is not None
     if host.is_running:
         local[host_socket] = local_report(host.runner.served.metrics, host.peer_findings)
-    # This includes any socket that a killed worker left behind.
-    sockets = [host_socket, *sorted((data_dir / "workers").glob("[1-9]*/control.sock"))]
+    sockets = [host_socket, *worker_sockets(data_dir)]
     with ThreadPoolExecutor(THREADS_MAX, "replikv metrics") as pool:
         asked = {path: pool.submit(_ask, path) for path in sockets if path not in local}
     return [local[path] if path in local else asked[path].result() for path in sockets]

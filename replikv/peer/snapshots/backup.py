@@ -18,7 +18,7 @@ from replikv.storage.backups import Backup, BackupWriter
 from replikv.storage.base import Identity
 from replikv.storage.filesystem import FileSystem, OsFileSystem
 
-__all__ = ["back_up"]
+__all__ = ["back_up", "capture_backup"]
 
 
 async def back_up(
@@ -35,6 +35,23 @@ async def back_up(
     ``run`` executes the blocking calls. A cancelled call leaves nothing behind and preserves any existing file at the
     path. Raises StorageError, or ConfigurationError if the path is a directory.
     """
+    with capture_backup(replica, identity, history=history) as (backup, chunks):
+        writer = await run(BackupWriter, filesystem or OsFileSystem(private=True), path, backup)
+        try:
+            while batch := await chunks_in_slices(chunks):
+                await run(writer.write, batch)
+            await run(writer.commit)
+        finally:
+            with trio.CancelScope(shield=True), contextlib.suppress(StorageError):  # keep the original error
+                await run(writer.abort)
+    return backup
+
+
+@contextlib.contextmanager
+def capture_backup(
+    replica: Replica, identity: Identity, *, history: bool = True
+) -> Iterator[tuple[Backup, Iterator[bytes]]]:
+    """Yield the metadata and the chunks of a backup of the replica's current state."""
     keyspace = replica.keyspace
     backup = Backup(
         cluster_id=identity.cluster_id,
@@ -46,15 +63,7 @@ async def back_up(
     )
     # There is no checkpoint between building the metadata and taking this snapshot, so both describe the same state.
     with contextlib.closing(_closable(replica.snapshot(history=history))) as chunks:
-        writer = await run(BackupWriter, filesystem or OsFileSystem(private=True), path, backup)
-        try:
-            while batch := await chunks_in_slices(chunks):
-                await run(writer.write, batch)
-            await run(writer.commit)
-        finally:
-            with trio.CancelScope(shield=True), contextlib.suppress(StorageError):  # keep the original error
-                await run(writer.abort)
-    return backup
+        yield backup, chunks
 
 
 def _closable(chunks: Iterator[bytes]) -> Generator[bytes, None, None]:

@@ -1,0 +1,174 @@
+"""A control client for a whole host, whose processes may run different programs.
+
+Only a process that has bound a setting can validate, describe or mask it. The host's peer runs in whichever process
+started first, which may have bound other settings or none, so such calls go to a worker that knows the keys.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Generator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from replikv.control.client import ANSWER_TIMEOUT_S, ControlClient, NoPeerError
+from replikv.control.notices import read_notices
+from replikv.control.protocol import worker_sockets
+from replikv.errors import ConfigurationError, ReplikvError
+
+__all__ = ["HostClient"]
+
+WORKER_TIMEOUT_S: Final = 2.0
+"""How long a worker has to say what it has bound. A stalled worker delays a command by this much, and is left out."""
+
+THREADS_MAX: Final = 16
+
+_KEY_ARGUMENTS: Final = {
+    **dict.fromkeys(("get", "put", "delete", "history", "setting_history"), "key"),
+    **dict.fromkeys(("update", "check", "as_written"), "values"),
+    "change_settings": "changes",
+    "undo_settings": "keys",
+}
+"""Maps each call that concerns particular keys to the argument that names them."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Process:
+    """A process, and the settings that it has bound."""
+
+    path: Path
+    prefixes: tuple[str, ...]
+    keys: frozenset[str]
+    secrets: frozenset[str]
+
+    @classmethod
+    def ask(cls, path: Path, client: ControlClient) -> _Process:
+        try:
+            bindings = ControlClient.call(client, "bindings")
+        except ConfigurationError:  # a release without bound settings
+            bindings = []
+        keys, secrets = (frozenset(key for one in bindings for key in one[name]) for name in ("keys", "secrets"))
+        return cls(path, tuple(one["prefix"] for one in bindings), keys, secrets)
+
+
+class HostClient(ControlClient):
+    """A connection to the host's peer that redirects calls about settings which only other processes have bound."""
+
+    def __init__(self, path: Path, *, answer_s: float = ANSWER_TIMEOUT_S) -> None:
+        self._path = path
+        try:
+            super().__init__(path, answer_s=answer_s)
+        except NoPeerError as exc:
+            if notices := read_notices(path.parent):
+                raise NoPeerError("; ".join(notices)) from exc
+            raise
+
+    def call(self, name: str, /, **arguments: Any) -> Any:
+        """Implement :meth:`ControlClient.call`."""
+        if name == "doctor":
+            return self._doctor(arguments)
+        if not self._worker_sockets:
+            return super().call(name, **arguments)
+        if name in ("bindings", "settings"):
+            rows = [(each, row) for each in self._processes for row in self._call(each, name, arguments)]
+            return [row for each, row in rows if name == "bindings" or self._owner(row["key"]) is each]
+        if name in ("search", "changes"):
+            return self._call(self._reader(""), name, arguments)
+        if subject := arguments.get(_KEY_ARGUMENTS.get(name, "")):
+            return self._call_for_keys(name, arguments, [*subject] if isinstance(subject, dict | list) else [subject])
+        return super().call(name, **arguments)
+
+    def items(self, name: str, /, **arguments: Any) -> Generator[Any, None, Any]:
+        """Implement :meth:`ControlClient.items`."""
+        if name in ("list", "watch") and self._worker_sockets:
+            reader = self._reader(arguments.get("key") or arguments.get("prefix", ""))
+            if reader is not self._host:
+                return self._items(reader, name, arguments)
+        return super().items(name, **arguments)
+
+    def _doctor(self, arguments: dict[str, Any]) -> list[str]:
+        found = [*read_notices(self._path.parent), *super().call("doctor", **arguments)]
+        for worker in self._processes[1:] if self._worker_sockets else ():
+            with contextlib.suppress(ReplikvError):  # it has stopped in the meantime
+                found += self._call(worker, "doctor", {"jobs": False})
+        return list(dict.fromkeys(found))
+
+    def _call_for_keys(self, name: str, arguments: dict[str, Any], keys: list[Any]) -> Any:
+        owned: dict[_Process, list[Any]] = {}
+        for key in keys:
+            if (owner := self._owner(str(key))) is not None:
+                owned.setdefault(owner, []).append(key)
+        if len(owned) < 2:
+            return self._call(next(iter(owned), self._host), name, arguments)
+        bound = {key for each in owned.values() for key in each}
+        if common := next((each for each in self._processes if each.keys >= bound), None):
+            return self._call(common, name, arguments)
+        if "values" not in arguments:
+            raise ConfigurationError("no single process has bound all of these settings; change them separately")
+        values = dict(arguments["values"])
+        for owner, own in owned.items():
+            part = arguments | {"values": {key: values[key] for key in own}}
+            values |= self._call(owner, "check" if name == "update" else name, part) or {}
+        return values if name == "as_written" else self._call(next(iter(owned)), name, arguments)
+
+    def _owner(self, key: str) -> _Process | None:
+        """Return a process that has bound the key or, failing that, its prefix."""
+        if key in self._host.keys:  # the common case, in which no worker is asked
+            return self._host
+        candidates = (each for each in self._processes if key.startswith(each.prefixes))
+        return max(candidates, key=lambda each: key in each.keys, default=None)
+
+    def _reader(self, prefix: str) -> _Process:
+        """Return the process that can mask the most values under a prefix."""
+
+        def coverage(process: _Process) -> list[int]:
+            return [sum(key.startswith(prefix) for key in keys) for keys in (process.secrets, process.keys)]
+
+        # replikv's own keys hold copies of the settings, under other names.
+        prefix = "" if prefix.startswith("_") else prefix
+        return max(self._processes, key=coverage)
+
+    def _call(self, process: _Process, name: str, arguments: dict[str, Any]) -> Any:
+        if process is self._host:
+            return super().call(name, **arguments)
+        with self._connect(process) as worker:
+            return worker.call(name, **arguments)
+
+    def _items(self, process: _Process, name: str, arguments: dict[str, Any]) -> Generator[Any, None, Any]:
+        with self._connect(process) as worker:
+            return (yield from worker.items(name, **arguments))
+
+    def _connect(self, process: _Process) -> ControlClient:
+        worker = ControlClient(process.path, answer_s=self._answer_s)
+        worker._origin = self._origin
+        return worker
+
+    @functools.cached_property
+    def _worker_sockets(self) -> list[Path]:
+        return worker_sockets(self._path.parent)
+
+    @functools.cached_property
+    def _host(self) -> _Process:
+        return _Process.ask(self._path, self)
+
+    @functools.cached_property
+    def _processes(self) -> list[_Process]:
+        """The process that runs the host's peer, followed by one worker for each further set of bound keys."""
+        from concurrent.futures import ThreadPoolExecutor  # noqa: PLC0415 - most commands never need it
+
+        processes = [self._host]
+        with ThreadPoolExecutor(THREADS_MAX, "replikv control") as pool:
+            for worker in filter(None, pool.map(_ask_worker, self._worker_sockets)):
+                if not any(worker.keys <= each.keys for each in processes):
+                    processes.append(worker)
+        return processes
+
+
+def _ask_worker(path: Path) -> _Process | None:
+    try:
+        with ControlClient(path, answer_s=WORKER_TIMEOUT_S) as client:
+            return _Process.ask(path, client)
+    except (ReplikvError, OSError):  # it is stalled, or was killed
+        return None
