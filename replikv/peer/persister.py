@@ -72,6 +72,8 @@ class Persister:
         self.syncs = Distribution()
         """The latency of each write, including its fsync."""
         self._stopping = False
+        # Ends the writer thread's pause on a full disk, which a shutdown would otherwise mistake for a hung disk.
+        self._stop_requested = threading.Event()
         self._thread_ended = threading.Event()
         self._thread_scope = trio.CancelScope(shield=True)
         self.abandoned = False
@@ -174,6 +176,7 @@ class Persister:
                         self._finish()
             finally:
                 self._stopping = True
+                self._stop_requested.set()
                 with trio.CancelScope(shield=True):
                     await self._drain(limiter)
 
@@ -277,7 +280,7 @@ class Persister:
                 if self._stopping:
                     return False
                 token.run_sync_soon(self._report_full, exc)
-                time.sleep(FULL_RETRY_S)  # blocks only this thread
+                self._stop_requested.wait(FULL_RETRY_S)  # blocks only this thread
             else:
                 self.syncs.add(time.perf_counter() - began)
                 break

@@ -48,13 +48,16 @@ async def acquire_with_reserve(
             held.enter_context(undo.pop_all())
             return slot
 
+    has_warned = False
     while True:
         try:
             return await run_in_thread(_acquire, data_dir / "workers" / "reserve", attempt)
         except StorageFullError as exc:
             if not wait or isinstance(exc, NoDescriptorError) or not await run_in_thread(has_data, data_dir):
                 raise
-            get_logger("startup").warning("disk full", reason=str(exc))
+            if not has_warned:
+                get_logger("startup").warning("disk full", reason=f"this worker is waiting to start: {exc}")
+            has_warned = True
         await trio.sleep(RETRY_S)
 
 
