@@ -389,7 +389,8 @@ def storage_error(attempt: str, path: Path, error: OSError) -> StorageError:
     if error.errno in _DENIED:
         denied = path if os.path.lexists(path) and not os.access(path, os.R_OK | os.W_OK) else path.parent
         return StorageError(
-            f"{reason}; the process must be able to read and write {denied}: change its permissions or owner"
+            f"{reason}; the process must be able to read and write {denied}: change its permissions or owner, unless"
+            " another process uses it: processes that share a data directory must run as the same user"
         )
     if error.errno in _WRONG_PATH:
         return StorageError(f"{reason}; check the path: one of its components is missing or is not a directory")
