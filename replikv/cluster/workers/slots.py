@@ -6,7 +6,8 @@ Instead, each host has two kinds of peers:
 
 -   The *host's peer* uses the configured node id, address and data directory, and is usually a voter. Whichever worker
     holds the lock on slot 0 runs it alongside its own peer. When that process exits for any reason, the operating
-    system releases the lock and another worker takes over the same data directory.
+    system releases the lock and another worker takes over the same data directory, unless the peer was removed from
+    the cluster (``removal.py``).
 -   Each worker also has its own peer, an in-memory learner. Its *slot* number, counting from 1, determines its node id
     and port. A slot belongs to the process that holds its lock, so no two processes share one. A new worker takes the
     first free slot, which is usually that of the worker it replaces, and revokes any leases that a killed predecessor
@@ -39,7 +40,8 @@ import trio
 from replikv.cluster.config import ClusterConfig, host_and_port
 from replikv.cluster.startup import Startup
 from replikv.cluster.variants import for_learner
-from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
+from replikv.cluster.workers.removal import RemovalNote
+from replikv.errors import ClusterClosedError, ConfigurationError, RemovedError, ReplikvError
 from replikv.peer.membership.readiness import HostPeer
 from replikv.peer.peer import Peer
 from replikv.peer.system import SYSTEM
@@ -103,6 +105,7 @@ class WorkerSlots:
         self._node_id = config.node_id
         self._address = address
         self._directory = data_dir / "workers"
+        self.host_peer = HostPeer(config.node_id, address, data_dir)
 
     @contextlib.asynccontextmanager
     async def work(self, number: int, hosted: HostedPeer) -> AsyncGenerator[Startup]:
@@ -134,7 +137,7 @@ class WorkerSlots:
             listen=None if host.listen is None else self._slot_address(host.listen, number),
             join=[self._address, *(host.members or {}).values(), *host.join],
         )
-        return Startup(config, lease_notes=notes, host=HostPeer(self._node_id, self._address, self._directory.parent))
+        return Startup(config, lease_notes=notes, host=self.host_peer)
 
     def _slot_address(self, address: str, number: int) -> str:
         """Derive a slot's address from the host's. An address without a port gets the same suffix as the node id."""
@@ -161,16 +164,32 @@ class WorkerSlots:
     @trio.lowlevel.enable_ki_protection
     async def _host(self, hosted: HostedPeer, hosting: trio.CancelScope) -> None:
         with hosting:
-            slot = await run_in_thread(open_lock, self._directory / "0")
+            slot, removal = await run_in_thread(self._open_host_slot)
             try:
                 while not slot.try_lock():
                     await trio.sleep(TAKEOVER_S)
                     await hosted.wait_disconnected(self._node_id)
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._remove_vacant, hosted)
-                    await hosted.run()
+                    await self._run_unless_removed(hosted, removal)
             finally:
                 slot.close()
+
+    def _open_host_slot(self) -> tuple[File, RemovalNote]:
+        return open_lock(self._directory / "0"), RemovalNote(self._directory.parent)
+
+    async def _run_unless_removed(self, hosted: HostedPeer, removal: RemovalNote) -> None:
+        """Run the host's peer. Raises RemovedError if it is removed, or was removed while another worker ran it."""
+        await run_in_thread(removal.check, self._node_id)
+        try:
+            await hosted.run()
+        except RemovedError:
+            # Without both members= and join=, a peer that was removed while its host was down fails too. The operator
+            # has restarted that host, so the next worker may rejoin.
+            if self.host_peer.was_member or (self._config.members and self._config.join):
+                with trio.CancelScope(shield=True):
+                    await run_in_thread(removal.write)
+            raise
 
     async def _remove_vacant(self, hosted: HostedPeer) -> None:
         """Periodically remove from the cluster any workers whose slots have stayed unoccupied."""

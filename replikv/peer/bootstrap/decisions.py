@@ -143,6 +143,8 @@ class Decisions:
         silent_s = self._out_of_touch_s() if cause_forgotten else leaderless_s
         volatile = isinstance(runtime.storage, VolatileStorage)
         election_s = LEADERLESS_TIMEOUTS * settings.election_timeout_s
+        # If the previous worker was interrupted while rejoining, this run has to finish that, as after a restart.
+        continues = self._config.taken_over and not self._removed_before
         return Situation(
             volatile=volatile,
             addressed=bool(self._config.addresses),
@@ -154,7 +156,7 @@ class Decisions:
             has_origin=bool(runtime.admission.origin),
             alone=runtime.admission.membership.ids == {self._node_id},
             bootstrapping=runtime.driver.bootstrapping,
-            has_known_leader=runtime.driver.has_known_leader,
+            has_known_leader=runtime.driver.has_known_leader or continues,
             has_caught_up=self._has_caught_up,
             unbound=runtime.driver.has_known_leader and self._bound_at is None,
             leaderless=leaderless_s >= election_s,

@@ -82,7 +82,7 @@ class Situation:
     bootstrapping: bool = False
     """Whether the peer is waiting for a new cluster to bootstrap."""
     has_known_leader: bool = False
-    """Whether the peer has seen a leader since it started."""
+    """Whether the peer has seen a leader since it started. A takeover by another worker does not count as a start."""
     has_caught_up: bool = False
     """Whether the peer has caught up since it started, which proves that it was still a member at that point."""
     unbound: bool = False

@@ -65,6 +65,8 @@ class HostPeer:
         self._address = address
         # The incarnation that reported being caught up. None before that report, and after the connection is lost.
         self._caught_up: str | None = None
+        self.was_member = False
+        """Whether this worker has ever seen the host's peer running as an up-to-date member."""
 
     def unready_reason(self, membership: Membership, settings: Settings) -> str:
         """Return :func:`unready_reason` for the host's peer. This is safe to call from any thread.
@@ -104,7 +106,7 @@ class HostPeer:
         pause_s = first_s = settings.heartbeat_interval_s / 10
         while True:
             if self._is_confirmed(runtime.admission.membership):
-                pause_s = first_s
+                pause_s, self.was_member = first_s, True
                 with trio.move_on_after(RECHECK_TIMEOUTS * settings.election_timeout_s):
                     await runtime.driver.connection_lost.wait()
                 await trio.lowlevel.checkpoint()
