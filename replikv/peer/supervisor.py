@@ -54,6 +54,7 @@ from replikv.peer.membership.demotion import demote_self, is_last_copy, reclaim_
 from replikv.peer.monitoring.dns_listing import ListingCheck
 from replikv.peer.monitoring.doctor import diagnose
 from replikv.peer.monitoring.health import HealthTracker
+from replikv.peer.monitoring.loopback import LoopbackCheck
 from replikv.peer.network.connections import Connections
 from replikv.peer.network.sizes import announced
 from replikv.peer.requests.pending import PendingRequests
@@ -73,6 +74,7 @@ from replikv.storage.base import Identity, Storage
 from replikv.storage.lease_notes import LeaseNotes
 from replikv.storage.memory import VolatileStorage
 from replikv.transport.base import Transport
+from replikv.transport.tcp import TcpTransport
 from replikv.version import __version__
 
 __all__ = ["Supervisor", "own_identity"]
@@ -134,6 +136,7 @@ class Supervisor:
         """In a worker process, the loader for snapshots in the data directory of the host's peer."""
         self._enrollment = Enrollment(config, transport, self._attributes, self._random, self.loader)
         self.health: HealthTracker | None = None
+        self._loopback = LoopbackCheck(config, lambda: self.runtime)
         self._listening = False
         self._is_seeding = False
         self.caught_up = False
@@ -384,6 +387,8 @@ class Supervisor:
                     await nursery.start(self._run_component, self._run_seeding if seeds else self._run_runtimes)
                     await nursery.start(self._run_component, self._run_transport)
                     self._listening = True
+                    if isinstance(self._transport, TcpTransport) and self.config.listen and self.config.host is None:
+                        nursery.start_soon(self._loopback.run)
                     # A pending cancellation has already reached the components, so shielding them would be too late.
                     if trio.current_effective_deadline() > -math.inf:
                         scope.shield = True
@@ -586,7 +591,7 @@ class Supervisor:
         transport_findings = self._transport.doctor()
         if transport_findings and not self._listening:
             return transport_findings  # the peer is not listening yet, and any other problem follows from that
-        return [*diagnose(self.health.observations()), *transport_findings]
+        return [*self._loopback.findings, *diagnose(self.health.observations()), *transport_findings]
 
 
 def own_identity(storage: Storage) -> Identity:
