@@ -12,7 +12,8 @@ __all__ = ["DIVERGED_LOGS_ADVICE", "two_leaders"]
 
 DIVERGED_LOGS_ADVICE: Final = (
     "a member has lost entries that it had acknowledged, or is running twice from a cloned data directory; stop the"
-    " clone, remove that member, and rejoin it with an empty directory"
+    " clone, remove that member, and rejoin it with an empty directory; keep the old directory, which may have writes"
+    " that the other members lack"
 )
 
 

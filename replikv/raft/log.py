@@ -180,8 +180,8 @@ class RaftLog:
         if index > self.last_index():
             raise InternalError(
                 f"commit index {index} is beyond the last index {self.last_index()}: the log has lost entries that it"
-                " had acknowledged, for example through a disk rollback; remove this peer from the cluster and"
-                " rejoin it with an empty directory"
+                " had acknowledged, for example through a disk rollback; keep its data directory, and if the other"
+                " members have a quorum, remove this peer from the cluster and rejoin it with an empty directory"
             )
         self.committed = index
 

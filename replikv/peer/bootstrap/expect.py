@@ -209,7 +209,9 @@ class ExpectBootstrap:
         is_stuck = trio.current_time() >= self._since + dns_staleness_max_s(self._settings)
         if not (is_stuck and self._is_resolved and EPHEMERAL in self._own.attributes):
             return ""
-        outcome = "from the latest backup" if BACKUP in self._own.attributes else "empty, because it has no backup"
+        outcome = "from the latest backup"
+        if BACKUP not in self._own.attributes:
+            outcome = "empty, because it has no backup; those pods hold the only copy, so copy a data directory first"
         return (
             "; if any old pod is still running, or its node is unreachable, keep it and repair the network, because it"
             " may hold the data; only if 'kubectl get pods' shows that every old pod keeps crashing, and the fix needs"

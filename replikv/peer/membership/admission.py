@@ -553,7 +553,10 @@ class Admission:
             return f"{Refused.REMOVED}: {fact}: {FOR_SILENCE}, and may join again"
         if EMPTY not in hello.attributes and hello.node_id not in self._removed:
             fact += f" ({FORGOTTEN})"
-        return f"{Refused.REMOVED}: {fact}: it may join again, with an empty data_dir and join="
+        return (
+            f"{Refused.REMOVED}: {fact}: it may join again, with an empty data_dir and join=; keep the old directory"
+            " until it has joined"
+        )
 
     def moved(self) -> list[Hello]:
         """Return the hellos of members whose address differs from the one in the membership."""

@@ -173,6 +173,8 @@ class MembershipChanges:
             and (denied := self._check_cluster_name(request))
         ):
             return denied
+        if isinstance(request, JoinRequest) and self._driver.persister.full:
+            return Denied(Denial.LATER, why_unavailable(self._driver))  # this peer could not apply the change
         leader = self._driver.node.raft.leader
         if leader == self._identity.node_id or isinstance(request, CompareRequest):
             return await self._handle(request, deadline)
@@ -311,7 +313,8 @@ class MembershipChanges:
         return Denied(
             Denial.ELSEWHERE,
             f"{Refused.CLUSTER}: {self._identity.node_id!r} does not recognize the data of {request.node_id!r} as a"
-            " member's: check the addresses; if they are correct, start it with an empty data_dir and join=",
+            " member's: check the addresses; if they are correct, start it with an empty data_dir and join=, but keep"
+            " the old directory, which may be the only copy of another cluster's data",
         )
 
     def _check_cluster_id(self, cluster_id: str, node_id: str) -> Denied | None:

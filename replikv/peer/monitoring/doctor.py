@@ -14,7 +14,7 @@ from typing import Final
 from replikv.peer.monitoring.observations import Contact, Observations
 from replikv.raft.reads import CLOCK_DRIFT_MAX
 from replikv.raft.roles import Role
-from replikv.transport.refusals import Cause, Rejection
+from replikv.transport.refusals import TLS, Cause, Rejection
 
 __all__ = ["ELECTION_TIMEOUTS", "RECENT_S", "RECOVERY_NOTICE", "diagnose"]
 
@@ -108,7 +108,9 @@ def _no_leader(seen: Observations) -> Iterator[str]:
     if not everybody:
         yield f"no leader: {seen.node_id} knows of no voters, so it has not joined a cluster yet; check join="
         return
-    if seen.leader_since_s >= ELECTION_TIMEOUTS * seen.election_timeout_s:
+    if seen.full_voters or (seen.disk_full and seen.node_id in everybody):
+        yield "no leader: a voter that cannot write to its disk cannot take part in an election"
+    elif seen.leader_since_s >= ELECTION_TIMEOUTS * seen.election_timeout_s:
         port = f" at {seen.address} (do firewalls and network policies allow that port?)" if seen.address else ""
         yield (
             f"no leader for {seen.leader_since_s:.1f} s although {len(everybody - _unreachable(seen))} of"
@@ -171,7 +173,8 @@ def _refused(seen: Observations) -> Iterator[str]:
         if matching:
             yield _differs(node_id, {us, *matching}, rejection)
         else:
-            yield f"{us} and {node_id} do not match, so one of them is misconfigured: {rejection.reason}"
+            advice = f"; {_TLS_ON_ONE_SIDE}" if _has_tls_on_one_side(rejection) else ""
+            yield f"{us} and {node_id} do not match, so one of them is misconfigured: {rejection.reason}{advice}"
     for node_id, rejection in sorted(seen.refused_by.items()):
         if rejection.cause not in _REMEDIES:
             yield f"{node_id} refuses {us}: {rejection.reason}"
@@ -187,7 +190,7 @@ def _refused(seen: Observations) -> Iterator[str]:
 
 
 def _differs(node_id: str, others: Iterable[str], rejection: Rejection) -> str:
-    remedy = _REMEDIES[rejection.cause].format(node_id)
+    remedy = _TLS_ON_ONE_SIDE if _has_tls_on_one_side(rejection) else _REMEDIES[rejection.cause].format(node_id)
     return f"{node_id} is configured differently from {_listed(others)}: {remedy}; {rejection.reason}"
 
 
@@ -215,7 +218,8 @@ def _diverged(seen: Observations) -> Iterator[str]:
         else:
             yield (
                 f"the replicas of {us} and {them} differ, and it is not known which one is correct: {where}; restart"
-                " them one at a time; if they differ again, remove the faulty one and let it join again"
+                " them one at a time; if they differ again, save each with 'replikv backup --local FILE', then remove"
+                " the faulty one and let it join again"
             )
 
 
@@ -392,6 +396,8 @@ def _quota(seen: Observations) -> Iterator[str]:
 
 
 def _disk_full(seen: Observations) -> Iterator[str]:
+    for node_id in seen.full_voters:
+        yield f"{node_id} reports that its disk is full, so it cannot acknowledge writes: free some space on its host"
     if not seen.disk_full:
         return
     if seen.no_descriptor:
@@ -471,6 +477,16 @@ _REMEDIES: Final = {
     Cause.SECRET: "give {0} the secret that the others use (secret=, or REPLIKV_SECRET)",
 }
 """How to fix the misconfigured member, for each cause that is a configuration mismatch."""
+
+_TLS_ON_ONE_SIDE: Final = (
+    "only one side uses TLS (tls=), or they have no TLS version in common; if you are turning TLS on or off, restart"
+    " the remaining hosts without waiting for each to become ready"
+)
+
+
+def _has_tls_on_one_side(rejection: Rejection) -> bool:
+    """A peer without TLS answers a TLS handshake with a ``protocol_version`` alert, and is refused in plain text."""
+    return "ALERT_PROTOCOL_VERSION" in rejection.reason or f"uses {TLS}, but" in rejection.reason
 
 
 def _mismatches(seen: Observations) -> dict[str, Rejection]:

@@ -15,6 +15,7 @@ from replikv.peer.membership.announcements import backup_failures
 from replikv.peer.membership.zones import CROWDED_S, crowded_zone_finding
 from replikv.peer.monitoring.dns_listing import unlisted_members
 from replikv.peer.monitoring.doctor import ELECTION_TIMEOUTS, RECENT_S, RECOVERY_NOTICE
+from replikv.peer.monitoring.full_disks import full_voters
 from replikv.peer.monitoring.observations import Contact, FollowerLag, Observations, SnapshotSending
 from replikv.peer.monitoring.restores import RestoreMark
 from replikv.peer.runtime import Runtime
@@ -238,6 +239,7 @@ class HealthTracker:
             proposals_in_flight=driver.proposals.in_flight,
             proposals_max=settings.proposals_max,
             disk_full=driver.persister.full,
+            full_voters=tuple(full_voters(driver)),
             no_descriptor=driver.persister.no_descriptor,
             disk_waits_s=driver.write_pending_ticks * settings.heartbeat_interval_s,
             disk_free_bytes=free,

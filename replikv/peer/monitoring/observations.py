@@ -158,6 +158,8 @@ class Observations:
     # -- the local disk ------------------------------------------------------------------------------------------------
     disk_full: bool = False
     """Whether a write is blocked waiting for disk space."""
+    full_voters: tuple[str, ...] = ()
+    """The other voters that report a full disk."""
     no_descriptor: str = ""
     """The error message if a write is blocked because no file descriptor is available. Otherwise empty."""
     disk_waits_s: float = 0.0

@@ -547,8 +547,8 @@ def diverged(node_id: str, *, outvoted: bool) -> Divergence:
             having(WELL, divergences=[diverged("c", outvoted=False), diverged("b", outvoted=False)]),
             "\n".join(
                 f"the replicas of a and {other} differ, and it is not known which one is correct: at position 64 the"
-                f" digest is 0a on a but 0b on {other}; restart them one at a time; if they differ again, remove the"
-                " faulty one and let it join again"
+                f" digest is 0a on a but 0b on {other}; restart them one at a time; if they differ again, save each"
+                " with 'replikv backup --local FILE', then remove the faulty one and let it join again"
                 for other in "bc"
             ),
             id="nobody can tell who has",
