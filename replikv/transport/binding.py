@@ -59,7 +59,8 @@ def listen_failure(address: Address, exc: OSError) -> str:
     if exc.errno == errno.EADDRNOTAVAIL:
         return (
             "this host does not have that address; set listen= to one of this host's addresses, and address= to the"
-            " address that other peers dial"
+            " address that other peers dial; containers that share a data directory and an address must also share a"
+            " network"
         )
     if sys.platform == "win32" and exc.errno == errno.EACCES and address.port >= 1024:
         return f"port {address.port} is reserved by Windows or by another program; choose a different port"
