@@ -33,6 +33,7 @@ from replikv.cluster.workers.slots import (
     acquire_slot,
     is_taken_over,
 )
+from replikv.cluster.workers.sockets import remove_peer_sockets
 from replikv.cluster.workers.waiting import start_worker
 from replikv.control.protocol import control_path, startup_path
 from replikv.control.server import serve_control
@@ -55,6 +56,7 @@ from replikv.store.link import Link
 from replikv.store.orphaned_leases import revoke_orphaned_leases
 from replikv.store.store import Store
 from replikv.store.watches.hub import WatchHub
+from replikv.transport.addresses import parse_address
 from replikv.transport.memory import MemoryTransport
 
 if TYPE_CHECKING:
@@ -270,9 +272,7 @@ class Runner:
             if ConnectivityCheck.supports(config):
                 host = self.host
                 self._connectivity = ConnectivityCheck(config, data_dir, slot, lambda: host.is_running)
-            hosted = HostedPeer(
-                partial(self.host.run, trio.TASK_STATUS_IGNORED), self.host.open_peer, self._wait_disconnected
-            )
+            hosted = HostedPeer(partial(self._run_host, config), self.host.open_peer, self._wait_disconnected)
             async with slots.work(slot, hosted) as startup:
                 try:
                     await self._open_and_run(startup, task_status)
@@ -280,6 +280,12 @@ class Runner:
                     if exc.errno == errno.EADDRINUSE:
                         self._first_slot = slot + 1
                     raise
+
+    async def _run_host(self, config: ClusterConfig) -> None:
+        assert self.host is not None
+        if config.single_host and config.address:
+            await run_in_thread(remove_peer_sockets, self.data_dir, parse_address(config.address).port)
+        await self.host.run(trio.TASK_STATUS_IGNORED)
 
     async def _wait_disconnected(self, node_id: str) -> None:
         if self.created_peer is not None:

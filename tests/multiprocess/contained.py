@@ -6,6 +6,7 @@ import errno
 import os
 import socket
 import sys
+import time
 
 from replikv.blocking import Cluster, stop_on_signal
 from replikv.blocking.recipes import Schedule
@@ -20,6 +21,13 @@ class Shop:
 def refuse_unix_sockets(event, arguments):
     if event in sys.argv and arguments[0].family == socket.AF_UNIX:
         raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
+
+
+def delay_opening(event, arguments):
+    if event == "open" and "slow-disk" in sys.argv and str(arguments[0]).endswith("/meta"):
+        sys.argv.remove("slow-disk")
+        os.write(1, b"opening\n")
+        time.sleep(8)
 
 
 sys.addaudithook(refuse_unix_sockets)
@@ -38,6 +46,7 @@ if user := int(os.environ.get("RUN_AS", "0")):
         os.setuid(user)
 
 with stop_on_signal(), cluster.connect() if "connect" in sys.argv else cluster, contextlib.ExitStack() as held:
+    sys.addaudithook(delay_opening)
     print("started", flush=True)  # noqa: T201
     for line in sys.stdin:
         print(f"answer {eval(line)!r}", flush=True)  # noqa: T201

@@ -200,3 +200,12 @@ def test_the_commands_on_the_page_work_with_the_compose_file(run_container, tmp_
         if "restock" in line:
             eventually(lambda: '"stock": 15' in products())
     assert "down" == commands[-1][0]
+
+
+@pytest.mark.slow
+def test_a_slow_takeover_is_not_mistaken_for_separate_networks(run_container):
+    first = run_container(*APP).wait_for("started")
+    second = run_container(*APP, "slow-disk").wait_for("started")
+    first.kill()  # leaves both of its peer's sockets behind
+    second.wait_for("opening")
+    assert "cannot connect" not in run_container(*APP).wait_for("started").output

@@ -18,6 +18,7 @@ import trio
 
 from replikv.cluster.config import ClusterConfig
 from replikv.cluster.workers.sockets import SocketFileDialer, SocketFileTransport, peer_socket
+from replikv.control.client import open_connection
 from replikv.control.listener import listen_unix
 from replikv.control.notices import post_notice
 from replikv.control.protocol import control_path, startup_path
@@ -108,21 +109,22 @@ class ConnectivityCheck:
                 f"containers connect through Unix sockets in that directory, which cannot be created"
                 f" ({error.strerror or error}); {remedy}, or {_SHARE_NETWORK}"
             )
-        if not os.path.exists(control):
-            return ""
-        if not self._uses_socket_files:
+        if self._uses_socket_files and self._has_socket_file(host):  # a takeover would have removed a stale one
             return (
-                "with a configured address, the processes that share a data directory must also share a network;"
-                f" {_SHARE_NETWORK}, give them the same REPLIKV_* variables, and open the workers' ports"
+                "its socket file does not work from here, as happens between machines or sandboxes; run both on one"
+                " kernel, or give this process its own data directory, and join with REPLIKV_JOIN and"
+                " REPLIKV_LEARNER=true"
             )
-        if not self._has_socket_file(host):
+        if not _is_serving(control):
+            return ""
+        if self._uses_socket_files:
             return (
                 "that peer has no socket file, so it either runs replikv 0.3.0 or earlier, or has a configured address;"
                 " stop its container, and start all containers with the same release and REPLIKV_* variables"
             )
         return (
-            "its socket file does not work from here, as happens between machines or sandboxes; run both on one kernel,"
-            " or give this process its own data directory, and join with REPLIKV_JOIN and REPLIKV_LEARNER=true"
+            "with a configured address, the processes that share a data directory must also share a network;"
+            f" {_SHARE_NETWORK}, give them the same REPLIKV_* variables, and open the workers' ports"
         )
 
     def _socket_file_error(self) -> OSError | None:
@@ -133,6 +135,15 @@ class ConnectivityCheck:
         except OSError as exc:
             return exc
         return None
+
+
+def _is_serving(control: Path) -> bool:
+    """Return whether a control socket has a running peer. An address file cannot be checked from another network."""
+    try:
+        open_connection(control, PROBE_TIMEOUT_S).close()
+    except OSError:
+        return os.path.isfile(control)
+    return True
 
 
 async def _is_refused(dialer: Dialer, address: Address) -> bool:

@@ -36,9 +36,9 @@ def peer_socket(data_dir: Path, port: int) -> Path:
     return data_dir / "workers" / f"peer-{port}.sock"
 
 
-def remove_peer_sockets(data_dir: Path) -> None:
-    """Remove the sockets that killed processes left behind. No worker may be running. Blocks."""
-    for path in (data_dir / "workers").glob("peer-*.sock"):
+def remove_peer_sockets(data_dir: Path, port: int | None = None) -> None:
+    """Remove the socket of one port, or of all, that a killed process left behind. None may be in use. Blocks."""
+    for path in [peer_socket(data_dir, port)] if port else (data_dir / "workers").glob("peer-*.sock"):
         with contextlib.suppress(OSError):
             path.unlink()
 
