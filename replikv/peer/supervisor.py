@@ -151,7 +151,8 @@ class Supervisor:
         self.announcements = Announcements(lambda: self.runtime, self.start_soon)
         self.backup = None if config.backup is None else ContinuousBackup(config.backup, settings, lambda: self.runtime)
         self._recovery = None
-        if config.recovers_quorum:
+        may_await_restore = config.expect and self.backup and (storage.identity is None or storage.unused)
+        if config.recovers_quorum or (may_await_restore and config.directory and settings.recover_quorum):
             self._recovery = QuorumRecovery(
                 transport,
                 settings,
@@ -159,6 +160,7 @@ class Supervisor:
                 runtime=lambda: self.runtime,
                 hello=self.connections.hello,
                 directory=None if config.directory is None else (system.filesystem(), config.directory),
+                ephemeral=config.ephemeral,
             )
         self.departure: Departure | None = None
         """The work that remains after a graceful shutdown, if any."""

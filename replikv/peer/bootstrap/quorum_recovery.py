@@ -18,6 +18,10 @@ yet every listed process reported having no leader. A voter that responds with a
 *Only one survivor recovers.* Every survivor has been running for longer than a DNS response can be stale, so they all
 see each other. Logs do not change without a leader, so they all agree on who has the newest log. Once that survivor has
 recovered, it is no longer stranded.
+
+A durable member takes part only while it has neither voted nor stored an entry, and is waiting for the first member to
+restore the backup. If that member loses its disk, nothing else ends the wait. A durable member that DNS does not list
+may come back with data, so in this case every member must respond, if only with a new incarnation.
 """
 
 from __future__ import annotations
@@ -93,6 +97,7 @@ class QuorumRecovery:
         runtime: Callable[[], Runtime],
         hello: Callable[[], Hello],
         directory: tuple[FileSystem, Path] | None,
+        ephemeral: bool = True,
     ) -> None:
         """``addresses`` are the ``join=`` addresses, excluding this peer's own."""
         self._transport = transport
@@ -100,7 +105,8 @@ class QuorumRecovery:
         self._addresses = addresses
         self._runtime = runtime
         self._hello = hello
-        self._directory = directory
+        self._ephemeral = ephemeral
+        self._directory = directory if ephemeral else None
         # The time without a leader that was carried over from earlier processes, which counts only for this process's
         # first runtime. ``_saved_s`` is the value that is saved on disk.
         self._carried: tuple[Runtime, float] | None = None
@@ -119,6 +125,8 @@ class QuorumRecovery:
 
         The result is empty until this peer has been without a leader for long enough to take part in recovery.
         """
+        if not (self._ephemeral or (self._runtime().unused and self._runtime().awaits_restore)):
+            return ""
         if self._runtime().decisions.has_leader or self._leaderless_s() < dns_staleness_max_s(self._settings):
             return ""
         raft = self._runtime().driver.node.raft
@@ -156,8 +164,11 @@ class QuorumRecovery:
             return []
         members = {hello.incarnation: hello for hello in (*hellos, own) if hello.cluster_id}.values()
         survivors = sorted(filter(None, map(_survivor, members)), key=lambda each: each[:3], reverse=True)
+        absent = runtime.admission.membership.voters - {hello.node_id for hello in (*hellos, own)}
         if silent:
             self.obstacle = f"every address must answer, but {min(silent)}"
+        elif absent and any(is_durable(survivor.hello.attributes) for survivor in survivors):
+            self.obstacle = f"{min(absent)} may come back with data: start it, even if it has lost its disk"
         else:
             self.obstacle = _member_obstacle(runtime, members) or _quorum_obstacle(runtime, survivors)
         if self.obstacle:

@@ -1,0 +1,43 @@
+"""Durable members with ``expect=`` and a backup, whose first member is lost before it has restored that backup."""
+
+import pytest
+import trio
+from support.pods import RECOVERY_S, deployment, until
+
+
+async def interrupt_the_restore(pods, location):
+    """Bootstrap while the location is unusable, crash the first member, and repair the location."""
+    aside = location.rename(location.with_name("aside"))
+    location.touch()
+    pods.start("abc")
+    await until(lambda: all((pods.directory / name / "meta").exists() for name in "abc"))
+    await pods.crash("a")
+    location.unlink()
+    aside.rename(location)
+
+
+@pytest.mark.parametrize("has_backup", [True, False])
+async def test_the_others_take_over_once_it_returns_without_its_disk(autojump_clock, tmp_path, has_backup):
+    (location := tmp_path / "backups").mkdir()
+    async with deployment(tmp_path, ephemeral=False, workers=False, backup=location) as pods:
+        if has_backup:
+            await pods.begin()
+            await pods.delete("abc")
+        await interrupt_the_restore(pods, location)
+
+        pods.forget("a")
+        await trio.sleep(RECOVERY_S)
+        assert not any(peer.ready() for peer in pods.all)  # although unlisted, it could come back with data
+
+        pods.start("a")
+        await pods.check(15 if has_backup else None)
+        assert "abc" == pods.voters()
+
+
+async def test_members_that_have_data_never_take_over(autojump_clock, tmp_path):
+    async with deployment(tmp_path, ephemeral=False, workers=False, backup=tmp_path / "backups") as pods:
+        await pods.begin()
+        await pods.kill("ab")
+        pods.start("ab")
+        await trio.sleep(RECOVERY_S)
+        assert pods["c"].status().leader is None
