@@ -74,7 +74,8 @@ class Startup:
 
     @property
     def _warns_of_default_dir(self) -> bool:
-        return self._config.has_default_dir and self.is_application
+        """Whether a new directory resets an application's data. With a backup location, the data is restored."""
+        return self._config.has_default_dir and self.is_application and self._config.backup is None
 
     @property
     def _is_takeover(self) -> bool:
@@ -167,7 +168,7 @@ class Startup:
             elif self._config.may_bootstrap and not disk.outdated:
                 self._initialize(disk)
                 # A lone voter with nothing to restore has no bootstrap phase, at whose end the peer would log this.
-                if self._warns_of_default_dir and not (self._config.members or self._config.backup):
+                if self._warns_of_default_dir and not self._config.members:
                     get_logger("peer").warning("cluster bootstrapped empty", reason=self._empty_warning())
             incarnation = disk.draw_incarnation() if disk.identity is None else disk.identity.incarnation
             self._lease_notes = SYSTEM.get().lease_notes(directory, incarnation)
@@ -274,7 +275,7 @@ class Startup:
     def _empty_warning(self) -> str:
         """Return the warning to log when a cluster starts without any data.
 
-        The result is empty for a single-host cluster whose directory the user chose, or that a script starts.
+        For a single-host cluster, the result is empty unless :attr:`_warns_of_default_dir` is true.
         """
         hosts = {address.rpartition(":")[0] for address in (self._config.members or {}).values()}
         if len(hosts) < 2 and not self._config.expect:

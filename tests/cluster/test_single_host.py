@@ -59,7 +59,6 @@ def run_asgi_server():
         run_asgi_server,
         run_with_settings,
         pytest.param(lambda: run_with_settings(workers=False), id="one process"),
-        pytest.param(lambda: run_with_settings(backup="backups"), id="no backup yet"),
     ],
 )
 def test_a_new_default_directory_is_logged_once(run, tmp_path):
@@ -71,10 +70,17 @@ def test_a_new_default_directory_is_logged_once(run, tmp_path):
     assert "REPLIKV_DATA_DIR" in reason
 
 
-def test_a_script_and_a_chosen_directory_are_not_warned_about():
+@pytest.mark.parametrize(
+    "run",
+    [
+        run_script,
+        pytest.param(lambda: run_with_settings(data_dir=".replikv/chosen"), id="chosen directory"),
+        pytest.param(lambda: run_with_settings(backup="backups"), id="backup location"),
+    ],
+)
+def test_nothing_is_logged_if_no_settings_can_be_lost(run):
     with capture_logs() as logs:
-        run_script()
-        run_with_settings(data_dir=".replikv/chosen")
+        run()
     assert [] == reasons(logs, "cluster bootstrapped empty")
 
 
