@@ -7,7 +7,6 @@ affecting the peer.
 from __future__ import annotations
 
 import contextlib
-import errno
 import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -21,6 +20,7 @@ from replikv.errors import ConfigurationError, ReplikvError, cli_message
 from replikv.process.forks import register_at_fork
 from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
+from replikv.storage.filesystem import FULL_ERRNOS
 from replikv.store.bound.attribution import Attribution, attributed
 from replikv.transport.connection import close_inherited
 from replikv.transport.sending import NoSigpipeStream
@@ -66,7 +66,7 @@ async def serve_control(
         except OSError as exc:
             log.warning("no control socket", path=str(path), reason=exc.strerror or str(exc))
             task_status.started()
-            if exc.errno not in (errno.ENOSPC, errno.EDQUOT):
+            if exc.errno not in FULL_ERRNOS:
                 return
         task_status = trio.TASK_STATUS_IGNORED
         await trio.sleep(ACCEPT_RETRY_S)

@@ -24,6 +24,7 @@ from replikv.storage.base import NoDescriptorError, StorageFullError
 from replikv.storage.uring import IoUring
 
 __all__ = [
+    "FULL_ERRNOS",
     "SECTOR_BYTES",
     "TEMPORARY_SUFFIX",
     "File",
@@ -45,7 +46,7 @@ a stronger guarantee."""
 TEMPORARY_SUFFIX: Final = ".tmp"
 """The suffix of unfinished files. They contain no acknowledged data and are removed at the next startup."""
 
-_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
+FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 _NO_DESCRIPTOR: Final = frozenset({errno.EMFILE, errno.ENFILE})
 _DENIED: Final = frozenset({errno.EACCES, errno.EPERM})
 _WRONG_PATH: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.EEXIST, errno.EISDIR, errno.ENAMETOOLONG})
@@ -369,7 +370,7 @@ def _wait_for_descriptor(call: Callable[[Path], T], path: Path) -> T:
 def storage_error(attempt: str, path: Path, error: OSError) -> StorageError:
     """Convert an OSError to a StorageError that names the operation and the file, and says what to do."""
     reason = f"cannot {attempt} {path}: {error.strerror or error}"
-    if error.errno in _FULL:
+    if error.errno in FULL_ERRNOS:
         return StorageFullError(f"{reason}; free some space on that disk. No data was lost")
     if error.errno in _NO_DESCRIPTOR:
         return NoDescriptorError(
@@ -399,7 +400,7 @@ def storage_error(attempt: str, path: Path, error: OSError) -> StorageError:
 
 def directory_sync_error(path: Path, error: OSError) -> StorageError:
     """Build the StorageError for a failed directory sync, which is fatal even if the cause is a full disk."""
-    if error.errno in _FULL | _NO_DESCRIPTOR:
+    if error.errno in FULL_ERRNOS | _NO_DESCRIPTOR:
         return StorageError(
             f"cannot sync the directory {path}: {error.strerror or error}; a failed sync cannot be retried: fix the"
             " cause, then restart this peer"

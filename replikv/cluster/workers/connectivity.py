@@ -7,7 +7,6 @@ A stalled peer still accepts connections, and a starting one is not checked, so 
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
 import socket
 from collections.abc import Callable
@@ -25,6 +24,7 @@ from replikv.control.protocol import control_path, startup_path
 from replikv.peer.peer import Peer
 from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
+from replikv.storage.filesystem import FULL_ERRNOS
 from replikv.transport.addresses import Address, parse_address
 from replikv.transport.dialing import Dialer
 from replikv.transport.tcp import TcpTransport
@@ -103,7 +103,7 @@ class ConnectivityCheck:
         if control is None or os.path.exists(startup_path(control)):
             return ""
         if self._uses_socket_files and (error := self._socket_file_error()):
-            is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+            is_full = error.errno in FULL_ERRNOS
             remedy = "free some space" if is_full else "move the data to a local file system, such as a named volume"
             return (
                 f"containers connect through Unix sockets in that directory, which cannot be created"

@@ -8,7 +8,6 @@ fallback for earlier releases and for systems without socket files.
 from __future__ import annotations
 
 import contextlib
-import errno
 import socket
 from pathlib import Path
 from typing import Final
@@ -20,6 +19,7 @@ from replikv.control.loopback import HOST
 from replikv.control.protocol import short_path, unix_socket
 from replikv.process.threads import run_in_thread
 from replikv.settings import Settings
+from replikv.storage.filesystem import FULL_ERRNOS
 from replikv.transport.addresses import Address
 from replikv.transport.base import Receiver
 from replikv.transport.dialing import Dialer
@@ -108,7 +108,7 @@ class SocketFileTransport(TcpTransport):
         try:
             bound = await run_in_thread(listen_unix, self._path, socket.SOMAXCONN)
         except OSError as exc:
-            self._is_disk_full = exc.errno in (errno.ENOSPC, errno.EDQUOT)
+            self._is_disk_full = exc.errno in FULL_ERRNOS
             self._log.info("no socket file", path=str(self._path), reason=exc.strerror or str(exc))
             return None
         self._is_disk_full = False
