@@ -21,6 +21,7 @@ from replikv.peer.peer import Peer
 from replikv.peer.supervisor import Supervisor, own_identity
 from replikv.peer.system import SYSTEM
 from replikv.process.logs import get_logger
+from replikv.process.servers import is_server_loaded
 from replikv.process.threads import run_in_thread
 from replikv.raft.entries import SnapshotMetadata
 from replikv.raft.membership import Membership
@@ -68,14 +69,15 @@ class Startup:
         self.must_exist = False
         """Whether to raise NoClusterError instead of creating a cluster or waiting for one."""
         self.is_application = False
-        """Whether the process is a server or has bound settings, as opposed to a script or a command."""
+        """Whether the process starts the cluster as a service or has bound settings, unlike a command."""
         self.seen_by_worker: HostPeer | None = None
         """For a host's peer, what the worker that runs it has observed of it so far."""
 
     @property
     def _warns_of_default_dir(self) -> bool:
-        """Whether a new directory resets an application's data. With a backup location, the data is restored."""
-        return self._config.has_default_dir and self.is_application and self._config.backup is None
+        """Whether a new directory resets a server's data. A script is not warned, as it may need a silent stderr."""
+        loses_data = self._config.has_default_dir and self._config.backup is None
+        return loses_data and self.is_application and is_server_loaded()
 
     @property
     def _is_takeover(self) -> bool:

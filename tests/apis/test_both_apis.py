@@ -143,5 +143,5 @@ print(asyncio.run(count()), cluster.status().node_id[-1], flush=True)
 @pytest.mark.usefixtures("project")
 @pytest.mark.posix("forks")
 def test_both_apis_work_in_a_forked_worker():
-    done = python("-c", FORKING, REPLIKV_DATA_DIR="data")
+    done = python("-c", FORKING)
     assert ("1\n2 2\n3 1\n", "") == (done.stdout, done.stderr)

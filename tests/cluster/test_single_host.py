@@ -10,6 +10,7 @@ import stat
 import time
 
 import pytest
+import uvicorn  # noqa: F401  # only servers warn about a new directory
 from structlog.testing import capture_logs
 from support.projects import SMALL, Shop, project  # noqa: F401
 from support.releases import ROOT

@@ -25,7 +25,7 @@ def with_free_ports(program: str) -> str:
 
 def run_program(program: str, directory: Path) -> str:
     """Run a program, and return its output. It must end with exit code 0, write nothing to standard error, and leave no
-    file, except the data directory of ``from_env``. It may warn that this directory is new."""
+    file, except the data directory of ``from_env``."""
     file = directory / "program.py"
     file.write_text(with_free_ports(program), "utf-8")
     done = subprocess.run(
@@ -38,8 +38,7 @@ def run_program(program: str, directory: Path) -> str:
         timeout=TIME_MAX_S,
         check=False,
     )
-    errors = re.sub(r"\Acluster bootstrapped empty.*\n", "", done.stderr)
-    assert (0, "") == (done.returncode, errors), done.stdout + done.stderr
+    assert (0, "") == (done.returncode, done.stderr), done.stdout + done.stderr
     kept = {directory / ".replikv"} if "from_env(" in program else set()
     assert {file} == set(directory.iterdir()) - kept
     return done.stdout

@@ -17,13 +17,39 @@ from replikv.process.main_thread import MainStack
 from replikv.process.servers import celery, frameworks, gunicorn, uvicorn, uwsgi
 from replikv.process.servers.adapter import Role
 
-__all__ = ["Role", "current_role", "is_exiting", "is_stopping", "may_become_supervisor", "stop_server"]
+__all__ = [
+    "Role",
+    "current_role",
+    "is_exiting",
+    "is_server_loaded",
+    "is_stopping",
+    "may_become_supervisor",
+    "stop_server",
+]
 
 ADAPTERS: Final = (frameworks.ADAPTER, uvicorn.ADAPTER, celery.ADAPTER, gunicorn.ADAPTER, uwsgi.ADAPTER)
 """The first adapter that recognizes the process determines its role."""
 
+SERVERS: Final = (
+    "celery.apps.worker",
+    "daphne",
+    "granian",
+    "gunicorn",
+    "hypercorn",
+    "mod_wsgi",
+    "uvicorn",
+    "uwsgi",
+    "waitress",
+)
+"""The modules of the common production servers, including those that need no adapter."""
+
 _final_roles: Final[dict[int, Role]] = {}
 """The role of this process once it can no longer change, keyed by pid so that a forked child does not inherit it."""
+
+
+def is_server_loaded() -> bool:
+    """Return whether a production server has been imported."""
+    return any(name in sys.modules for name in SERVERS)
 
 
 def may_become_supervisor() -> bool:
