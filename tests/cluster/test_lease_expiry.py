@@ -216,6 +216,23 @@ async def test_a_held_lock_survives_handovers_and_needs_no_new_command_version(a
         assert version == peers["a"].status().commands_version
 
 
+@pytest.mark.parametrize(("handovers", "version"), [(1, 2), (2, 5)])
+async def test_a_new_lock_needs_a_new_command_version_only_if_two_leaders_miss_its_renewal(
+    autojump_clock, handovers, version
+):
+    async with running() as peers:
+        leader, (holder, successor) = await peers.leader(), await peers.followers()
+        await trio.sleep(1)  # the leader has ticked, and the holder may choose lease IDs
+        async with holder.lock("job", ttl_s=60):
+            peers.network.isolate(id_of(holder))
+            for _ in range(handovers):
+                await trio.sleep(2)
+                await leader.transfer_leadership(id_of(successor))
+                leader, successor = successor, leader
+            peers.network.heal()
+        assert version == leader.status().commands_version
+
+
 async def test_deadlines_that_were_recorded_along_with_other_writes_survive_a_crash(autojump_clock):
     async with running() as peers:
         leader, store, ages_s = await peers.leader(), (await peers.followers())[0].store, []

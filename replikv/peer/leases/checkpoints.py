@@ -19,6 +19,7 @@ from typing import Final
 
 from replikv.machine.lease_commands import encode_checkpoint, encode_renew
 from replikv.machine.replica import Replica
+from replikv.peer.leases.blocks import PEER_CHOSEN_IDS
 
 __all__ = ["FIRST_RENEWAL_S", "SILENCE_S", "Checkpoints"]
 
@@ -46,6 +47,8 @@ class Checkpoints:
         """Whether a checkpoint should be proposed now. This is also what makes a cluster need command version 5."""
         # The lease clock at the start of the term.
         self._base_ms = 0
+        # Leases with this number or a higher one were granted in this term.
+        self._first_number = math.inf
         # When each lease was last renewed or first seen, unless its current deadline is recorded.
         self._unrecorded: dict[int, float] = {}
         # For each lease that was renewed in this term, how long it may go without a renewal.
@@ -66,6 +69,7 @@ class Checkpoints:
         leases = self._replica.map.leases
         self._base_ms = base_ms = leases.clock_ms
         self._expected = leases.commands_applied
+        self._first_number = leases.next_id
         renewed = self._grace_s
         deadlines = {
             number: (ms - base_ms) / 1000 for number, ms in leases.deadlines_ms.items() if number not in renewed
@@ -77,9 +81,14 @@ class Checkpoints:
 
     def track(self, number: int, now: float) -> None:
         """Note that a lease starts with a full TTL."""
+        leases = self._replica.map.leases
         self._unrecorded[number] = now
-        if number in self._replica.map.leases.key_leases:
+        if number in leases.key_leases:
             self._new_key_leases.append(number)
+        elif number >= self._first_number and leases.with_number(number) in PEER_CHOSEN_IDS:
+            # A lock's grant counts as a renewal. A busy lock always has new leases, so any brief pause of a contender
+            # during a handover would otherwise enable command version 5, which cannot be undone.
+            self.renewed(number, now, 0.0)
 
     def renewed(self, number: int, now: float, interval_s: float) -> None:
         """Note a renewal that came ``interval_s`` after the previous one."""
