@@ -233,6 +233,24 @@ async def test_a_new_lock_needs_a_new_command_version_only_if_two_leaders_miss_i
         assert version == leader.status().commands_version
 
 
+@pytest.mark.parametrize(("uses_ttls", "version", "expires_in_s"), [(False, 2, 10), (True, 5, 8)])
+async def test_the_lease_of_a_cancelled_grant_needs_no_new_command_version(
+    autojump_clock, uses_ttls, version, expires_in_s
+):
+    async with running() as peers:
+        leader = await peers.leader()
+        await leader.store.put("key", 1, ttl_s=1 if uses_ttls else None)
+        peers.network.set_faults(delay_s=(0.01, 0.01))
+        with trio.move_on_after(0.005):
+            await leader.store.grant_lease(10)
+        await trio.sleep(2)
+        await hand_over(peers)
+        await trio.sleep(expires_in_s - 0.5)
+        assert 1 == len(leader.store.leases())
+        await trio.sleep(1)
+        assert ([], version) == (leader.store.leases(), leader.status().commands_version)
+
+
 async def test_deadlines_that_were_recorded_along_with_other_writes_survive_a_crash(autojump_clock):
     async with running() as peers:
         leader, store, ages_s = await peers.leader(), (await peers.followers())[0].store, []
@@ -263,6 +281,7 @@ async def test_restarting_one_follower_writes_no_checkpoint(autojump_clock, tmp_
 async def test_a_handover_splits_many_deadlines_over_several_entries(autojump_clock):
     async with running(command_bytes_max=8192, value_bytes_max=1024, entry_bytes_max=9216) as peers:
         store = (await peers.leader()).store
+        await store.put("enables-checkpoints", 1, ttl_s=1)
         async with trio.open_nursery() as nursery:
             for _ in range(1000):
                 nursery.start_soon(store.grant_lease, 8)

@@ -62,10 +62,6 @@ class Process:
         self.wait(lambda _: "keys" in self.facts)
         return set(self.facts.pop("keys"))
 
-    def read_leases(self) -> set[int]:
-        self.read_keys()
-        return set(self.facts["leases"])
-
     def stop(self) -> None:
         self.child.stdin.close()
         assert 0 == self.child.wait()
@@ -182,11 +178,6 @@ def test_hosts_with_workers_are_upgraded_and_rolled_back(tmp_path, commit):
             wait_puts(running)
             for process, count in [(process, len(process.counted)) for process in running]:
                 process.wait(lambda each, count=count: len(each.counted) >= count + 3)
-            if all(process.source == CURRENT for process in running):
-                # A 0.2.0 worker that stops during a grant abandons the lease. As the manual says, it has to expire
-                # before the rollback.
-                leases = running[0].read_leases()
-                running[0].wait(lambda each, leases=leases: leases.isdisjoint(each.read_leases()))
         counted = [number for process in ever for number in list(process.counted)]
         assert len(counted) == len(set(counted))
         assert {key for process in ever for key in list(process.puts)} <= running[0].read_keys()

@@ -44,7 +44,7 @@ async def main(name: str, arguments: str) -> None:
             nursery.start_soon(count, cluster)
         while await trio.to_thread.run_sync(sys.stdin.readline, abandon_on_cancel=True):
             await cluster.store.barrier()
-            tell(keys=list(cluster.store), leases=cluster.store.leases() if name == "workers" else [])
+            tell(keys=list(cluster.store))
         nursery.cancel_scope.cancel()
 
 

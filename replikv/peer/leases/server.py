@@ -328,7 +328,7 @@ class LeaseServer:
         return self.checkpoints.erase(sorted(numbers))
 
     def prepare_handover(self, now: float) -> bool:
-        """Catch up with the lease table, and return whether some lease needs a checkpoint to expire on time.
+        """Catch up with the lease table, and return whether some key needs a checkpoint to expire on time.
 
         The leader must have applied an entry from its own term.
         """
