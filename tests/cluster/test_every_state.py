@@ -190,7 +190,9 @@ class Site:
             transport=MemoryTransport(self.network),
             machine=Total(),
             settings=Settings(
-                request_timeout_s=REQUEST_TIMEOUT_S, shutdown_timeout_s=200 if self.state == "shutting_down" else 2
+                request_timeout_s=REQUEST_TIMEOUT_S,
+                shutdown_timeout_s=200 if self.state == "shutting_down" else 2,
+                shorten_switch_interval=False,  # as the manual advises for hundreds of threads
             ),
         )
 
