@@ -25,6 +25,7 @@ from benchmarks.frames import measure_frames
 from benchmarks.growth import measure_growth
 from benchmarks.guard import guard
 from benchmarks.host import Host
+from benchmarks.one_host import measure_one_host
 from benchmarks.options import add_common_options, scratch_directory
 from benchmarks.reads import measure_reads
 from benchmarks.restart import measure_restart
@@ -53,6 +54,10 @@ def _service(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
     effort = Effort(rounds=1, operations=4, drain_s=0.1, idle_s=2, kills=2) if given.quick else Effort()
     effort = dataclasses.replace(effort, rounds=given.rounds or effort.rounds)
     return measure_service(directory, effort, baseline=given.baseline)
+
+
+def _one_host(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
+    return [measure_one_host(directory, rounds=given.rounds or (1 if given.quick else 8), baseline=given.baseline)]
 
 
 def _compare(
@@ -143,6 +148,11 @@ _PYSYNCOBJ: Final = ("PySyncObj", "PySyncObj, no batches")
 _ALL: Final = ("put", "get", "read")
 
 BENCHMARKS: Final[Mapping[str, Benchmark]] = {
+    "one-host": Benchmark(
+        "the README's default, with four asyncio workers on one host: latency compared with Redis",
+        _one_host,
+        by_default=True,
+    ),
     "service": Benchmark(
         "the README's setup, with three hosts of asyncio workers: latency compared with etcd, idle CPU, failover",
         _service,

@@ -1,4 +1,4 @@
-"""The deployment that the README recommends: three hosts of asyncio workers, with ``from_env()`` and a secret.
+"""The README's deployments: asyncio workers with ``from_env()``, on one host, or on three hosts with a secret.
 
 All processes run on this host. Each simulated host has its own name, data directory and range of loopback ports.
 """
@@ -26,15 +26,16 @@ LEADER_TIMEOUT_S: Final = 20.0
 class Deployment:
     """The worker processes of one cluster. Call :meth:`grow` to start them."""
 
-    def __init__(self, directory: Path, kind: type[Worker], package: Path | None) -> None:
+    def __init__(self, directory: Path, kind: type[Worker], package: Path | None, *, one_host: bool = False) -> None:
         directory.mkdir(parents=True)
         self._directory = directory
         self._kind = kind
         self._source = source_of(package, directory) if package else None
         # The host's peer listens on the first port, and its workers on the following ones.
-        self._members = ",".join(f"{host}={free_address_range(1 + WORKERS_PER_HOST_MAX)}" for host in NAMES)
+        members = (f"{host}={free_address_range(1 + WORKERS_PER_HOST_MAX)}" for host in NAMES)
+        self._members = None if one_host else ",".join(members)
         self._secret = secrets.token_hex(16)
-        self.hosts: dict[str, list[Child]] = {host: [] for host in NAMES}
+        self.hosts: dict[str, list[Child]] = {host: [] for host in (NAMES[:1] if one_host else NAMES)}
         """The workers of each host, oldest first. The first one runs the host's voting peer, until it is killed."""
 
     @property
@@ -53,12 +54,9 @@ class Deployment:
                 worker.call("ready")
 
     def _start(self, host: str) -> Child:
-        environment = {
-            "REPLIKV_NODE": host,
-            "REPLIKV_MEMBERS": self._members,
-            "REPLIKV_DATA_DIR": str(self._directory.absolute() / host),
-            "REPLIKV_SECRET": self._secret,
-        }
+        environment = {"REPLIKV_DATA_DIR": str(self._directory.absolute() / host)}
+        if self._members:
+            environment |= {"REPLIKV_NODE": host, "REPLIKV_MEMBERS": self._members, "REPLIKV_SECRET": self._secret}
         return Child(f"a worker on host {host}", serve_worker, self._kind, environment, source=self._source)
 
     def leader(self) -> Child:
@@ -87,7 +85,7 @@ class Deployment:
 
 @contextlib.contextmanager
 def deployments(
-    directory: Path, baseline: Path | None, *, kind: type[Worker] = Worker, fork: bool = True
+    directory: Path, baseline: Path | None, *, kind: type[Worker] = Worker, fork: bool = True, one_host: bool = False
 ) -> Iterator[dict[str, Deployment]]:
     """Yield a deployment named "replikv", and one named "baseline" if a checkout of another version is given.
 
@@ -97,7 +95,9 @@ def deployments(
     packages = {"replikv": None if fork and not baseline else Path(replikv.__file__).parent}
     if baseline:
         packages["baseline"] = baseline / "replikv"
-    versions = {name: Deployment(directory / name, kind, package) for name, package in packages.items()}
+    versions = {
+        name: Deployment(directory / name, kind, package, one_host=one_host) for name, package in packages.items()
+    }
     try:
         yield versions
     finally:

@@ -1,0 +1,81 @@
+"""The worker process for ``one_host.py``, which runs the same operations on replikv and on Redis."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Final
+
+from benchmarks.children import Commands
+from benchmarks.deployment_child import Worker
+from replikv.aio import Cluster
+from replikv.storage.uring import IoUring
+
+__all__ = ["OPERATIONS", "OneHostWorker", "WorkerWithoutIoUring"]
+
+OPERATIONS: Final = ("put", "put with a TTL", "increment", "lock", "linearizable get", "local read")
+
+_VALUE: Final = "x" * 100
+_TTL_S: Final = 600
+_REDIS_START_TIMEOUT_S: Final = 20.0
+
+
+class OneHostWorker(Worker):
+    """A worker that can run ``OPERATIONS``. Their counterparts on Redis have names that start with "Redis "."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster)
+
+        async def read() -> object:
+            return cluster.store["key"]
+
+        self.operations = {
+            "put": lambda: cluster.store.put("key", _VALUE),
+            "put with a TTL": lambda: cluster.store.put("expiring", 1, ttl_s=_TTL_S),
+            "increment": lambda: cluster.store.increment("counter"),
+            "lock": lambda: _hold(cluster.lock("lock")),
+            "linearizable get": lambda: cluster.store.get("key"),
+            "local read": read,
+        }
+
+    def commands(self) -> Commands:
+        """Return the commands by name."""
+        return {**super().commands(), "connect_to_redis": self.connect_to_redis}
+
+    async def time(self, operation: str, count: int, pause_s: float) -> list[float]:
+        """Also pause before the first operation, which would otherwise start in a process that is already awake."""
+        await asyncio.sleep(pause_s)
+        return await super().time(operation, count, pause_s)
+
+    async def connect_to_redis(self, address: str) -> None:
+        """Wait until the server responds, and add the operations on Redis."""
+        import redis.asyncio  # noqa: PLC0415 - optional dependency
+
+        client = await self.enter_async_context(redis.asyncio.Redis.from_url(f"redis://{address}"))
+        async with asyncio.timeout(_REDIS_START_TIMEOUT_S):
+            while True:
+                with contextlib.suppress(redis.ConnectionError):
+                    await client.ping()
+                    break
+                await asyncio.sleep(0.05)
+        self.operations |= {
+            "Redis put": lambda: client.set("key", _VALUE),
+            "Redis put with a TTL": lambda: client.set("expiring", 1, ex=_TTL_S),
+            "Redis increment": lambda: client.incr("counter"),
+            "Redis lock": lambda: _hold(client.lock("lock", timeout=10)),
+            "Redis linearizable get": lambda: client.get("key"),
+            "Redis local read": lambda: client.get("key"),
+        }
+
+
+class WorkerWithoutIoUring(OneHostWorker):
+    """A worker that writes its log in a thread, as it would in a container that forbids io_uring."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster)
+        IoUring.open = lambda: None  # type: ignore[method-assign]
+
+
+async def _hold(lock: contextlib.AbstractAsyncContextManager[object]) -> None:
+    async with lock:
+        pass
