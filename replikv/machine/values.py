@@ -16,7 +16,7 @@ import decimal
 import enum
 import io
 import uuid
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any, Final
 
 import cbor2
@@ -191,8 +191,8 @@ class _Validator:
     def check(self, value: object) -> None:
         self._grow(1)
         # Each item is (value, nesting depth, whether it is all or part of a dict key or set element).
-        pending: list[tuple[object, int, bool]] = [(value, 0, False)]
-        while pending:
+        pending: list[tuple[Any, int, bool]] = [(value, 0, False)]
+        while pending:  # the body is inlined, because calls would double the time for a table of small rows
             item, depth, hashed = pending.pop()
             kind = type(item)
             if kind not in _CONTAINERS:
@@ -201,36 +201,33 @@ class _Validator:
             if depth == DEPTH_MAX:
                 raise ValueTooLargeError(f"the value is nested deeper than {DEPTH_MAX} levels, or contains itself")
             depth += 1
-            self._grow(len(item) * (2 if kind is dict else 1))  # type: ignore[arg-type]  # a container
+            size = self.size + len(item) * (2 if kind is dict else 1)
+            if size > self.bytes_max:
+                raise _too_large(self.bytes_max)
             if kind is dict:
-                keys = [key for key in item if type(key) is str]  # type: ignore[attr-defined]  # a dict
-                self._grow(sum(map(len, keys)))
-                pending += [(key, depth, True) for key in item if type(key) is not str]  # type: ignore[attr-defined]
-                self._children(item.values(), depth, False, pending)  # type: ignore[attr-defined]  # as above
+                for key in item:
+                    if type(key) is str:
+                        size += len(key)
+                    else:
+                        pending.append((key, depth, True))
+                item = item.values()
             elif kind is set or kind is frozenset:
-                self._children(item, depth, True, pending)  # type: ignore[arg-type]  # as above
-            else:
-                if hashed:
-                    self._count_key(0)
-                self._children(item, depth, hashed, pending)  # type: ignore[arg-type]  # as above
-
-    def _children(
-        self, items: Iterable[object], depth: int, hashed: bool, pending: list[tuple[object, int, bool]]
-    ) -> None:
-        size, room = 0, self.bytes_max - self.size
-        for item in items:
-            if size > room:
-                break
-            kind = type(item)
-            if kind is str or kind is bytes:
-                size += len(item)  # type: ignore[arg-type]  # narrowed by the check on kind
-            elif hashed or kind not in _SCALARS:
-                pending.append((item, depth, hashed))
-            elif kind is int:
-                size += item.bit_length() >> 3  # type: ignore[attr-defined]  # as above
-            elif kind is float:
-                size += _BYTES_MIN[float] - 1
-        self._grow(size)
+                hashed = True
+            elif hashed:
+                self._count_key(0)
+            for child in item:
+                kind = type(child)
+                if kind is str or kind is bytes:
+                    size += len(child)
+                elif hashed or kind not in _SCALARS:
+                    pending.append((child, depth, hashed))
+                elif kind is int:
+                    size += child.bit_length() >> 3
+                elif kind is float:
+                    size += _BYTES_MIN[float] - 1
+                if size > self.bytes_max:
+                    raise _too_large(self.bytes_max)
+            self.size = size
 
     def _atom(self, item: object, kind: type, hashed: bool) -> None:
         bits = 0
