@@ -35,7 +35,7 @@ from replikv.machine.lease_commands import LEASE_OPERATIONS, apply_lease_command
 from replikv.machine.leases import LeasesRestorer
 from replikv.machine.opaque import OpaqueMachine
 from replikv.machine.sessions import Sessions, SessionsRestorer
-from replikv.machine.value_cache import clear_if_full
+from replikv.machine.value_cache import CacheBudget
 
 __all__ = ["NUMBERS_LEFT_OUT", "Replica", "Restorer"]
 
@@ -139,6 +139,8 @@ class Replica:
         """This replica's recent digests, for comparison with other replicas."""
         self._execute_map = self.map.execute
         self._trims = 0
+        self.cache_budget = CacheBudget()
+        """Limits the memory of ``keyspace.value_cache``."""
         # The positions before and at the end of the latest run of consecutive checkpoints.
         self._before_checkpoints = self._last_checkpoint = 0
 
@@ -432,8 +434,9 @@ class Replica:
         """
         more = self.keyspace.trim(changes_max)
         self._trims += 1
-        if not self._trims % _TRIMS_PER_CACHE_CHECK:
-            clear_if_full(self.keyspace.value_cache)
+        if not self._trims % _TRIMS_PER_CACHE_CHECK and self.cache_budget.is_exhausted(self.keyspace.value_cache):
+            self.cache_budget = CacheBudget()  # first, so that no cell that remains was charged to the old budget
+            self.keyspace.value_cache.clear()
         for keyspace in list(self._replaced):
             for _ in range(_FREE_STEPS):
                 if not keyspace.free(changes_max):

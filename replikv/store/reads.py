@@ -279,26 +279,30 @@ class LocalReads(Hints, ProcessLocal):
     def _read(self, key: object, default: Any) -> Any:
         """Return a key's value, or ``default`` if it is missing. Raise KeyError instead if ``default`` is RAISE.
 
-        Also populates the value cache; see ``machine/value_cache.py``.
+        Uses and populates the value cache; see ``machine/value_cache.py``.
         """
         name = self._prefix + key if isinstance(key, str) else ""
         link = self._link
         cache = link.value_cache  # fetched before the record, so it never belongs to a later run than the record
         cell = cache.get(name)
-        fills = (
-            cell is not None and not cell and not (link.run or link.resolve()).replicator.replica.keyspace.sequence & 1
-        )
+        budget = None
+        if cell is not None and isinstance(key, str):
+            if cell:
+                value, copy = cell
+                return value if copy is None else copy(value)
+            replica = (link.run or link.resolve()).replicator.replica
+            if not replica.keyspace.sequence & 1:
+                budget = replica.cache_budget
         record = self._record(key)
         if record is None:
             if default is RAISE:
                 raise KeyError(key)
             return default
-        data = value_of(record)
         if cell is None:
-            reserve_cell(cache, name, data)
-        elif fills:
-            fill_cell(cache, cell, data)
-        return decode_value(data)
+            reserve_cell(cache, name)
+        elif budget is not None:
+            return fill_cell(budget, cell, name, record)
+        return decode_value(value_of(record))
 
     def _record(self, key: object) -> Record | None:
         replicator = (self._link.run or self._link.resolve()).replicator
