@@ -53,7 +53,7 @@ async def increment_with_ttl(run: Run, ttl_ms: int, key: bytes, by: bytes) -> in
         return total
     lease = await _grant(run, ttl_ms)  # INCREMENT cannot attach a lease, so this takes a transaction
     try:
-        total = await run_transaction(run.replicator, run.propose, "", _add, (key.decode(), decode_value(by), lease))
+        total = await run_transaction(run, "", _add, (key.decode(), decode_value(by), lease))
     except (OutcomeUnknownError, UnavailableError):
         raise  # a revocation would delay the error, and could delete the counter early
     except ReplikvError:

@@ -19,6 +19,7 @@ from replikv.errors import ClusterClosedError
 from replikv.machine.value_cache import Cell
 from replikv.process.loop_thread import in_trio
 from replikv.settings import Settings
+from replikv.store.contention import RetryQueues
 from replikv.store.replicator import Propose, Replicator
 from replikv.store.watches.hub import WatchHub
 
@@ -33,6 +34,7 @@ class Run:
     hub: WatchHub
     propose: Propose
     local_state: WeakKeyDictionary[object, Any] = field(default_factory=WeakKeyDictionary)
+    retry_queues: RetryQueues = field(default_factory=dict)
 
 
 class Link:

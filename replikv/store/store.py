@@ -490,7 +490,7 @@ class Store(LocalReads):
         :class:`Store`, this raises UnavailableError if every attempt conflicts with another write. It raises
         QuotaExceededError and LeaseExpiredError in the same cases as :meth:`txn`.
         """
-        return await run_transaction(self._replicator, self._propose, self._prefix, fn, args)
+        return await run_transaction(self._link.resolve(), self._prefix, fn, args)
 
     # -- linearizable reads and history --------------------------------------------------------------------------------
 

@@ -3,11 +3,13 @@
 The function reads a single revision of the local replica. Its reads are recorded and its writes are buffered. One
 command then applies the writes, provided that nothing the function read has changed (optimistic concurrency control,
 Kung & Robinson 1981; the "serializable snapshot" isolation level of etcd's STM). Otherwise the function runs again. The
-local replica applies the conflicting change before the result arrives, so the next attempt sees it.
+local replica applies the conflicting change before the result arrives, so the next attempt sees it. Transactions
+of one peer that conflict with each other retry one at a time (``contention.py``).
 """
 
 from __future__ import annotations
 
+import bisect
 import heapq
 import inspect
 import itertools
@@ -26,12 +28,15 @@ from replikv.machine.record import Record, lease_of, mod_revision_of, value_of
 from replikv.machine.reserved_keys import visible_parts
 from replikv.machine.txn import Comparison, RawTxn, Relation, Target, decode_transact_result, encode_transact
 from replikv.machine.values import decode_value
+from replikv.process.loop_thread import in_trio
 from replikv.process.results import Raised, Result, Returned
 from replikv.settings import Settings
 from replikv.store.arguments import check_count, check_key, range_of, refusal
+from replikv.store.contention import Contended, Turn
 from replikv.store.entry import Entry, entry_of
 from replikv.store.leases import KEEP, HeldLease, Keep
-from replikv.store.replicator import Propose, Replicator
+from replikv.store.link import Run
+from replikv.store.replicator import Replicator
 from replikv.store.txn import Lowering, nothing_to_keep
 from replikv.store.views import Items, Keys, Rows, Values
 
@@ -60,7 +65,8 @@ class Transaction:
         self._revision = keyspace.revision
         self._keys_read: dict[str, int] = {}
         """Maps each key that was read to its mod_revision, or to 0 if the key was missing."""
-        self._ranges_read: dict[KeyRange, None] = {}
+        self._ranges_read: dict[KeyRange, KeyRange] = {}
+        """Maps each range that was read to the requested range, which is larger if a limit cut the scan short."""
         self._writes: dict[str, machine_txn.Put | machine_txn.Delete] = {}
         self._value_bytes = 0
         """The total size of the values in the buffered writes."""
@@ -249,13 +255,14 @@ class Transaction:
         )
         merged = heapq.merge(held, written, key=itemgetter(0), reverse=reverse)
         found = list(itertools.islice(merged, limit))
+        read = keys
         if limit is not None and len(found) == limit:
             if not found:
                 return found
             last = found[-1][0]  # the scan stopped at this key
-            keys = KeyRange(last, keys.stop) if reverse else KeyRange(keys.start, last + "\0")
-        self._make_room(self._ranges_read, keys)
-        self._ranges_read[keys] = None
+            read = KeyRange(last, keys.stop) if reverse else KeyRange(keys.start, last + "\0")
+        self._make_room(self._ranges_read, read)
+        self._ranges_read[read] = keys
         return found
 
     # -- for run_transaction -------------------------------------------------------------------------------------------
@@ -284,23 +291,50 @@ class Transaction:
 
     def _still_holds(self, keyspace: Keyspace) -> bool:
         """Return whether ``keyspace`` still matches everything that the transaction read."""
-        for key, revision in self._keys_read.items():
-            record = keyspace.get(key)
-            if revision != (0 if record is None else mod_revision_of(record)):
-                return False
-        return all(keyspace.unchanged_since(keys, self._revision) for keys in self._ranges_read)
+        reads: list[str | KeyRange] = [*self._keys_read, *self._ranges_read]
+        return all(self._is_unchanged(keyspace, read) for read in reads)
+
+    def _is_unchanged(self, keyspace: Keyspace, read: str | KeyRange) -> bool:
+        if isinstance(read, KeyRange):
+            return keyspace.unchanged_since(read, self._revision)
+        record = keyspace.get(read)
+        return self._keys_read[read] == (0 if record is None else mod_revision_of(record))
+
+    def _contended(self) -> dict[Contended, str | KeyRange]:
+        """Map each range and key that the transaction both reads and writes to the part of it that was read.
+
+        Ranges come first, because a transaction that takes the first key of a range gets a new key on each attempt.
+        """
+        written = sorted(self._writes)
+        found: dict[Contended, str | KeyRange] = {}
+        for read, requested in self._ranges_read.items():
+            index = bisect.bisect_left(written, read.start)
+            if index < len(written) and written[index] in read:
+                found[requested] = read
+        found.update((key, key) for key in written if key in self._keys_read)
+        return found
 
 
-async def run_transaction(
-    replicator: Replicator, propose: Propose, scope: str, fn: Callable[[Transaction, *Ts], T], args: tuple[*Ts]
-) -> T:
+async def run_transaction(run: Run, scope: str, fn: Callable[[Transaction, *Ts], T], args: tuple[*Ts]) -> T:
     """Implement ``Store.transact``."""
     if inspect.iscoroutinefunction(fn) or not callable(fn):
         raise ConfigurationError(
             f"transact takes a plain function, which it may run several times, not {fn!r:.100}: move any await"
             " outside the transaction"
         )
-    replicator.check_thread()
+    run.replicator.check_thread()
+    turn = Turn(run.retry_queues)
+    try:
+        return await _attempt_until_done(run, turn, scope, fn, args)
+    finally:
+        if in_trio():  # otherwise, a forked child is finalizing its parent's tasks
+            turn.release()
+
+
+async def _attempt_until_done(
+    run: Run, turn: Turn, scope: str, fn: Callable[[Transaction, *Ts], T], args: tuple[*Ts]
+) -> T:
+    replicator = run.replicator
     settings = replicator.settings
     # Time out one tick early, as the peer does for its own requests, so that the caller receives the error within
     # request_timeout_s.
@@ -312,6 +346,7 @@ async def run_transaction(
         answer = _run(fn, tx, args)
         runs += 1
         if isinstance(answer, Raised) or not tx._writes:
+            turn.release()
             # A read-only result, or an exception such as "no such account", may be based on stale data. Check that the
             # reads are current before returning or raising.
             if not fresh:
@@ -326,12 +361,21 @@ async def run_transaction(
                 f" {settings.request_timeout_s} s; nothing was changed: run fewer transactions concurrently, or read"
                 " fewer keys"
             )
-        result = await propose(_MAP, tx._command(), deadline)
+        if run.retry_queues and turn.held not in (contended := tx._contended()):
+            turn.release()
+            if queued := [part for part in contended if part in run.retry_queues]:
+                await turn.take(queued, deadline)  # overtaking the queue could starve it
+                fresh = False
+                continue
+        result = await run.propose(_MAP, tx._command(), deadline)
         if result[0]:
             raise refusal(result)
         _, done = decode_transact_result(result[1:])
         if done.succeeded:
             return answer.unwrap()
+        keyspace = replicator.replica.keyspace
+        changed = [part for part, read in tx._contended().items() if not tx._is_unchanged(keyspace, read)]
+        await turn.take(changed, deadline)
         fresh = False
 
 
