@@ -212,6 +212,7 @@ class Store(LocalReads):
                 lease's ID. At most ``settings.leases_max`` keys can have a TTL. Cannot be combined with ``lease``.
         """
         if ttl_s is not None:
+            _check_no_lease(lease)  # takes precedence over an invalid key or value
             encode = partial(encode_put, self._key(key), self._value(key, value))
             return commands.decode_put_result(await self._write(encode, lease, ttl_s))
         if lease is KEEP:
@@ -857,8 +858,7 @@ class Store(LocalReads):
         return number
 
     def _ttl_ms(self, ttl_s: Any, lease: object = None) -> int:
-        if lease is not None:
-            raise ConfigurationError("a key can have only one lease; pass either lease= or ttl_s=, not both")
+        _check_no_lease(lease)
         least = 2 * self._settings.heartbeat_interval_s
         if isinstance(ttl_s, bool) or not isinstance(ttl_s, int | float) or not least <= ttl_s <= TTL_MS_MAX / 1000:
             rule = f"must be a number of seconds from {least:g} (two heartbeats) to {TTL_MS_MAX // 1000}, not {ttl_s!r}"
@@ -912,3 +912,8 @@ class Store(LocalReads):
         """Propose a command that attaches keys to these leases, preceded by the grants of those that are lazy."""
         ungranted = self._replicator.lease_holders.ungranted
         return propose_behind(self._propose, [ungranted[lease]() for lease in leases if lease in ungranted], payload)
+
+
+def _check_no_lease(lease: object) -> None:
+    if lease is not None:
+        raise ConfigurationError("a key can have only one lease; pass either lease= or ttl_s=, not both")

@@ -8,7 +8,7 @@ import pytest
 import trio
 from support.clusters import running
 
-from replikv import ABSENT, KEEP, ConfigurationError, EncodingError, Put, QuotaExceededError, SchemaError
+from replikv import ABSENT, KEEP, Cluster, ConfigurationError, EncodingError, Put, QuotaExceededError, SchemaError
 
 CREATE = {
     "put": lambda store, value=1, **options: store.put("key", value, **options),
@@ -201,3 +201,12 @@ async def test_a_flood_of_keys_is_reported_and_refused_but_leaves_room_for_locks
             await store.grant_lease(60, id=number)
         async with cluster.lock("job"), cluster.leading("job"):
             assert "20 of 20 leases" in cluster.doctor()[1]
+
+
+@pytest.mark.parametrize(("key", "value"), [(5, 1), ("key", object())])
+async def test_put_reports_a_lease_with_a_ttl_before_an_invalid_key_or_value(autojump_clock, key, value):
+    async with Cluster("a") as cluster:
+        with pytest.raises(ConfigurationError, match="not both"):
+            await cluster.store.put(key, value, lease=1, ttl_s=5)
+        with pytest.raises(EncodingError):
+            await cluster.store.put(key, value, ttl_s=-1)
