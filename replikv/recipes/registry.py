@@ -8,12 +8,11 @@ the earlier registration is listed again when the later one ends.
 
 from __future__ import annotations
 
-import bisect
 import contextlib
 import dataclasses
-import math
+import itertools
 import re
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterator
 from typing import Any
 
 import trio
@@ -144,13 +143,13 @@ class ServiceRegistry:
 
     def resolve(self, service: str) -> list[Endpoint]:
         """Return a service's endpoints from the local replica, sorted by address, or an empty list. Takes O(n) time."""
-        prefix = recipe_prefix(self._store, "services", service)
+        return list(self._endpoints(service, recipe_prefix(self._store, "services", service)))
+
+    def _endpoints(self, service: str, prefix: str, start: str | None = None) -> Iterator[Endpoint]:
         name = str.__str__(service)
-        return [
-            Endpoint(name, entry.key[len(prefix) :], entry.value, entry.lease or 0)
-            for entry in self._store.entries(prefix)
-            if _is_endpoint(entry)
-        ]
+        for entry in self._store.entries(prefix, start=start):
+            if _is_endpoint(entry):
+                yield Endpoint(name, entry.key[len(prefix) :], entry.value, entry.lease or 0)
 
     def services(self) -> list[str]:
         """Return the names of all services that have endpoints, according to the local replica."""
@@ -379,25 +378,37 @@ class Balancer:
         self._rotation = store._run_local(_Rotation)
 
     def pick(self) -> Endpoint:
-        """Return the next endpoint, in O(n) time. Raise NoEndpointError if the service has none."""
-        endpoints = self._registry.resolve(self._service)
-        if not endpoints:
+        """Return the next endpoint. Raise NoEndpointError if the service has none.
+
+        Takes O(log n) time, plus a constant for each endpoint that has failed recently.
+        """
+        endpoints = self._in_turn()
+        first = next(endpoints, None)
+        if first is None:
             raise NoEndpointError(
                 f"the service {self._service!r} has no endpoints; wait for one with endpoint(), or check the name"
                 " against registry.services()"
             )
         rotation = self._rotation()
         now = rotation.now()
-        rotation.failed = {name: rotation.failed[name] for name in map(_name, endpoints) if name in rotation.failed}
-        healthy = [e for e in endpoints if now >= rotation.failed.get(_name(e), -math.inf) + self._retry_after_s]
-        if healthy:
-            chosen = healthy[
-                bisect.bisect(healthy, rotation.last, key=lambda endpoint: endpoint.address) % len(healthy)
-            ]
+        failed = rotation.failed = {
+            name: at for name, at in list(rotation.failed.items()) if now < at + self._retry_after_s
+        }
+        avoided = []
+        for chosen in itertools.chain([first], endpoints):
+            if _name(chosen) not in failed:
+                break
+            avoided.append(chosen)
         else:
-            chosen = min(endpoints, key=lambda endpoint: rotation.failed[_name(endpoint)])
+            chosen = min(avoided, key=lambda endpoint: (failed[_name(endpoint)], endpoint.address))
         rotation.last = chosen.address
         return chosen
+
+    def _in_turn(self) -> Iterator[Endpoint]:
+        """Yield the endpoints after the last pick, and then all of them."""
+        start = f"{self._prefix}{self._rotation().last}\0"
+        yield from self._registry._endpoints(self._service, self._prefix, start)
+        yield from self._registry._endpoints(self._service, self._prefix)
 
     def report_failure(self, endpoint: Endpoint) -> None:
         """Mark an endpoint as failed, so that it is avoided for ``retry_after_s`` seconds."""

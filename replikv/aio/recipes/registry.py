@@ -168,7 +168,10 @@ class Balancer(RecipeWrapper[recipes.Balancer]):
     __slots__ = ()
 
     def pick(self) -> Endpoint:
-        """Return the next endpoint, in O(n) time. Raise NoEndpointError if the service has none."""
+        """Return the next endpoint. Raise NoEndpointError if the service has none.
+
+        Takes O(log n) time, plus a constant for each endpoint that has failed recently.
+        """
         return self._call_sync(self._wrapped.pick)
 
     def report_failure(self, endpoint: Endpoint) -> None:
