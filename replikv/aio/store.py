@@ -1247,6 +1247,8 @@ class Contenders(Wrapper[replikv.Contenders]):
 
         ``rule`` is called with the earlier contenders, in order, and returns those to wait for. The wait ends when the
         result is empty. A cancelled call has no side effects.
+
+        A rule other than :meth:`nearest` makes each check read the whole queue, as :meth:`all` does.
         """
         return await self._wait(self._wrapped.wait_turn, unwrap(claim, replikv.Claim), rule)
 

@@ -1360,6 +1360,8 @@ class Contenders(Wrapper[replikv.Contenders]):
         ``rule`` is called with the earlier contenders, in order, and returns those to wait for. The wait ends when the
         result is empty. A call that times out or is interrupted has no side effects.
 
+        A rule other than :meth:`nearest` makes each check read the whole queue, as :meth:`all` does.
+
         ``timeout_s`` is the maximum number of seconds to wait before raising TimeoutError.
         """
         return self._wait(timeout_s, self._wrapped.wait_turn, unwrap(claim, replikv.Claim), rule)

@@ -168,13 +168,15 @@ class _WaitQueue:
         self.prefix = decode_key(name) + "/"
         self._contenders = Contenders(self._store, self.prefix, ORPHAN_TTL_S)
 
-    def _all(self) -> list[Entry]:
-        """Return the contenders in order. A client may name its key as it likes, but always attaches it to a lease."""
-        return [entry for entry in self._contenders.all() if entry.lease or self._store._is_claim(entry.key)]
+    def _counts(self, key: str) -> bool:
+        """Return whether a key is a contender. A client may name its key as it likes, but always gives it a lease."""
+        return bool(self._store.entry(key).lease) or self._store._is_claim(key)
 
     def first(self) -> Entry | None:
         """Return the contender at the front of the queue, according to the local replica."""
-        return next((entry for entry in self._all() if not self._backend.hides(entry.key)), None)
+        with self._contenders._line() as line:
+            key = line.first(lambda key: self._counts(key) and not self._backend.hides(key))
+        return None if key is None else self._store.entry(key)
 
     async def join(self, lease: int, value: bytes | None = None) -> Entry:
         """Add a key with this lease to the queue and wait until it is first. If the wait is abandoned, delete it."""
@@ -188,10 +190,11 @@ class _WaitQueue:
         joined = await self._store.txn([Compare.create_revision(key, "==", 0)], [*puts, Get(key)], [Get(key)])
         entry: Entry = joined.results[-1]
         try:
-            while ahead := [other for other in self._all() if other.create_revision < entry.create_revision]:
-                await self._contenders.wait_gone([ahead[-1].key, key])
-                if key not in self._store or self._store.entry(key).create_revision != entry.create_revision:
-                    raise LeaseExpiredError(f"the key {key!r} was deleted, so its position in the queue is lost")
+            with self._contenders._line() as line:
+                while ahead := line.nearest(entry.create_revision, 1, self._counts):
+                    await self._contenders.wait_gone([*ahead, key])
+                    if key not in self._store or self._store.entry(key).create_revision != entry.create_revision:
+                        raise LeaseExpiredError(f"the key {key!r} was deleted, so its position in the queue is lost")
         except BaseException:
             if joined:  # otherwise the key belongs to another pending call from the same client
                 await self._leave(entry)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from types import FrameType, TracebackType
 from typing import Any, TypeVar
 
 import trio
 
-from replikv import Claim, Contenders, Entry, Store
+from replikv import Claim, Contenders, Store
 from replikv.process.callers import check_may_wait, current_user, holder_and_enclosing, may_wait
 from replikv.process.unentered import must_enter_untested
 from replikv.recipes.arguments import check_seconds
@@ -80,29 +80,26 @@ class Holders:
 
     @contextlib.asynccontextmanager
     async def hold(
-        self,
-        rule: Callable[[Sequence[Entry]], Sequence[Entry]],
-        value: Any = None,
-        *,
-        kind: str = "",
-        nowait: bool = False,
+        self, value: Any, *, limit: int = 1, kind: str = "", behind: str = "", nowait: bool = False
     ) -> AsyncGenerator[Claim]:
-        """Join the queue, wait for the contenders that ``rule`` selects, and then enter the block.
+        """Join the queue, wait until fewer than ``limit`` contenders are ahead, and then enter the block.
 
-        See :meth:`Contenders.wait_turn`. With ``nowait``, raise WouldBlock instead of waiting.
+        With ``behind``, count only contenders of that kind. With ``nowait``, raise WouldBlock instead of waiting.
         """
+        contenders = self.contenders
         with self.non_reentrant():
             if nowait:
                 await self._store.barrier()
-                _check_free(rule(self.contenders.all()))  # fail early if possible, to avoid the cost of a lease
+                _check_free(contenders._any(limit, behind))  # fail early if possible, to avoid the cost of a lease
             elif not may_wait():
                 await self._store.barrier()
-                if rule(self.contenders.all()):
+                if contenders._any(limit, behind):
                     check_may_wait()
-            async with self.contenders.join(value, kind=kind) as claim:
+            async with contenders.join(value, kind=kind) as claim:
                 if nowait:
-                    _check_free(rule(self.contenders.ahead_of(claim)))
-                await self.contenders.wait_turn(claim, rule)
+                    with contenders._line(behind) as line:
+                        _check_free(line.nearest(claim.token, limit, contenders._counts))
+                await contenders._wait_behind(claim, limit, behind)
                 yield claim
 
 
@@ -116,7 +113,7 @@ class Acquirable:
         self._owner = owner
 
     async def __aenter__(self) -> Claim:
-        return await self._holders.enter(self._holders.hold(self._blockers, self._owner))
+        return await self._holders.enter(self._holders.hold(self._owner, limit=self._limit))
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
@@ -138,18 +135,13 @@ class Acquirable:
         This does not wait for other holders, but it does wait for the cluster to respond. A failed attempt may briefly
         join the queue, which can cause a concurrent attempt to fail too.
         """
-        return self._holders.hold(self._blockers, self._owner, nowait=True)
+        return self._holders.hold(self._owner, limit=self._limit, nowait=True)
 
     def owners(self) -> list[Any]:
         """Return the ``owner`` value of each current holder in order of arrival, according to the local replica."""
         return [entry.value for entry in self._holders.contenders.all()[: self._limit]]
 
-    def _blockers(self, ahead: Sequence[Entry]) -> Sequence[Entry]:
-        # A claim is blocked while at least ``limit`` contenders are ahead of it. Wait for the contenders closest to it
-        # in the queue, because they will release last.
-        return ahead[-self._limit :] if len(ahead) >= self._limit else ()
 
-
-def _check_free(entries: Sequence[Entry]) -> None:
-    if entries:
-        raise trio.WouldBlock(f"another contender is ahead in the queue: {entries[-1].key}")
+def _check_free(ahead: Sequence[str]) -> None:
+    if ahead:
+        raise trio.WouldBlock(f"another contender is ahead in the queue: {ahead[-1]}")

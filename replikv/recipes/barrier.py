@@ -7,9 +7,10 @@ import dataclasses
 from collections.abc import AsyncGenerator, Sequence
 from types import TracebackType
 
-from replikv import Claim, CompactedError, Compare, Entry, Put, Store
+from replikv import Claim, Compare, Entry, Put, Store
 from replikv.recipes.acquiring import Holders
 from replikv.recipes.arguments import check_count
+from replikv.recipes.changes import wait_changed
 from replikv.recipes.names import recipe_prefix
 
 __all__ = ["Barrier", "Passage"]
@@ -107,24 +108,37 @@ class Barrier:
             async with self._contenders.join() as claim:
                 passage = await self._pass(claim)
                 yield passage
-            while inside := [entry.key for entry in self._contenders.all() if _is_inside(entry, claim, passage)]:
-                await self._contenders.wait_gone(inside[-1:])
+            contenders = self._contenders
+
+            def is_inside(key: str) -> bool:
+                return contenders._counts(key) and _is_inside(self._store.entry(key), claim, passage)
+
+            with contenders._line() as line:
+                while inside := line.nearest(passage.generation, 1, is_inside):
+                    await contenders.wait_gone(inside)
 
     async def _pass(self, claim: Claim) -> Passage:
-        while True:
-            with claim.lease._acquiring(), contextlib.suppress(CompactedError):  # reopen the watch and check again
-                async with self._store.watch(self._contenders.prefix, previous=False) as changes:
-                    while True:
-                        own_entry = self._contenders.entry_of(claim)
-                        if own_entry.value is not None:
-                            return Passage(own_entry.mod_revision, own_entry.value)
-                        waiting = [entry for entry in self._contenders.all() if entry.value is None]
-                        # Only the last party to arrive opens the barrier, so just one transaction is sent. If that
-                        # party dies before sending it, there are too few parties to open the barrier anyway.
-                        if waiting[self._parties - 1 : self._parties] == [own_entry]:
-                            await self._open(waiting[: self._parties])
-                        else:
-                            await anext(changes)
+        store, contenders, parties = self._store, self._contenders, self._parties
+
+        def is_waiting(key: str) -> bool:
+            return contenders._counts(key) and store.entry(key).value is None
+
+        with claim.lease._acquiring(), contenders._line() as line:
+            # First let earlier generations pass. From then on, the number of parties ahead can only decrease.
+            await line.wait(
+                claim.token,
+                parties,
+                lambda: line.nearest(claim.token, parties, is_waiting),
+                lambda _: wait_changed(store, contenders.prefix, since=store.revision),
+            )
+            while (own := contenders.entry_of(claim)).value is None:
+                # Only the last party to arrive opens the barrier, so just one transaction is sent. If that party dies
+                # before sending it, there are too few parties to open the barrier anyway.
+                if waiting := line.nearest(claim.token + 1, parties, is_waiting):
+                    await self._open([store.entry(key) for key in waiting])
+                else:
+                    await wait_changed(store, claim.key, since=store.revision)
+        return Passage(own.mod_revision, own.value)
 
     async def _open(self, parties: Sequence[Entry]) -> None:
         """Open the barrier if all of these parties still exist. Either way, the replica is up to date on return."""

@@ -97,9 +97,9 @@ class Leaders:
         self._store.check_thread()
         await trio.lowlevel.checkpoint()
         while True:
-            with contextlib.suppress(CompactedError):
+            with contextlib.suppress(CompactedError), self._contenders._line():  # kept for leader_of to reuse
                 async with self._store.watch(self._contenders.prefix, previous=False) as changes:
-                    while (leader := leader_of(self._contenders)) == self._last_yielded and self._begun:
+                    while (leader := leader_of(self._store, self._contenders)) == self._last_yielded and self._begun:
                         await anext(changes)
                     self._begun, self._last_yielded = True, leader
                     return leader
@@ -141,7 +141,7 @@ class Election:
         """
         elected = None
         try:
-            async with self._holders.hold(Contenders.nearest, value) as claim:
+            async with self._holders.hold(value) as claim:
                 with trio.CancelScope() as scope:
                     elected = Elected(self._store._pinned(), claim, scope)
                     yield elected
@@ -163,10 +163,14 @@ class Election:
         A cancelled call has no side effects.
         """
         await self._store.barrier()
-        return leader_of(self._holders.contenders)
+        return leader_of(self._store, self._holders.contenders)
 
 
-def leader_of(contenders: Contenders) -> Leader | None:
+def leader_of(store: Store, contenders: Contenders) -> Leader | None:
     """Return the leader according to the local replica: the first candidate in the queue, or None if there is none."""
-    entries = contenders.all()
-    return Leader(entries[0].value, entries[0].create_revision, entries[0].mod_revision) if entries else None
+    with contenders._line() as line:
+        key = line.first(contenders._counts)
+    if key is None:
+        return None
+    entry = store.entry(key)
+    return Leader(entry.value, entry.create_revision, entry.mod_revision)

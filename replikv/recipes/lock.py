@@ -55,7 +55,7 @@ class Lock(Acquirable):
 
     def locked(self) -> bool:
         """Return whether the lock is held, according to the local replica. The answer can change at any moment."""
-        return bool(self.owners())
+        return bool(self._holders.contenders._any(1))
 
     async def wait_released(self) -> None:
         """Wait until the current holder and all current waiters have released the lock, without acquiring it.
@@ -64,7 +64,7 @@ class Lock(Acquirable):
         effects.
         """
         await self._store.barrier()
-        waiting_for = self._holders.contenders.all()
-        newest = waiting_for[-1].create_revision if waiting_for else 0
-        while ahead := [entry for entry in self._holders.contenders.all() if entry.create_revision <= newest]:
-            await self._holders.contenders.wait_gone([ahead[-1].key])
+        contenders, token = self._holders.contenders, self._store.revision + 1
+        with contenders._line() as line:
+            while ahead := line.nearest(token, 1, contenders._counts):
+                await contenders.wait_gone(ahead)

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Final
 
-from replikv import Claim, Contenders, Entry, Store
+from replikv import Claim, Store
 from replikv.process.unentered import must_enter_untested
 from replikv.recipes.acquiring import Holders
 from replikv.recipes.names import recipe_prefix
@@ -52,11 +51,11 @@ class ReadWriteLock:
 
     def read(self) -> AbstractAsyncContextManager[Claim]:
         """Return a context manager that holds the lock in shared mode, which excludes writers."""
-        return self._holders.hold(self._writer_ahead, self._owner, kind=READ)
+        return self._holders.hold(self._owner, kind=READ, behind=WRITE)
 
     def write(self) -> AbstractAsyncContextManager[Claim]:
         """Return a context manager that holds the lock in exclusive mode, which excludes readers and other writers."""
-        return self._holders.hold(Contenders.nearest, self._owner, kind=WRITE)
+        return self._holders.hold(self._owner, kind=WRITE)
 
     @must_enter_untested
     def read_nowait(self) -> AbstractAsyncContextManager[Claim]:
@@ -64,13 +63,9 @@ class ReadWriteLock:
 
         See :meth:`Lock.acquire_nowait`.
         """
-        return self._holders.hold(self._writer_ahead, self._owner, kind=READ, nowait=True)
+        return self._holders.hold(self._owner, kind=READ, behind=WRITE, nowait=True)
 
     @must_enter_untested
     def write_nowait(self) -> AbstractAsyncContextManager[Claim]:
         """Like :meth:`write`, but raise WouldBlock if anyone else holds or is waiting for the lock."""
-        return self._holders.hold(Contenders.nearest, self._owner, kind=WRITE, nowait=True)
-
-    def _writer_ahead(self, ahead: Sequence[Entry]) -> Sequence[Entry]:
-        writing = self._holders.contenders.prefix + WRITE
-        return [entry for entry in ahead if entry.key.startswith(writing)][-1:]
+        return self._holders.hold(self._owner, kind=WRITE, nowait=True)

@@ -21,6 +21,8 @@ process was paused. Where that is not enough, use the token: see :attr:`Claim.fe
 from __future__ import annotations
 
 import contextlib
+import itertools
+import sys
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
@@ -35,12 +37,14 @@ from replikv.errors import (
     ReplikvError,
     UnavailableError,
 )
+from replikv.machine.record import lease_of, unpack_record
 from replikv.process.callers import check_may_wait, holder_and_enclosing
 from replikv.process.logs import get_logger
 from replikv.store.arguments import check_text
 from replikv.store.change import Change, Kind
 from replikv.store.entry import Entry
 from replikv.store.leases import Lease
+from replikv.store.line import Line, shared_line
 from replikv.store.store import Store
 from replikv.store.txn import Compare
 from replikv.store.watches.subscriptions import Subscription
@@ -128,19 +132,17 @@ class Contenders:
 
     def all(self) -> list[Entry]:
         """Return all contenders in the local replica, in order of arrival. Takes O(n log n) time."""
-        store = self._store
-        found = [entry for entry in store.entries(self._prefix) if not self._joined_only or store._is_claim(entry.key)]
+        found = [entry for entry in self._store.entries(self._prefix) if self._counts(entry.key)]
         return sorted(found, key=lambda entry: entry.create_revision)
 
     def ahead_of(self, claim: Claim) -> list[Entry]:
         """Return the contenders ahead of a claim, in order. Raise LeaseExpiredError if the claim has been lost."""
-        self.entry_of(claim)
+        self._check(claim)
         return [entry for entry in self.all() if entry.create_revision < claim.token]
 
     def entry_of(self, claim: Claim) -> Entry:
         """Return the entry for a claim's key. Raise LeaseExpiredError if the claim has been lost."""
-        if not self._exists(claim):
-            raise _lost(claim.key, None)
+        self._check(claim)
         return self._store.entry(claim.key)
 
     def _pinned(self) -> Contenders:
@@ -148,8 +150,26 @@ class Contenders:
         return Contenders(self._store._pinned(), self._prefix, self._ttl_s, joined_only=self._joined_only)
 
     def _exists(self, claim: Claim) -> bool:
-        store = self._store
-        return claim.key in store and store.entry(claim.key).create_revision == claim.token
+        record = self._store._record(claim.key)
+        return record is not None and unpack_record(record)[1] == claim.token
+
+    def _check(self, claim: Claim) -> None:
+        if not self._exists(claim):
+            raise _lost(claim.key, None)
+
+    def _counts(self, key: str) -> bool:
+        """Return whether a key under the prefix is a contender."""
+        return not self._joined_only or self._store._is_claim(key)
+
+    def _any(self, limit: int, kind: str = "") -> list[str]:
+        """Return the keys of any ``limit`` contenders of a kind, or none if there are fewer. Thread-safe."""
+        found = list(
+            itertools.islice(filter(self._counts, self._store.keys(self._prefix + kind)), min(limit, sys.maxsize))
+        )
+        return found if len(found) == limit else []
+
+    def _line(self, kind: str = "") -> contextlib.AbstractContextManager[Line]:
+        return shared_line(self._store, self._prefix + kind)
 
     # -- joining and waiting -------------------------------------------------------------------------------------------
 
@@ -216,7 +236,7 @@ class Contenders:
 
         subscription = store.subscribe(on_change, key=key, previous=False, on_error=on_error)
         try:
-            self.entry_of(claim)  # the subscription reports only later changes
+            self._check(claim)  # the subscription reports only later changes
             with body:
                 yield subscription
         finally:
@@ -235,7 +255,8 @@ class Contenders:
 
     def _is_detached(self, claim: Claim) -> bool:
         """Return whether the claim's key was overwritten without the claim's lease."""
-        return self._exists(claim) and self._store.entry(claim.key).lease != claim.lease.id
+        record = self._store._record(claim.key)
+        return record is not None and lease_of(record) != claim.lease.id and self._exists(claim)
 
     @staticmethod
     def nearest(ahead: Sequence[Entry]) -> Sequence[Entry]:
@@ -251,27 +272,59 @@ class Contenders:
 
         ``rule`` is called with the earlier contenders, in order, and returns those to wait for. The wait ends when the
         result is empty. A cancelled call has no side effects.
+
+        A rule other than :meth:`nearest` makes each check read the whole queue, as :meth:`all` does.
         """
+        if getattr(rule, "__func__", rule) is Contenders.nearest:  # the default is the staticmethod object
+            await self._wait_behind(claim, 1)
+            return
+        with self._acquiring(claim):
+            await trio.lowlevel.checkpoint()
+            warned = False
+            while entries := rule(self.ahead_of(claim)):
+                check_may_wait()
+                warned = warned or self._warn_if_held(claim)
+                await self.wait_gone([entry.key for entry in entries])
+
+    async def _wait_behind(self, claim: Claim, limit: int, kind: str = "") -> None:
+        """Wait until fewer than ``limit`` contenders of a kind are ahead of a claim, without reading the others."""
+        with self._acquiring(claim):
+            await trio.lowlevel.checkpoint()
+            self._check(claim)
+            prefix = self._prefix + kind
+            if self._store.count(prefix) - claim.key.startswith(prefix) < limit:
+                return
+            with self._line(kind) as line:
+
+                def blockers() -> list[str]:
+                    self._check(claim)
+                    return line.nearest(claim.token, limit, self._counts)
+
+                if blockers():
+                    check_may_wait()
+                    self._warn_if_held(claim)
+                    await line.wait(claim.token, limit, blockers, self.wait_gone)
+
+    def _acquiring(self, claim: Claim) -> contextlib.AbstractContextManager[object]:
         self._store.check_thread()
         _check_process(claim)
         # An application can build a Claim itself, around a lease that it renews.
-        with claim.lease._acquiring() if isinstance(claim.lease, Lease) else contextlib.nullcontext():  # type: ignore[redundant-expr]
-            await self._wait_turn(claim, rule)
+        return claim.lease._acquiring() if isinstance(claim.lease, Lease) else contextlib.nullcontext()  # type: ignore[redundant-expr]
 
-    async def _wait_turn(self, claim: Claim, rule: Rule) -> None:
-        await trio.lowlevel.checkpoint()
-        own = {(each.key, each.token) for holder in holder_and_enclosing()[1] for each in _joined.get(holder, ())}
-        while entries := rule(ahead := self.ahead_of(claim)):
-            check_may_wait()
-            if any((entry.key, entry.create_revision) in own for entry in ahead):
-                own.clear()
-                get_logger("cluster").warning(
-                    "waiting for a lock that the caller holds",
-                    lock=self._prefix.rstrip("/"),
-                    hint="locks and leaderships are not reentrant, so this may wait forever; pass the result of the"
-                    " outer block to the code that needs it",
-                )
-            await self.wait_gone([entry.key for entry in entries])
+    def _warn_if_held(self, claim: Claim) -> bool:
+        """Log a warning if the caller has an earlier claim in this queue, and return whether it does."""
+        own = (each for holder in holder_and_enclosing()[1] for each in _joined.get(holder, ()))
+        held = any(
+            each.token < claim.token and each.key.startswith(self._prefix) and self._exists(each) for each in own
+        )
+        if held:
+            get_logger("cluster").warning(
+                "waiting for a lock that the caller holds",
+                lock=self._prefix.rstrip("/"),
+                hint="locks and leaderships are not reentrant, so this may wait forever; pass the result of the"
+                " outer block to the code that needs it",
+            )
+        return held
 
     async def wait_gone(self, keys: Collection[str]) -> None:
         """Wait until any of the given contender keys is deleted. This may return early, so check again afterwards.
