@@ -5,7 +5,8 @@ previous process must have exited by then, because the new process was able to l
 ``grant_lease`` are not recorded, because the application keeps their ids and may want them to outlive the process.
 
 The file is never synced, since killing a process does not lose data that it has already written. If the file is lost,
-the leases simply expire, which is slower but safe.
+the leases simply expire, which is slower but safe. A process that chooses its own lease ids records the next few in
+advance, so most locks need no I/O. The id of a lease that was never granted is as harmless as that of a revoked one.
 
 The records must not be used while the process that wrote them is alive. The file therefore starts with a hash of the
 lock file's device and inode and the host's boot id. A running process keeps the lock file open and locked, so its inode
@@ -21,6 +22,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import itertools
 import socket
 import struct
 from collections.abc import Collection
@@ -43,8 +45,8 @@ _LEASE: Final = struct.Struct(">Q")
 class LeaseNotes:
     """The leases recorded by this process and by its predecessor. Use this only while the directory is locked.
 
-    Every method except ``discard`` does blocking I/O, so calls are made in a thread, one at a time. The methods never
-    raise OSError. Records that cannot be written are skipped.
+    All methods except ``take`` and ``discard`` do blocking I/O, so they are called in a thread, one at a time. They
+    never raise OSError. Records that cannot be written are skipped.
     """
 
     def __init__(self, directory: Path, incarnation: str) -> None:
@@ -56,6 +58,8 @@ class LeaseNotes:
         # _slots maps each lease to its slot in the file, and _free lists the slots that can be reused.
         self._slots = {lease: slot for slot, lease in enumerate(self.previous)}
         self._free: list[int] = []
+        # The ids that were recorded in advance, and that no block holds yet.
+        self._spare: set[int] = set()
         self._prune_at = 2 * len(self.previous) + PRUNE_THRESHOLD
         self._write()
 
@@ -87,20 +91,47 @@ class LeaseNotes:
             self._fingerprint = _fingerprint(self._path.with_name("lock"), incarnation)
         self._write()
 
-    def add(self, lease: int, granted: Collection[int]) -> None:
-        """Record a lease that an ``async with`` block now holds.
+    def add(self, lease: int, granted: Collection[int], ahead: int = 0) -> None:
+        """Record a lease that an ``async with`` block now holds, and the next ``ahead`` ids for :meth:`take`.
 
         ``granted`` contains all of the cluster's leases, and those that this process is about to be granted.
         """
+        if self.take(lease):
+            return
+        if ahead or len(self._slots) >= self._prune_at:
+            self._discard_spare()
         if len(self._slots) >= self._prune_at:
             for noted in [noted for noted in list(self._slots) if noted not in granted]:
                 self.discard(noted)
             self._prune_at = 2 * len(self._slots) + PRUNE_THRESHOLD
-        slot = self._slots[lease] = self._free.pop() if self._free else len(self._slots)
+        following = range(lease + 1, lease + 1 + ahead)
+        spare = [each for each in following if each not in self._slots and each not in granted]
+        self._record([lease, *spare])
+        self._spare.update(spare)
+
+    def take(self, lease: int) -> bool:
+        """Return whether a block's new lease was recorded in advance, without blocking. If not, call :meth:`add`."""
+        try:
+            self._spare.remove(lease)  # atomic, because another thread may be discarding the spare ids
+        except KeyError:
+            return False
+        return True
+
+    def _discard_spare(self) -> None:
+        for lease in filter(self.take, self._spare.copy()):
+            self.discard(lease)
+
+    def _record(self, leases: list[int]) -> None:
+        records = {}
+        for lease in leases:
+            slot = self._slots[lease] = self._free.pop() if self._free else next(self._new_slots)
+            records[slot] = _LEASE.pack(lease)
         try:
             with self._path.open("r+b") as file:
-                file.seek(_FINGERPRINT_BYTES + slot * _LEASE.size)
-                file.write(_LEASE.pack(lease))
+                for slot in sorted(records):
+                    if slot - 1 not in records:  # adjacent records share a system call
+                        file.seek(_FINGERPRINT_BYTES + slot * _LEASE.size)
+                    file.write(records[slot])
         except FileNotFoundError:
             self._write()
         except OSError:
@@ -121,6 +152,7 @@ class LeaseNotes:
         ``running`` contains the leases whose ``async with`` blocks are still running. Their records are dropped,
         because the process may keep running without the peer.
         """
+        self._discard_spare()
         for lease in running:
             self.discard(lease)
         self._write()
@@ -140,7 +172,7 @@ class LeaseNotes:
         """Rewrite the file with the currently recorded leases, or remove it if there are none."""
         leases = list(self._slots)
         self._slots = {lease: slot for slot, lease in enumerate(leases)}
-        self._free = []
+        self._free, self._new_slots = [], itertools.count(len(leases))
         with contextlib.suppress(OSError):
             if leases:
                 write_file(self._path, self._fingerprint + b"".join(map(_LEASE.pack, leases)))

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import random
 import shutil
+import struct
 from pathlib import Path
 
 import pytest
@@ -96,3 +98,38 @@ def test_notes_pass_to_the_next_incarnation(directory: Path) -> None:
     notes.add(8, ())
 
     assert (7, 8) == LeaseNotes(directory, "after").previous
+
+
+def test_ids_recorded_in_advance_survive_a_crash_and_exclude_other_leases(directory):
+    notes = LeaseNotes(directory, "one")
+    notes.add(10, {12}, ahead=3)
+
+    assert [True, False, False, False] == [notes.take(lease) for lease in (11, 11, 12, 14)]
+    assert {10, 11, 13} == set(LeaseNotes(directory, "one").previous)
+
+
+def test_unused_ids_are_dropped_at_shutdown(directory):
+    notes = LeaseNotes(directory, "one")
+    notes.add(10, (), ahead=3)
+    notes.take(11)
+    notes.close(running=[10])
+
+    assert (11,) == LeaseNotes(directory, "one").previous
+
+
+def test_every_held_lease_is_in_a_file_of_bounded_size(directory):
+    """IDs are skipped, mixed with those that the cluster assigns, and sometimes expire without being discarded."""
+    notes, held, rng = LeaseNotes(directory, "one"), [], random.Random(1)
+    for chosen in range(10_000, 11_500):
+        if rng.random() < 0.2:
+            continue
+        lease, ahead = (chosen, 7) if rng.random() < 0.7 else (chosen - 9_000, 0)
+        held.append(lease)
+        notes.add(lease, held, ahead)
+        recorded = [each for (each,) in struct.iter_unpack(">Q", (directory / NAME).read_bytes()[16:])]
+        assert set(held) <= set(recorded)
+        assert len(recorded) < 2 * PRUNE_THRESHOLD
+        if len(held) > 10:
+            ended = held.pop(rng.randrange(10))
+            if rng.random() < 0.5:
+                notes.discard(ended)

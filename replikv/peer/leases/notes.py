@@ -4,14 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from functools import partial
+from typing import Final
 
 import trio
 
+from replikv.peer.leases.blocks import PEER_CHOSEN_IDS
 from replikv.peer.membership.admission import Admission, is_durable
 from replikv.process.threads import run_in_thread
 from replikv.storage.lease_notes import LeaseNotes
 
 __all__ = ["NoteKeeper"]
+
+RECORDED_AHEAD: Final = 31
+"""How many of this peer's next lease IDs are recorded along with one that it chose. Switching to a thread for each
+lease would add a tenth to the time of a lock."""
 
 
 class NoteKeeper:
@@ -45,7 +51,9 @@ class NoteKeeper:
         """See :meth:`LeaseNotes.add`."""
         if self._notes is not None:
             await self.claim()
-            await run_in_thread(self._notes.add, lease, granted, limiter=self._limiter)
+            if not self._notes.take(lease):
+                ahead = RECORDED_AHEAD if lease in PEER_CHOSEN_IDS else 0
+                await run_in_thread(self._notes.add, lease, granted, ahead, limiter=self._limiter)
 
     @trio.lowlevel.enable_ki_protection
     async def pass_to(self, incarnation: str) -> None:

@@ -440,8 +440,9 @@ class Admission:
 
     def recovers_after_s(self) -> float:
         """Return the minimum time without a leader before quorum recovery may run, or infinity if it never does."""
-        known = (self._attributes, *(record.attributes for record in self.membership.members.values()))
-        times_s = [float(text) for each in known if re.fullmatch(r"[0-9]+\.[0-9]+", text := each.get(RECOVERS, ""))]
+        texts = {record.attributes.get(RECOVERS) for record in self.membership.members.values()}
+        texts.add(self._attributes.get(RECOVERS))
+        times_s = [float(text) for text in texts if text and re.fullmatch(r"[0-9]+\.[0-9]+", text)]
         return min(times_s) if times_s and not self.durable_members() else math.inf
 
     def known_incarnation(self, node_id: str) -> str:
