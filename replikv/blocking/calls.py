@@ -14,7 +14,7 @@ from typing import Any, Generic, TypeVar, cast, overload
 
 import trio
 
-from replikv.blocking.waiting import LostEvent, exit_if_only_listeners_remain, listening
+from replikv.blocking.waiting import LostEvent, exit_if_only_listeners_remain, listening, wait_step_s
 from replikv.bridge.blocks import Block, BodyEnd
 from replikv.bridge.changes import Inbox
 from replikv.bridge.entries import BlockEntry
@@ -228,14 +228,16 @@ class _ThreadCall(Call):
 
         If the call is abandoned because the peer loop is stalled, return the error to raise. Otherwise return None.
         """
-        until = time.monotonic() + timeout_s
+        now = time.monotonic()
+        until, step_s = now + timeout_s, STEP_S if now < self.deadline else POLL_INTERVAL_S
         while not self.answered and (now := time.monotonic()) < until:
-            if self._running.acquire(timeout=min(until - now, STEP_S if now < self.deadline else POLL_INTERVAL_S)):
+            if self._running.acquire(timeout=min(until - now, step_s)):
                 break
             if (stalled := peer_loop.abandon_if_stalled(self)) is not None:
                 return stalled
             if not self.cancelled:
                 exit_if_only_listeners_remain()
+            step_s = max(POLL_INTERVAL_S, min(self.deadline - time.monotonic(), wait_step_s()))
         return None
 
 

@@ -12,7 +12,17 @@ from typing import Final
 from replikv.process.expiring import STEP_S, ExpiringEvent
 from replikv.process.logs import get_logger
 
-__all__ = ["ClusterLostEvent", "LostEvent", "exit_if_only_listeners_remain", "listening"]
+__all__ = ["ClusterLostEvent", "LostEvent", "exit_if_only_listeners_remain", "listening", "wait_step_s"]
+
+POLLING_THREADS_MAX: Final = 64
+"""In a process with more threads than this, those that wait in a call stop polling if they can.
+
+A thread that waits for the GIL wakes up once per switch interval. With a short interval, the polling threads that queue
+up during a brief pause can use every core, which stretches that pause to many seconds.
+"""
+
+LONG_STEP_S: Final = 30.0
+"""How long such a thread sleeps at a time. This delays only an exception from ``PyThreadState_SetAsyncExc``."""
 
 _listeners: Final[set[threading.Thread]] = set()
 """The threads that are waiting for changes or for a ``lost`` event without a timeout."""
@@ -22,6 +32,13 @@ _alone_since: Final[dict[threading.Thread, float]] = {}
 
 The grace period begins when the thread notices that only threads in ``_listeners`` are keeping the program alive.
 """
+
+
+def wait_step_s() -> float:
+    """Return how long the current thread may sleep at a time while it waits for a call."""
+    thread = threading.current_thread()
+    must_poll = thread is threading.main_thread() or (thread in _listeners and not thread.daemon)
+    return STEP_S if must_poll or threading.active_count() <= POLLING_THREADS_MAX else LONG_STEP_S
 
 
 @contextlib.contextmanager

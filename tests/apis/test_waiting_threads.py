@@ -1,12 +1,17 @@
 """A program on threads ends when it should, and only then."""
 
+import contextlib
 import signal
 import threading
+import time
 
 import pytest
+from support.costs import counting_calls
 from support.programs import run_program
 
 from replikv.blocking import Cluster, stop_on_signal
+from replikv.blocking.waiting import POLLING_THREADS_MAX
+from replikv.process.expiring import STEP_S
 
 PROGRAM = """
 import logging, sys, threading, time
@@ -89,3 +94,30 @@ def test_a_signal_passes_a_loop_that_lets_only_exits_through():
             caught.append(exc)
         caught.append("went on")
     assert [] == caught
+
+
+@pytest.mark.slow
+def test_a_crowd_of_waiting_threads_does_not_poll():
+    """Polling threads would all compete for the GIL after a pause."""
+    count, wakeups = POLLING_THREADS_MAX + 1, []
+    started = threading.Barrier(count + 1)
+
+    def wait(changes):
+        started.wait()
+        with counting_calls() as calls:
+            next(changes)
+        wakeups.append(calls["PeerLoop.abandon_if_stalled"])
+
+    with Cluster("a") as cluster, contextlib.ExitStack() as stack:
+        watches = [stack.enter_context(cluster.store.watch("key")) for _ in range(count)]
+        threads = [threading.Thread(target=wait, args=(each,), daemon=True) for each in watches]
+        for thread in threads:
+            thread.start()
+        started.wait()
+        time.sleep(6 * STEP_S)
+        cluster.store["key"] = 1
+        for thread in threads:
+            thread.join()
+
+    assert count == len(wakeups)
+    assert 0 < sum(wakeups) <= 2 * count
