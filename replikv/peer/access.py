@@ -5,13 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
-from replikv.errors import ClusterClosedError
+from replikv.errors import ClusterClosedError, WrongThreadError
 from replikv.process.forked import forked_error
 from replikv.process.loop_thread import LoopThread
 
 __all__ = ["Access"]
 
 T = TypeVar("T")
+
+
+class ClosedInOtherThreadError(ClusterClosedError, WrongThreadError):
+    """The peer has stopped, and ran in a different thread from the caller. Programs catch either class."""
 
 
 class Access:
@@ -42,7 +46,7 @@ class Access:
         """Raise WrongThreadError unless the caller is running in the peer's event loop."""
         if self.thread is not None:
             if self.has_stopped and not self.thread.is_current:  # a restarted cluster may run in another thread
-                raise self.closed_error()
+                raise ClosedInOtherThreadError(str(self.closed_error()))
             self.thread.check()
 
     def check_same_thread(self) -> None:

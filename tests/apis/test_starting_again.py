@@ -148,3 +148,12 @@ def test_pickling_names_the_remedy_on_every_api():
     asyncio.run(main(aio))
     with blocking.Cluster("a") as cluster, cluster.leading("job") as held, cluster.store.watch() as watch:
         check(cluster, held, watch)
+
+
+async def test_using_a_stopped_cluster_from_another_thread_is_both_kinds_of_error():
+    async with replikv.Cluster("a") as cluster:
+        store = cluster.store
+
+    with pytest.raises(replikv.WrongThreadError) as caught:
+        await trio.to_thread.run_sync(store.check_thread)
+    assert isinstance(caught.value, replikv.ClusterClosedError)
