@@ -11,6 +11,7 @@ A queue named "mails" stores these keys under ``queues/mails/``, where NUMBER is
   do not count, because the consumer gave up before it received the item. Earlier releases count those too.
 - ``dead/NUMBER``: an item that was dead-lettered after too many deliveries.
 - ``failures/NUMBER``: a dead item's delivery count and last error. Earlier releases do not write this key.
+- ``waiting/...``: an idle consumer's place in line; see ``queue_line.py``. Earlier releases ignore these keys.
 
 Each of these invariants is enforced by the comparisons of a single transaction:
 
@@ -27,7 +28,8 @@ These invariants do not depend on clocks. The leader expires leases, and the hol
 happens (see ``store.lease``).
 
 A consumer that loses the race for an item tries to claim the first free one of the next two, four, and then eight items
-in a single transaction. Even under contention, it therefore gets an item in about two round trips.
+in a single transaction. Even under contention, it therefore gets an item in about two round trips. If no item is
+left for it, it waits in line.
 """
 
 from __future__ import annotations
@@ -42,7 +44,6 @@ from typing import Any, Final, NamedTuple
 import trio
 
 from replikv import (
-    Change,
     Claim,
     Compare,
     ConfigurationError,
@@ -67,6 +68,8 @@ from replikv.process.unentered import must_enter_untested
 from replikv.recipes.arguments import check_count, check_seconds
 from replikv.recipes.changes import wait_changed
 from replikv.recipes.names import recipe_prefix
+from replikv.recipes.queue_items import PADDING, FreeItems
+from replikv.recipes.queue_line import WaitingLine
 
 __all__ = ["DeadItem", "Delivery", "Queue", "QueueStatistics"]
 
@@ -81,12 +84,6 @@ BACKOFF_MAX_S: Final = 600.0
 
 ERROR_CHARACTERS_MAX: Final = 500
 """The maximum length of the error message stored with a dead item."""
-
-PADDING: Final = "0" * 7
-"""How every NUMBER below 10**13 begins. Scans include it in their prefix, so they skip the application's own keys."""
-
-PAGE_SIZE: Final = 64
-"""The batch size when scanning for a free item. The scan may first have to skip many items that are already claimed."""
 
 CANDIDATES_MAX: Final = 8
 """The maximum number of candidate items in a single claim command.
@@ -128,7 +125,6 @@ class _Plan(NamedTuple):
     """The part of a command that claims or dead-letters one item."""
 
     number: str
-    item: Any
     deliveries: int
     txn: Txn
     undo: Txn | None
@@ -233,8 +229,8 @@ class Queue:
     Items are delivered in FIFO order: if one :meth:`put` returned before another started, its item comes first. A
     requeued item keeps its original position.
 
-    Any number of tasks can share one Queue object. Waiting for an item needs no consensus round, and only one of a
-    process's waiting tasks watches the map.
+    Any number of tasks can share one Queue object. Idle consumers write nothing while the queue is empty. Those that
+    lose the race for an item wait in line for later ones, so the cost of an item does not grow with their number.
 
     Args:
         store: The map, or a scope of it. The queue's keys are stored under ``queues/NAME/``.
@@ -280,6 +276,8 @@ class Queue:
         self._dead = self._prefix + "dead/"
         self._failures = self._prefix + "failures/"
         self._claimants = Contenders(store, self._claims, visibility_s)
+        self._free = FreeItems(store, self._items, self._claims)
+        self._line = WaitingLine(store, self._prefix, self._free)
         # Consumers use a copy of this queue that is pinned to the current run. Their deliveries, and the state below,
         # therefore never carry over to a later run or a forked child.
         self._pinned: Callable[[], Queue] = store._run_local(
@@ -409,11 +407,18 @@ class Queue:
             if number is None:
                 kind = TimeoutError if wait else trio.WouldBlock
                 raise kind(f"queue {queue.name!r} has no item that can be taken now")
+            lost_race = False
             try:
                 async with queue._store.lease(queue._visibility_s) as lease:
-                    if (claimed := await queue._claim(number, lease)) is not None:
+                    reserved, number = number, None
+                    if (claimed := await queue._claim(reserved, lease)) is None:
+                        lost_race = True
+                        claimed = await queue._claim_another(lease, wait=wait)
+                    if claimed is not None:
+                        lost_race = False
                         claim, plan = claimed
-                        delivery = Delivery(queue, claim, int(plan.number), plan.item, plan.deliveries)
+                        item = queue._store[queue._items + plan.number]
+                        delivery = Delivery(queue, claim, int(plan.number), item, plan.deliveries)
                         try:
                             async with queue._claimants.guard(claim) as delivery._claim_guard:
                                 yield delivery
@@ -429,18 +434,22 @@ class Queue:
                                     await queue._give_back([plan])
                             raise
                         return
+            except LeaseExpiredError:
+                if not lost_race:  # a consumer that holds no item keeps waiting, however long an outage lasts
+                    raise
             finally:
-                queue._release(number)
+                if number is not None:
+                    queue._release(number)
 
     # -- claiming items ------------------------------------------------------------------------------------------------
 
     async def _reserve(self) -> str:
         """Wait for a free item and reserve it, so that no other task in this process tries to claim it."""
         async with self._watch_lock:
-            while (number := self._reserve_nowait()) is None:
+            while self._line.joined or (number := self._reserve_nowait()) is None:  # tasks in line go first
                 with trio.CancelScope() as self._waiting:
                     await wait_changed(
-                        self._store, self._prefix, since=self._store.revision, wanted=self._may_have_freed
+                        self._store, self._prefix, since=self._store.revision, wanted=self._free.may_grow
                     )
                 self._waiting = None
         return number
@@ -454,73 +463,83 @@ class Queue:
         return number
 
     def _reserve_nowait(self) -> str | None:
-        if (number := next(self._free(), None)) is not None:
+        if (number := next(self._unreserved(), None)) is not None:
             self._reserved.add(number)
         return number
 
     def _release(self, number: str) -> None:
-        """Release a reservation, and wake the waiting task in case the item is still unclaimed. Idempotent."""
-        if number in self._reserved:
-            self._reserved.remove(number)
-            if self._waiting is not None:
-                self._waiting.cancel()
+        """Release a reservation, and wake the waiting task in case the item is still unclaimed."""
+        self._reserved.remove(number)
+        self._wake()
 
-    def _may_have_freed(self, change: Change) -> bool:
-        put = change.kind == "put"
-        return change.key.startswith(self._items if put else self._claims)
+    def _wake(self) -> None:
+        if self._waiting is not None:
+            self._waiting.cancel()
 
-    def _free(self, start: str = "") -> Iterator[str]:
+    def _unreserved(self, start: str = "") -> Iterator[str]:
         """Yield the numbers of the unclaimed, unreserved items in order, beginning at ``start``."""
-        store, length = self._store, len(self._items)
-        start = self._items + start
+        return (number for number in self._free.numbers(start) if number not in self._reserved)
+
+    async def _claim_another(self, lease: Lease, *, wait: bool) -> tuple[Claim, _Plan] | None:
+        """Claim an item after a failed attempt, waiting in line if necessary. Return None to start over."""
+        granted_s = lease.remaining_s
         while True:
-            page = list(store.keys(self._items + PADDING, start=start, limit=PAGE_SIZE))
-            for key in page:
-                number = key[length:]
-                if number not in self._reserved and self._claims + number not in store:
-                    yield number
-            if len(page) < PAGE_SIZE:
-                return
-            start = page[-1] + "\0"
+            leave: list[Operation] = []
+            if wait and may_wait() and self._free.count() - len(self._reserved) <= self._line.length():
+                try:
+                    with lease._acquiring():
+                        leave.append(await self._line.wait_turn(lease))
+                finally:
+                    self._wake()
+                if lease.remaining_s < granted_s / 2:  # renewals are overdue, so the item could be lost right away
+                    return None
+                self._candidates = CANDIDATES_MAX  # if several items are free, as many consumers are claiming them
+            if (number := self._reserve_nowait()) is None:
+                return None
+            if (claimed := await self._claim(number, lease, *leave)) is not None:
+                return claimed
 
-    async def _claim(self, number: str, lease: Lease) -> tuple[Claim, _Plan] | None:
-        """Claim the reserved item or the next free one, and release the reservation. Return None if no item is left."""
-        reserved: str | None = number
-        while reserved is not None:
-            try:
-                if (claimed := await self._attempt(reserved, lease)) is not None:
-                    return claimed
-            finally:
-                self._release(reserved)
-            reserved = self._reserve_nowait()
-        return None
+    async def _claim(self, number: str, lease: Lease, *leave: Operation) -> tuple[Claim, _Plan] | None:
+        """Make one attempt to claim a reserved item, and release the reservation."""
+        try:
+            return await self._attempt(number, lease, *leave)
+        finally:
+            self._release(number)
 
-    async def _attempt(self, number: str, lease: Lease) -> tuple[Claim, _Plan] | None:
+    async def _attempt(self, number: str, lease: Lease, *leave: Operation) -> tuple[Claim, _Plan] | None:
         """Try to claim an item. If it is already taken when the command is applied, claim the next free candidate.
 
-        Return None if other processes claimed the candidates first, the item was dead-lettered instead, or the command
-        was too large.
+        Return None if other processes claimed the candidates first, or the item was dead-lettered instead. ``leave``
+        removes the consumer from the line, whatever the outcome.
         """
-        if self._items + number not in self._store or self._claims + number in self._store:
+        if number not in self._free:
             return None  # another process has claimed or acknowledged it since the reservation
-        behind = itertools.islice(self._free(number), self._candidates - 1)
+        behind = itertools.islice(self._unreserved(number), self._candidates - 1)
         plans = [self._plan(candidate, lease) for candidate in (number, *behind)]
         command = plans[-1].txn
         for plan in reversed(plans[:-1]):
             command = Txn(plan.txn.compares, plan.txn.then, [command])
         try:
             with lease._acquiring(undo=lambda: self._give_back(plans)):
-                result = await self._store.txn(command.compares, command.then, command.otherwise)
+                result = await self._store.txn(command.compares, [*command.then, *leave], [*command.otherwise, *leave])
         except (ValueTooLargeError, QuotaExceededError):
-            if len(plans) == 1:
+            if len(plans) > 1:
+                self._candidates = len(plans) // 2  # the command exceeded a limit, so use fewer candidates
+            elif not leave:
                 raise
-            self._candidates = len(plans) // 2  # the command exceeded a limit, so use fewer candidates
-            return None
+            if leave:
+                with lease._acquiring():
+                    await self._store.txn((), leave)
+            return await self._attempt(number, lease)
         for plan in plans:
             if result.succeeded:
                 self._candidates = max(1, self._candidates // 2) if plan is plans[0] else self._candidates
                 if plan.undo is None:
                     self._log_dead_letter(plan.number, plan.deliveries, None)
+                    return None
+                if self._items + plan.number not in self._store:  # deleted right after the claim
+                    with lease._acquiring():
+                        await self._give_back([plan])
                     return None
                 return Claim(self._claims + plan.number, result.revision, lease), plan
             result = result.results[0] if result.results else result
@@ -542,15 +561,14 @@ class Queue:
             Compare.version(claim, "==", 0),
             Compare.mod_revision(deliveries, "==", counter.mod_revision if counter else 0),
         ]
-        value = store[item]
         if self._max_deliveries is not None and count >= self._max_deliveries:
             return _Plan(
-                number, value, count, Txn(compares, self._dead_letter_operations(number, value, count, None)), None
+                number, count, Txn(compares, self._dead_letter_operations(number, store[item], count, None)), None
             )
         claiming: list[Operation] = [Put(claim, None, lease), Put(deliveries, uncounted or None)]
         restore = Put(deliveries, uncounted + 2) if count else Delete(deliveries)  # the undo adds a version too
         undo = Txn([Compare.lease(claim, "==", lease.id)], [Delete(claim), restore])
-        return _Plan(number, value, count + 1, Txn(compares, claiming), undo)
+        return _Plan(number, count + 1, Txn(compares, claiming), undo)
 
     async def _give_back(self, plans: list[_Plan]) -> None:
         """Revert a claim whose item never reached the caller. If that fails, the claim counts, as after a crash."""
@@ -635,9 +653,9 @@ class Queue:
 
     def peek(self, default: Any = None) -> Any:
         """Return the next deliverable item without removing it, or ``default`` if the local replica has none."""
-        for key, item in self._store.items(self._items + PADDING):
-            if self._claims + key[len(self._items) :] not in self._store:
-                return item
+        for number in self._free.numbers():
+            with contextlib.suppress(KeyError):  # the replica can change during a call from another thread
+                return self._store[self._items + number]
         return default
 
     def _count(self, prefix: str) -> int:

@@ -46,8 +46,8 @@ class Queue(QueueBase):
     Items are delivered in FIFO order: if one :meth:`put` returned before another started, its item comes first. A
     requeued item keeps its original position.
 
-    Any number of threads can share one Queue object. Waiting for an item needs no consensus round, and only one of a
-    process's waiting threads watches the map.
+    Any number of threads can share one Queue object. Idle consumers write nothing while the queue is empty. Those that
+    lose the race for an item wait in line for later ones, so the cost of an item does not grow with their number.
 
     Args:
         store: The map, or a scope of it. The queue's keys are stored under ``queues/NAME/``.
