@@ -22,7 +22,8 @@ import uuid
 from collections import Counter
 from typing import Any, Final
 
-from replikv.errors import ConfigurationError
+from replikv.errors import ConfigurationError, EncodingError, ValueTooLargeError
+from replikv.machine.values import decode_value, encode_value
 from replikv.store.bound.fields import fields_of, is_secret_class, library_of, types_in
 from replikv.store.bound.secrets import without_passwords
 from replikv.store.equality import same_values
@@ -79,8 +80,9 @@ class ModelCodec(abc.ABC):
         plain, written = self._to_plain(value, computed=computed)
         if type(plain) is not dict:
             raise MismatchError(f"{self.description} converts to {self._describe(plain)}, not to a dict of its fields")
+        stored = self._as_read(plain)
         try:
-            again = self.decode(as_read(plain, self._value_bytes_max))
+            again = self.decode(stored)
         except MismatchError as exc:
             exc.problem += (
                 "; the class must accept its own serialized form, so if the value is valid, check the field's aliases,"
@@ -93,6 +95,9 @@ class ModelCodec(abc.ABC):
                 " annotate its field with that type, not with Any or a union that also accepts the text"
             )
         return plain
+
+    def _as_read(self, plain: dict[str, Any]) -> Any:
+        return as_read(plain, self._value_bytes_max)
 
     def _to_plain(self, value: Any, *, computed: bool) -> tuple[Any, list[Any]]:
         converted: list[Any] = []
@@ -192,12 +197,25 @@ class _Model(ModelCodec):
 
     def has_fields(self, value: Any, plain: dict[str, Any]) -> bool:
         with contextlib.suppress(MismatchError):
-            other = self.decode(as_read(plain, self._value_bytes_max))
+            other = self.decode(self._as_read(plain))
             if same_values(self._to_plain(value, computed=False)[0], self._to_plain(other, computed=False)[0]):
                 # A computed field may be how an excluded field is stored, so the objects must be equal too, unless
                 # even two copies are unequal, as with NaN.
-                return bool(other == value or other != self.decode(as_read(plain, self._value_bytes_max)))
+                return bool(other == value or other != self.decode(self._as_read(plain)))
         return False
+
+    def _as_read(self, plain: dict[str, Any]) -> Any:
+        try:
+            return decode_value(encode_value(plain, self._value_bytes_max))
+        except ValueTooLargeError:
+            return plain
+        except EncodingError as exc:
+            # Strict mode is relaxed only for a stored form. Other data that the class rejects is a SchemaError.
+            try:
+                self._class.model_validate(plain)
+            except Exception:
+                raise MismatchError(self._reason(exc)) from self._cause(exc)
+        return plain
 
     def _load(self, plain: Any) -> Any:
         try:
@@ -262,6 +280,8 @@ def _plain(value: Any, converted: list[Any]) -> Any:
     if isinstance(value, enum.Enum):
         return value.value
     if kind is dict:
+        if _ATOMS.issuperset(map(type, [*value, *value.values()])):
+            return value.copy()
         return {_plain(key, converted): _plain_item(key, item, converted) for key, item in value.items()}
     if kind in _SEQUENCES or kind in _SETS:
         return kind(_plain_item(place, item, converted) for place, item in enumerate(value))

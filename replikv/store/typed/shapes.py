@@ -96,6 +96,8 @@ class Shape(abc.ABC):
     """The type's name in error messages."""
     hashed = False
     """Whether the stored form can be used as a dict key or set element."""
+    as_is: frozenset[type] = frozenset()
+    """The types that need neither conversion nor further checks. Containers skip the calls for such items."""
 
     def encode(self, value: Any) -> Any:
         """Convert an object to plain data. Raise MismatchError if it does not match the type."""
@@ -140,7 +142,7 @@ class AtomShape(Shape):
     hashed = True
 
     def __init__(self, kind: type) -> None:
-        self.kinds = frozenset({kind})
+        self.kinds = self.as_is = frozenset({kind})
         self.description = "None" if kind is type(None) else kind.__qualname__
 
     def _accepts(self, value: Any) -> bool:
@@ -202,6 +204,7 @@ class FloatShape(Shape):
     """A float. An int is also accepted (PEP 484) if a float can represent it exactly."""
 
     kinds = frozenset({float, int})
+    as_is = frozenset({float})
     description = "float"
     hashed = True
 
@@ -268,6 +271,7 @@ class UnionShape(Shape):
         self._shapes = shapes
         self._by_kind = by_kind
         self.kinds = frozenset(by_kind)
+        self.as_is = frozenset(kind for shape in shapes for kind in shape.as_is)
         self.description = " or ".join(shape.description for shape in shapes)
         self.hashed = all(shape.hashed for shape in shapes)
 
@@ -309,10 +313,14 @@ class ListShape(ContainerShape):
         return type(value) is list
 
     def _to_plain(self, value: Any) -> Any:
-        return [_inside(self._item.encode, item, "[{}]", place) for place, item in enumerate(value)]
+        return self._each(value, self._item.encode)
 
     def _from_plain(self, plain: Any) -> Any:
-        return [_inside(self._item.decode, item, "[{}]", place) for place, item in enumerate(plain)]
+        return self._each(plain, self._item.decode)
+
+    def _each(self, items: Sequence[Any], convert: Callable[[Any], Any]) -> list[Any]:
+        as_is = self._item.as_is
+        return [item if type(item) in as_is else _inside(convert, item, "[{}]", at) for at, item in enumerate(items)]
 
 
 class VariadicShape(ListShape):
@@ -415,11 +423,12 @@ class DictShape(ContainerShape):
     def _from_plain(self, plain: Any) -> Any:
         return self._each(plain, self._key.decode, self._value.decode)
 
-    @staticmethod
-    def _each(value: Mapping[Any, Any], of_key: Callable[[Any], Any], of_value: Callable[[Any], Any]) -> dict[Any, Any]:
-        return {
-            _inside(of_key, key, "[{!r}]", key): _inside(of_value, item, "[{!r}]", key) for key, item in value.items()
-        }
+    def _each(self, value: Any, of_key: Callable[[Any], Any], of_value: Callable[[Any], Any]) -> dict[Any, Any]:
+        made = {}
+        for key, item in value.items():
+            name = key if type(key) in self._key.as_is else _inside(of_key, key, "[{!r}]", key)
+            made[name] = item if type(item) in self._value.as_is else _inside(of_value, item, "[{!r}]", key)
+        return made
 
 
 class FieldShape(NamedTuple):
@@ -449,16 +458,19 @@ class RecordShape(Shape):
         return type(value) is self._class
 
     def _to_plain(self, value: Any) -> Any:
-        return {
-            name: _inside(field.shape.encode, getattr(value, name, _NOTHING), ".{}", name)
-            for name, field in self.fields.items()
-        }
+        plain = {}
+        for name, field in self.fields.items():
+            item, shape = getattr(value, name, _NOTHING), field.shape
+            plain[name] = item if type(item) in shape.as_is else _inside(shape.encode, item, ".{}", name)
+        return plain
 
     def _from_plain(self, plain: Any) -> Any:
         arguments: dict[str, Any] = {}
         for name, field in self.fields.items():
             if name in plain:
-                arguments[field.argument] = _inside(field.shape.decode, plain[name], ".{}", name)
+                if type(item := plain[name]) not in field.shape.as_is:
+                    item = _inside(field.shape.decode, item, ".{}", name)
+                arguments[field.argument] = item
             elif field.required:
                 raise MismatchError.of(field.shape.description, _NOTHING).inside(f".{name}")
         if not self._ignore_unknown and len(arguments) < len(plain):

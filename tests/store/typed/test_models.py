@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import collections
 import datetime
 import decimal
 import enum
+import re
 import sys
 import uuid
 from typing import Any
@@ -164,3 +166,11 @@ def test_pydantic_1_models_are_refused() -> None:
 
     with pytest.raises(ConfigurationError, match="Old is a pydantic 1 model"):
         schema(Old)
+
+
+@pytest.mark.parametrize("item", [collections.deque([1]), collections.OrderedDict(a=1), re.compile("a")], ids=repr)
+def test_a_strict_model_that_rejects_its_unstorable_data_raises_schema_error(item):
+    """The message names the type that cannot be stored."""
+    model = pydantic.create_model("Strict", __config__={"strict": True}, items=(dict[Colour, type(item)], ...))
+    with pytest.raises(SchemaError, match=type(item).__name__):
+        Schema(model, 1, {}, False).encode("key", model(items={Colour.RED: item}))
