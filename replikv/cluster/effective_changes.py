@@ -179,8 +179,10 @@ class EffectiveChanges:
 
 
 def _is_same(first: Any, second: Any) -> bool:
+    if first is second:
+        return True
     try:
         are_nan = first != first and second != second
-        return first is second or (type(first) is type(second) and bool(first == second or are_nan))
+        return type(first) is type(second) and bool(first == second or are_nan)
     except Exception:  # comparisons run the application's code
-        return first is second
+        return False

@@ -26,6 +26,7 @@ import trio
 from replikv.control.inspection import describe_record, holders, search
 from replikv.control.jobs import describe_job, describe_jobs, steer_job
 from replikv.control.notices import read_notices
+from replikv.control.rendering import is_large, render
 from replikv.control.settings import LiveSettings
 from replikv.errors import (
     ClusterClosedError,
@@ -89,7 +90,10 @@ class Operations:
         elif not local:
             await store.barrier()
         found = store.entries(key, stop=key + "\0", limit=1, revision=revision)
-        return next(map(self._for_display if masked else self._masked, map(_entry, found)), None)
+        if (entry := next(iter(found), None)) is None:
+            return None
+        mask = self._for_display if masked else self._masked
+        return await render(lambda: mask(_entry(entry)), in_thread=masked and is_large(entry.value))
 
     async def put(
         self,
@@ -247,7 +251,7 @@ class Operations:
         In the result, ``records`` lists them newest first, and ``undo`` is the revision of the one that an undo would
         revert, or null.
         """
-        return self._settings().history(key)
+        return await self._settings().history(key)
 
     async def change_settings(self, changes: dict[str, Any], revisions: dict[str, int] | None = None) -> dict[str, Any]:
         """Set or reset settings atomically, unless one is invalid or has changed since the given revision.

@@ -31,10 +31,11 @@ import functools
 import json
 import time
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import trio
 
+from replikv.control.rendering import is_large, render
 from replikv.errors import ConfigurationError, EncodingError, SchemaError
 from replikv.machine.json_values import from_json, to_json
 from replikv.machine.keyspace import Keyspace
@@ -68,6 +69,16 @@ _NOT_RECORDED: Final = {
 }
 
 
+class _Values(NamedTuple):
+    """The values for a field's row, before they are masked."""
+
+    value: Any
+    default: Any
+    initial: Any
+    rejected: Any
+    texts: dict[str, str | None]
+
+
 class LiveSettings:
     """The settings that this process has bound, as seen on one replica."""
 
@@ -84,21 +95,25 @@ class LiveSettings:
     async def describe(self) -> list[dict[str, Any]]:
         """Describe every live field."""
         rows: dict[str, dict[str, Any]] = {}
-        until, redact = time.perf_counter() + SLICE_S, self._redactor()
+        until = time.perf_counter() + SLICE_S
+        # The secrets are collected only for derived values, and again only if a setting has changed.
+        redact: Callable[[str], str] = str
+        redacted_for: list[object] = []
         for effective in self._bindings.effective_values():
             for key in effective.binding.paths:
+                objects = [each.made.settings for each in self._bindings.effective_values()]  # brings them up to date
                 if key not in rows and self._is_listed(effective, key):
-                    rows[key] = self._row(effective, key, redact)
+                    row, values = self._row(effective, key)
+                    is_derived = effective.binding.is_derived(effective.binding.paths[key])  # perhaps from a secret
+                    if is_derived and [*map(id, objects)] != [*map(id, redacted_for)]:
+                        redacted_for = objects
+                        redact = await render(self._bindings.redactor, in_thread=is_large(objects))
+                    complete = functools.partial(self._completed, row, values, redact if is_derived else None)
+                    rows[key] = await render(complete, in_thread=is_large([values, row["last_change"]]))
                 if time.perf_counter() >= until:
                     await trio.lowlevel.checkpoint()
-                    self._bindings.effective_values()  # brings them up to date
                     until = time.perf_counter() + SLICE_S
         return list(rows.values())
-
-    def _redactor(self) -> Callable[[str], str]:
-        """Return a function that redacts a text, and collects the secrets again only if the map has changed."""
-        at_revision = functools.lru_cache(1)(lambda _: self._bindings.redactor())
-        return lambda text: at_revision(self._keyspace.revision)(text)  # noqa: PLW0108 - it looks up the revision
 
     def _is_listed(self, effective: EffectiveValues, key: str) -> bool:
         """A nested object needs a row of its own only if its key is in use, or to set it to None."""
@@ -107,22 +122,13 @@ class LiveSettings:
             return True
         return one.initial is not None and describe_field(one)["nullable"]
 
-    def _row(self, effective: EffectiveValues, key: str, redact: Callable[[str], str]) -> dict[str, Any]:
+    def _row(self, effective: EffectiveValues, key: str) -> tuple[dict[str, Any], _Values]:
+        """Read what is known about a field, for :meth:`_completed`."""
         binding = effective.binding
         is_secret = self._bindings.hides(key) or any(each.credentials.fields.get(key) for each in self._bindings)
         one, value = binding.fields[key], binding.value_at(binding.paths[key], effective.made.settings)
-
-        def shown(value: Any) -> Any:
-            if is_secret and value is not None:
-                return HIDDEN
-            plain = self._bindings.masked(key, displayed(value))
-            return to_json(_redacted(plain, redact) if binding.is_derived(one.path) else plain)  # perhaps from a secret
-
-        default, rejected = _default_of(binding, key), None
-        if key in effective.refused:
-            rejected = {"reason": _reason(effective.refused[key], key)}
-            if (data := self._keyspace.get_value(key)) is not None:
-                rejected["value"] = shown(decode_value(data))
+        default = _default_of(binding, key)
+        rejected = {"reason": _reason(effective.refused[key], key)} if key in effective.refused else None
         supplier = _source_key(effective, key)
         if source_key := None if key in binding.overwritten(effective.made) else supplier:
             source = "cluster"
@@ -133,22 +139,42 @@ class LiveSettings:
         elif is_in_environment(binding, one):
             source = "environment"
         else:
-            is_default = same(one.initial, default) or (not is_secret and shown(one.initial) == shown(default))
-            source = "default" if is_default else "derived" if binding.is_derived(one.path) else "application"
+            source = None  # it depends on the masked values
         row = {"key": key, "prefix": binding.prefix, "name": "/".join(one.path), "secret": is_secret}
         row |= to_json(describe_field(one))
-        row |= {"value": shown(value), "default": shown(default), "initial": shown(one.initial)}
+        row |= dict.fromkeys(("value", "default", "initial", "texts"))
         takes_text = row["kind"] == "text" or isinstance(one.field.default, str)
         inputs = {"value": value, "initial": one.initial} if takes_text and not is_secret else {}
         texts = {name: effective.text_of(key, each) for name, each in inputs.items() if isinstance(each, _SPLIT)}
-        row["texts"] = {name: shown(text) for name, text in texts.items() if text is not None}
         row |= {"source": source, "source_key": source_key, "stored": key in self._keyspace, "rejected": rejected}
-        return row | {
-            "revision": sum(self._revisions(key).values()),
-            "last_change": next(map(self._masked, self._records(self._changed_through(key, supplier) or key, 1)), None),
-        }
+        row["revision"] = sum(self._revisions(key).values())
+        row["last_change"] = next(iter(self._records(self._changed_through(key, supplier) or key, 1)), None)
+        stored = effective.stored(key) if rejected else None
+        return row, _Values(value, default, one.initial, stored.plain if stored else MISSING, texts)
 
-    def history(self, key: Any) -> dict[str, Any]:
+    def _completed(self, row: dict[str, Any], values: _Values, redact: Callable[[str], str] | None) -> dict[str, Any]:
+        """Add the masked values to a row. ``redact`` is given if the field is derived. Thread-safe."""
+
+        def shown(value: Any) -> Any:
+            if row["secret"] and value is not None:
+                return HIDDEN
+            plain = self._bindings.masked(row["key"], displayed(value))
+            return to_json(_redacted(plain, redact) if redact else plain)
+
+        row["initial"] = shown(values.initial)
+        for name, value in ("value", values.value), ("default", values.default):
+            row[name] = row["initial"] if value is values.initial else shown(value)
+        row["texts"] = {name: shown(text) for name, text in values.texts.items() if text is not None}
+        if values.rejected is not MISSING:
+            row["rejected"]["value"] = shown(values.rejected)
+        if row["source"] is None:
+            is_default = same(values.initial, values.default) or (
+                not row["secret"] and row["initial"] == row["default"]
+            )
+            row["source"] = "default" if is_default else "derived" if redact else "application"
+        return row | {"last_change": row["last_change"] and self._masked(row["last_change"])}
+
+    async def history(self, key: Any) -> dict[str, Any]:
         """Return a setting's records, and say which of them an undo would revert."""
         is_bound = any(isinstance(key, str) and key in binding.paths for binding in self._bindings)
         if not is_bound and not (isinstance(key, str) and entries_of(self._keyspace, key)):
@@ -156,11 +182,12 @@ class LiveSettings:
         records = self._records(key)
         target = self._undo_target(key, records) if is_bound else None
         undo = target["revision"] if isinstance(target, dict) else None
-        return {"records": [self._masked(record) for record in records], "undo": undo}
+        masked = await render(lambda: [*map(self._masked, records)], in_thread=is_large(records))
+        return {"records": masked, "undo": undo}
 
     def _masked(self, record: dict[str, Any]) -> dict[str, Any]:
         """Return a record for display, without its credentials."""
-        return with_values(record, lambda value: to_json(self._bindings.masked(record["key"], from_json(value))))
+        return with_values(record, lambda value: to_json(self._bindings.masked(record["key"], value)))
 
     def _records(self, key: str, limit: int = RECORDS_MAX) -> list[dict[str, Any]]:
         records = self._bindings.recorder.records(key, limit)
@@ -171,7 +198,7 @@ class LiveSettings:
                 if "value" not in state:
                     record[name] = {"omitted": state["omitted"]}
                 else:  # a release in which the field was not a secret may have recorded it
-                    record[name] = SECRET if self._bindings.hides(key) else {"value": to_json(state["value"])}
+                    record[name] = SECRET if self._bindings.hides(key) else {"value": state["value"]}
                 record[name] = record[name] | ({"leased": True} if state.get("leased") else {})
         return records
 
@@ -206,16 +233,20 @@ class LiveSettings:
             raise ConfigurationError("changes must be an object with at least one key")
         values = {key: self._value_for(key, change) for key, change in changes.items()}
         await self._store.barrier()
-        return await self._write({key: self._restored(key, value) for key, value in values.items()}, revisions, {})
+        values = {key: await self._restored(key, value) for key, value in values.items()}
+        return await self._write(values, revisions, {})
 
-    def _restored(self, key: str, value: Any) -> Any:
+    async def _restored(self, key: str, value: Any) -> Any:
         """Return an edited value with the credentials that were masked in it."""
         effective = self._effective_of(key)
         binding = effective.binding
         if binding.credentials.fields[key] or HIDDEN not in repr(value):
             return value
-        current = displayed(binding.value_at(binding.paths[key], effective.made.settings), is_masked=False)
-        return binding.credentials.restored(key, value, current)
+        current = binding.value_at(binding.paths[key], effective.made.settings)
+        return await render(
+            lambda: binding.credentials.restored(key, value, displayed(current, is_masked=False)),
+            in_thread=is_large([value, current]),
+        )
 
     def _value_for(self, key: str, change: Any) -> Any:
         binding = self._binding_of(key)
@@ -249,7 +280,7 @@ class LiveSettings:
                 targets[key] = target
         if errors:
             return {"errors": errors}
-        values = {key: from_json(one["old"]["value"]) if one["old"] else MISSING for key, one in targets.items()}
+        values = {key: one["old"]["value"] if one["old"] else MISSING for key, one in targets.items()}
         result = await self._write(values, revisions, {key: one["revision"] for key, one in targets.items()})
         return result | {"undone": [*map(self._masked, targets.values())]} if "revision" in result else result
 
@@ -277,7 +308,7 @@ class LiveSettings:
         data, new = self._keyspace.get_value(record["key"]), record["new"]
         if data is None or new is None:
             return data is new
-        return "value" not in new or same(from_json(new["value"]), decode_value(data))
+        return "value" not in new or same(new["value"], decode_value(data))
 
     def _conflicts(self, keys: list[str], revisions: Mapping[str, int]) -> list[str]:
         if not isinstance(revisions, dict) or not all(type(each) is int for each in revisions.values()):
@@ -296,6 +327,7 @@ class LiveSettings:
         steps: list[Put | Delete] = [Delete(key) if v is MISSING else Put(key, v) for key, v in values.items()]
         # Marking an undo atomically lets every process recognize it, even before its record is written.
         steps += [Put(undo_key(key), revision) for key, revision in undoes.items()]
+        await trio.lowlevel.checkpoint()  # the write validates the values again
         result = await self._store.txn(compares, steps)
         if not result:
             return {"conflicts": [key for key, before in seen.items() if self._revisions(key) != before] or list(seen)}
@@ -354,8 +386,8 @@ def _source_key(effective: EffectiveValues, key: str) -> str | None:
     path = effective.binding.paths[key]
     for length in range(len(path), 0, -1):
         candidate = effective.binding.key_of(path[:length])
-        if (data := effective.used(candidate)) is not None:
-            value = decode_value(data) if length < len(path) else None
+        if (stored := effective.used(candidate)) is not None:
+            value = stored.result_of(structured) if length < len(path) else None
             for name in path[length:]:
                 value = structured(value)
                 value = value.get(name, MISSING) if isinstance(value, dict) else value

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import difflib
-import functools
 import os
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from replikv.errors import ConfigurationError, SchemaError
 from replikv.machine.ranges import KeyRange
-from replikv.machine.values import decode_value
 from replikv.store.bound.annotations import notes_of
 from replikv.store.bound.assignments import assigned_fields, literal_of
 from replikv.store.bound.attribution import current_attribution
@@ -30,14 +29,14 @@ from replikv.store.bound.fields import (
     library_of,
 )
 from replikv.store.bound.libraries import template_of
-from replikv.store.bound.listing import displayed
 from replikv.store.bound.literals import as_written
 from replikv.store.bound.misreadings import misreadings
 from replikv.store.bound.objects import attributes_of, same, update_in_place
 from replikv.store.bound.secrets import HIDDEN, holds_secret, parts_of, quotes, redact, texts_of, without_passwords
+from replikv.store.bound.stored import Stored, StoredValues
 from replikv.store.bound.templates import Version
 
-__all__ = ["Binding", "BoundField", "Values"]
+__all__ = ["Binding", "BoundField", "Refusal", "Values"]
 
 Values: TypeAlias = Mapping[str, bytes | None]
 """Maps each key to its encoded value, or to None if the key is absent."""
@@ -57,6 +56,16 @@ class BoundField(NamedTuple):
     """The field's value at ``bind``."""
     is_nested: bool
     """Whether the field holds an object whose own fields have keys, too."""
+
+
+class Refusal(NamedTuple):
+    """Why a class rejected some changes. It may contain secrets, so display it only with :meth:`Binding.explain`."""
+
+    keys: list[str]
+    """The changed keys that are at fault."""
+    path: tuple[str, ...]
+    reason: str
+    values: Mapping[str, Stored]
 
 
 class Binding:
@@ -89,13 +98,14 @@ class Binding:
         exempt = [key for key, one in names.items() if _is_marked_not_secret(one.field)]
         self.credentials = Credentials(self.prefix, {key: _is_credential(one) for key, one in names.items()}, exempt)
         self._first_secrets = list(self._secrets_of(settings))
+        self._names = {name for one in self.fields.values() for name in (one.path[-1], one.field.argument)}
         self.paths = self.select(fields)
         """Maps the key of each live field to its attribute path, in the order of ``fields``."""
         reason = None
         try:
             self._template = template_of(settings, class_of(settings), self._live(()))
         except InvalidValueError as exc:
-            reason = self._without_secrets(exc.reason, {})
+            reason = self._without_secrets(exc.reason, ())
         if reason is not None:  # raised here, so that the original error is not chained to it
             raise ConfigurationError(
                 f"{self.name} cannot be bound, because it rejects this object's current values: {reason}"
@@ -161,27 +171,34 @@ class Binding:
 
     # -- building versions ---------------------------------------------------------------------------------------------
 
-    def make(self, values: Values, changes: Values, previous: Version) -> Version:
-        """Build a version of the object from ``values``, with ``changes`` applied on top.
-
-        If validation fails, raises a SchemaError that names one of the changed keys.
-        """
+    def make(self, values: StoredValues, changes: StoredValues, previous: Version) -> Version | Refusal:
+        """Build a version of the object from ``values``, with ``changes`` applied on top."""
         merged = {**values, **changes}
+        stored = {key: one for key in self.paths if (one := merged.get(key)) is not None}
         plain: dict[str, Any] = {}
         try:
-            plain = {key: decode_value(data) for key in self.paths if (data := merged.get(key)) is not None}
-            return self._template.make(self._tree(plain), previous)
+            plain = {key: one.plain for key, one in stored.items()}
+            return self._template.make(self._tree(plain, stored), previous)
         except (Exception, SystemExit) as exc:  # a validator may call sys.exit if it expects to run only at startup
             wrong = InvalidValueError.of(exc)
-            path, reason = self._public_part(wrong.path), self._without_secrets(wrong.reason, plain)
+        path = self._public_part(wrong.path)
         # Find the changed keys that refer to the invalid field, to one of its ancestors, or to one of its descendants.
         keys = [key for key in changes if all(a == b for a, b in zip(self.paths[key], path, strict=False))]
-        keys = keys or list(changes)
-        field = ".".join(path)
+        return Refusal(keys or list(changes), path, wrong.reason, stored if plain else {})
+
+    def explain(self, refusal: Refusal) -> str:
+        """Return the message for a refusal, without any secrets."""
+        keys, path, reason, values = refusal
+        text = self._without_secrets(reason, (one.result_of(self._reveals, reason, key) for key, one in values.items()))
         if path and path != self.paths[keys[0]][: len(path)]:
-            reason = f"{field:.100}: {reason}"
-        key = keys[0]
-        raise SchemaError(f"{', '.join(keys)}: {reason}", key, field, self.masked(key, plain.get(key)))
+            text = f"{'.'.join(path):.100}: {text}"
+        return f"{', '.join(keys)}: {text}"
+
+    def error_for(self, refusal: Refusal) -> SchemaError:
+        """Return the exception for a refused write. It shares parts of the value, so that must not be used again."""
+        key = refusal.keys[0]
+        value = refusal.values[key].plain if key in refusal.values else None
+        return SchemaError(self.explain(refusal), key, ".".join(refusal.path), self.masked(key, value))
 
     def masked(self, key: str, value: Any) -> Any:
         """Return a key's plain value with placeholders for the secrets and credentials in it."""
@@ -210,16 +227,22 @@ class Binding:
         """Return whether the class computes a field's initial value from other fields."""
         return self._template.is_derived(path)
 
-    def unknown_in(self, key: str, value: Any) -> SchemaError | None:
-        """Return an error if a field's value contains a dict key that matches no field, and that is thus ignored."""
+    def unknown_in(self, key: str, value: Any) -> tuple[str, str] | None:
+        """If a value has a dict key that matches no field, and is thus ignored, return a reason and its path."""
         one = self.fields[key]
         with contextlib.suppress(RecursionError):
             for path in unknown_fields(one.field.annotation, value, one.initial)[:1]:
                 if self._is_hidden(key):
-                    return SchemaError(f"{key}: the value has an entry that is not a field", key, "", HIDDEN)
+                    return "the value has an entry that is not a field", ""
                 field = ".".join((*one.path, *path))
-                return SchemaError(f"{key}: {field:.100}: there is no such field", key, field, self.masked(key, value))
+                return f"{field:.100}: there is no such field", field
         return None
+
+    def check_known(self, key: str, value: Any) -> None:
+        """Raise SchemaError if :meth:`unknown_in` finds anything."""
+        if unknown := self.unknown_in(key, value):
+            reason, field = unknown
+            raise SchemaError(f"{key}: {reason}", key, field, self.masked(key, value) if field else HIDDEN)
 
     def misreading(self, key: str, typed: Any, made: Version, previous: Version) -> str | None:
         """Return the expected form if ``made`` does not hold a key's new value as its author meant it."""
@@ -239,7 +262,7 @@ class Binding:
             return as_written(one.field.type_with(one.initial), value, literal)
         return value
 
-    def _tree(self, plain: dict[str, Any]) -> dict[str, Any]:
+    def _tree(self, plain: dict[str, Any], stored: Mapping[str, Stored]) -> dict[str, Any]:
         """Arrange the values in nested dicts.
 
         If a field is set both by its own key and by a dict stored under its parent's key, its own key takes precedence.
@@ -250,8 +273,11 @@ class Binding:
             if key in self.secrets and value == HIDDEN:
                 raise InvalidValueError("this is the placeholder for a hidden secret: put the real value", *above, name)
             branch = tree
-            for step in above:
-                parsed = structured(branch.get(step, {}))
+            for length, step in enumerate(above, 1):
+                parsed = branch.get(step, {})
+                if isinstance(parsed, str):
+                    parent = stored.get(self.key_of(above[:length]))
+                    parsed = structured(parsed) if parent is None else parent.result_of(structured)
                 if not isinstance(parsed, dict):
                     raise InvalidValueError(f"{step} is set to a value without fields, but {key} is also set", *above)
                 branch[step] = dict(parsed)
@@ -269,18 +295,29 @@ class Binding:
                 return path[:length] if self._is_hidden(key) else path
         return path
 
-    def _without_secrets(self, reason: str, plain: Mapping[str, Any]) -> str:
-        """Return the validator's error message, or a generic message if the original contains a secret."""
-        known = [*self._first_secrets, *(each for pair in plain.items() for each in self.credentials.found(*pair))]
-        secrets = [*known, *(plain.get(key) for key in self.secrets)]
-        names = {name for one in self.fields.values() for name in (one.path[-1], one.field.argument)}
+    def _without_secrets(self, reason: str, revealed: Iterable[bool]) -> str:
+        """Return the validator's error message, or a generic message if the original contains a secret.
+
+        ``revealed`` has the result of :meth:`_reveals` for each value that the validator was given.
+        """
         with contextlib.suppress(RecursionError):
-            texts = {*texts_of(secrets), *(set(texts_of(secrets, keys=True)) - names)}
-            leaves = [value for key, value in plain.items() if key in self.secrets and not self.fields[key].is_nested]
-            is_quoted = redact(reason, [*known, *leaves]) != reason
-            if not is_quoted and not any(quotes(reason, text) for text in texts):
+            if not self._quotes(reason, self._first_secrets, self._first_secrets) and not any(revealed):
                 return without_passwords(reason)[:REASON_CHARACTERS_MAX]
         return f"{self.name} rejected the value; the reason is hidden because it may contain a secret"
+
+    def _reveals(self, reason: str, key: str, value: Any) -> bool:
+        """Return whether a message contains a secret or a credential from a key's plain value."""
+        found = self.credentials.found(key, value)
+        if key not in self.secrets:
+            return bool(found) and self._quotes(reason, found, found)
+        return self._quotes(reason, [*found, value], found if self.fields[key].is_nested else [*found, value])
+
+    def _quotes(self, reason: str, secrets: list[Any], leaves: list[Any]) -> bool:
+        """Return whether a message contains one of the secrets verbatim, or one of the leaves in any form."""
+        quoted = {text for text in set(texts_of(secrets, keys=True)) if quotes(reason, text)}
+        if quoted and (quoted - self._names or not quoted.isdisjoint(texts_of(secrets))):
+            return True
+        return redact(reason, leaves) != reason
 
     # -- the application's object --------------------------------------------------------------------------------------
 
@@ -292,8 +329,10 @@ class Binding:
 
     def value_at(self, path: tuple[str, ...], settings: object = None) -> Any:
         """Return the value at an attribute path of the application's object or of ``settings``, or None."""
-        root = self.settings if settings is None else settings
-        return functools.reduce(lambda parent, name: getattr(parent, name, None), path, root)
+        value = self.settings if settings is None else settings
+        for name in path:
+            value = getattr(value, name, None)
+        return value
 
     def reset(self) -> None:
         """Restore the values that the object had when it was bound."""
@@ -304,8 +343,10 @@ class Binding:
         for name, value in values.items():
             if (key := self.key_of([name])) not in self.fields:
                 raise SchemaError(f"{name}: {self.name} has no such field", name, name, value)
-            if (error := self.unknown_in(key, value)) is not None:
-                raise SchemaError(str(error).removeprefix(f"{key}: "), name, error.field, error.value)
+            try:
+                self.check_known(key, value)
+            except SchemaError as exc:
+                raise SchemaError(str(exc).removeprefix(f"{key}: "), name, exc.field, exc.value) from None
         self._overrides.append(values)
         try:
             self._update()
@@ -335,7 +376,8 @@ class Binding:
             except InvalidValueError as exc:
                 path = self._public_part(exc.path)
                 field, key = ".".join(path), "/".join(path)
-                reason = self._without_secrets(exc.reason, {self.prefix + name: v for name, v in values.items()})
+                revealed = map(partial(self._reveals, exc.reason), [self.prefix + n for n in values], values.values())
+                reason = self._without_secrets(exc.reason, revealed)
                 value = self.masked(self.prefix + key, values.get(key))
                 raise SchemaError(f"{field or ', '.join(values)}: {reason}", key, field, value) from None
         if made is self._shown:
@@ -343,10 +385,12 @@ class Binding:
         # Leave the other attributes alone, because the application may have assigned to them.
         shown, wanted = attributes_of(self._shown.settings), attributes_of(made.settings)
         names = {name for name in {*shown, *wanted} if wanted.get(name, MISSING) is not shown.get(name, MISSING)}
-        names |= {n for n in wanted if not same(self._shown.inputs.get(n, MISSING), made.inputs.get(n, MISSING))}
+        before = self._shown.inputs
+        names |= {n for n in wanted.keys() - names if not same(before.get(n, MISSING), made.inputs.get(n, MISSING))}
+        # This cannot wait until an error is displayed, because every replaced value would have to be kept until then.
         with contextlib.suppress(RecursionError):
-            old, new = self._secrets_of(self.settings, made.settings), self._secrets_of(made.settings, self.settings)
-            if replaced := parts_of(old) - parts_of(new):
+            old = parts_of(self._secrets_of(self.settings, made.settings))
+            if old and (replaced := old - parts_of(self._secrets_of(made.settings, self.settings))):
                 self._former_secrets.append(replaced)
         self._sequence += 1
         try:
@@ -379,9 +423,10 @@ class Binding:
         for key, one in self.fields.items():
             value = self.value_at(one.path, settings)
             is_covered = one.is_nested and type(value) is type(one.initial)  # by the keys of its own fields
-            if not is_covered and (other is None or value is not self.value_at(one.path, other)):
+            theirs = MISSING if other is None else self.value_at(one.path, other)
+            if not is_covered and value is not theirs:
                 yield from [value] if key in self.secrets else ()
-                yield from self.credentials.found(key, displayed(value, is_masked=False))
+                yield from self.credentials.held_by(key, value, theirs)
 
     def known_secrets(self) -> list[object]:
         """Return the original, recent and current secrets and credentials. Thread-safe."""

@@ -18,7 +18,6 @@ from replikv.errors import ClusterClosedError, ConfigurationError, SchemaError
 from replikv.machine.commands import Operation
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.reserved_keys import RESERVED_PREFIX
-from replikv.machine.values import decode_value
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import LoopThread
 from replikv.store.bound.attribution import current_attribution
@@ -27,7 +26,7 @@ from replikv.store.bound.copies import LastValidCopies
 from replikv.store.bound.effective import LAST_VALID_PREFIX, EffectiveValues
 from replikv.store.bound.history import setting_of, with_values
 from replikv.store.bound.recorder import Recorder
-from replikv.store.bound.secrets import redactor
+from replikv.store.bound.secrets import redact, redactor
 from replikv.store.bound.writes import writes_of
 from replikv.store.replicator import Propose, Replicator
 
@@ -174,11 +173,14 @@ class Bindings:
 
     def redact(self, text: str) -> str:
         """Return the text with the value of each secret field replaced by a placeholder. This method is thread-safe."""
-        return self.redactor()(text) if text else text
+        return redact(text, self._secrets()) if text else text
 
     def redactor(self) -> Callable[[str], str]:
         """Return a function that does what :meth:`redact` does now, and is faster for several texts."""
-        return redactor([secret for binding in self for secret in binding.known_secrets()])
+        return redactor(self._secrets())
+
+    def _secrets(self) -> list[object]:
+        return [secret for binding in self for secret in binding.known_secrets()]
 
     def describe(self) -> list[dict[str, object]]:
         """Describe each binding for the control socket."""
@@ -248,9 +250,11 @@ class Bindings:
         for key in effective.binding.overwritten(effective.made):
             yield f"{key}: {effective.binding.name} computes this field, so the stored value has no effect: delete it"
         for key in effective.binding.paths:
-            if (data := effective.used(key)) and (error := effective.binding.unknown_in(key, decode_value(data))):
+            if (value := effective.used(key)) and (unknown := value.result_of(effective.binding.unknown_in, key)):
+                error = f"{key}: {unknown[0]}"
                 yield f"{error}. It is ignored, and the rest of the value is in effect: put the value without it"
         keys = keyspace.first_keys(effective.binding.range, sum(len(each.paths) for each in self._all) + UNKNOWN_MAX)
+        keys = [key for key in keys if key not in effective.binding.paths]
         yield from itertools.islice(filter(None, map(self._unknown, keys)), UNKNOWN_MAX)
 
     def _unknown(self, key: str) -> str | None:

@@ -10,9 +10,11 @@ import contextlib
 import datetime
 import decimal
 import enum
+import functools
 import importlib
 import json
 import pathlib
+import re
 import types
 import typing
 from collections.abc import Callable, Iterator
@@ -27,6 +29,7 @@ __all__ = [
     "first_accepted",
     "forbids_extras",
     "interpretations",
+    "may_be_json",
     "parse_text",
     "structured",
     "unknown_fields",
@@ -44,6 +47,13 @@ _FORMS: Final = {bool: "true or false", **TIME_FORMS}
 
 _MAPPINGS: Final = (dict, collections.abc.Mapping, collections.abc.MutableMapping)
 
+_JSON_START: Final = re.compile(r'\s*(?:[\[{"]|(?:true|false|null|NaN|-?Infinity|[-+.\deE]+)\s*$)')
+
+
+def may_be_json(text: str) -> bool:
+    """Rule out most texts that are not JSON, in a fraction of the time that the parser takes to fail."""
+    return _JSON_START.match(text) is not None
+
 
 def interpretations(value: Any) -> Iterator[Any]:
     """Yield the possible interpretations of a stored value, starting with the value itself.
@@ -52,6 +62,8 @@ def interpretations(value: Any) -> Iterator[Any]:
     number.
     """
     yield value
+    if isinstance(value, str) and not may_be_json(value):
+        return
     with contextlib.suppress(ValueError, RecursionError):
         if isinstance(value, str):
             yield json.loads(value)
@@ -84,56 +96,173 @@ def first_accepted(accept: Callable[[Any], Any], value: Any) -> Any:
 
 def convert(annotation: Any, value: Any) -> Any:
     """Convert a value to the annotated type, or raise InvalidValueError."""
-    members = alternatives(annotation)
-    if type(value) in members:
-        return value
-    if len(members) > 1:  # conversion ignores unknown fields, so try the members that know all of them first
-        members.sort(key=lambda member: len(unknown_fields(member, value)))
-    refusals = []
-    for member in members:
-        try:
-            return first_accepted(lambda effective: _convert(member, effective), value)  # noqa: B023 - not deferred
-        except InvalidValueError as exc:
-            refusals.append(exc)
-    raise refusals[0]
+    return _Type(annotation).convert(value)
 
 
-def _convert(annotation: Any, value: Any) -> Any:
-    kind, arguments = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
-    if kind is Any or kind is object:
-        return value
-    if isinstance(kind, typing.TypeVar):
-        return convert(typing.Union[kind.__constraints__ or (kind.__bound__ or Any,)], value)  # noqa: UP007
-    if isinstance(kind, str | typing.ForwardRef):
-        raise InvalidValueError("the annotation cannot be resolved; define its types at module level")
-    if kind is typing.Literal:
-        return _choose(arguments, value)
-    if isinstance(kind, enum.EnumType):
-        return _choose(tuple(kind), value)
-    if kind in _COLLECTIONS and isinstance(value, list | tuple | set | frozenset):
-        if kind is not tuple or not arguments or arguments[-1] is Ellipsis:
-            arguments = (arguments[:1] or (Any,)) * len(value)
-        if len(arguments) != len(value):
-            raise InvalidValueError(f"expected {len(arguments)} items")
-        return _COLLECTIONS[kind](map(convert, arguments, value))
-    if isinstance(value, dict):
-        if kind in _MAPPINGS:
-            of_keys, of_values = arguments or (Any, Any)
-            return {convert(of_keys, key): convert(of_values, item) for key, item in value.items()}
-        if library_of(kind) or typing.is_typeddict(kind):
-            return _record(annotation, value)
-    elif kind not in _COLLECTIONS and not library_of(kind):
-        with contextlib.suppress(ValueError, TypeError, LookupError, ArithmeticError):
-            return _atom(kind, value)
-    raise InvalidValueError(f"expected {_FORMS.get(kind) or getattr(kind, '__name__', kind)}")
+def unknown_fields(annotation: Any, value: Any, current: object = None) -> list[tuple[str, ...]]:
+    """Return the paths of the dict keys in a value that match no field, and that conversion therefore ignores.
+
+    ``current`` is the object that the value changes, if any. Where there is none, pydantic and msgspec apply their own
+    rules for unknown fields. In a union, the member that fits best counts.
+    """
+    return _Type(annotation).unknown_fields(value, current)
 
 
-def _choose(choices: tuple[Any, ...], value: Any) -> Any:
-    stored = [choice.value if isinstance(choice, enum.Enum) else choice for choice in choices]
-    for choice, plain in zip(choices, stored, strict=True):
+class _Type:
+    """An annotation, analysed once for all the items of a value. Its parts may be recursive, so they are lazy."""
+
+    def __init__(self, annotation: Any) -> None:
+        members = alternatives(annotation)
+        self._members = [_Member(each) for each in members]
+        self._classes = frozenset(each for each in members if isinstance(each, type))
+        self._is_any = members in ([Any], [object])
+
+    def convert(self, value: Any) -> Any:
+        if type(value) in self._classes or self._is_any:
+            return value
+        members = self._members
+        if len(members) > 1 and self._checks_fields and isinstance(parsed := structured(value), dict | list):
+            # Conversion ignores unknown fields, so try the members that know all of them first.
+            members = sorted(members, key=lambda member: len(member.unknown_fields(parsed, None) or ()))
+        refusals = []
+        for member in members:
+            try:
+                return first_accepted(member.convert, value)
+            except InvalidValueError as exc:
+                refusals.append(exc)
+        raise refusals[0]
+
+    def unknown_fields(self, value: Any, current: object = None) -> list[tuple[str, ...]]:
+        members = self._members
+        if current is not None and library_of(type(current)):
+            members = [*members, _Member(class_of(current))]
+        elif not self._checks_fields:
+            return []
+        if not isinstance(value := structured(value), dict | list):
+            return []
+        fits = [found for member in members if (found := member.unknown_fields(value, current)) is not None]
+        return [] if not fits or [] in fits else min(fits, key=len)
+
+    @functools.cached_property
+    def _checks_fields(self) -> bool:
+        return self._may_check_fields(depth=4)
+
+    def _may_check_fields(self, depth: int) -> bool:
+        """Return False if no value of this type can have an unknown field."""
+        return not depth or any(
+            member.checks_fields or any(part._may_check_fields(depth - 1) for part in member.parts)
+            for member in self._members
+        )
+
+
+class _Member:
+    """A type that is not a union."""
+
+    def __init__(self, annotation: Any) -> None:
+        self._annotation = annotation
+        self._kind: Any = typing.get_origin(annotation) or annotation
+        self._arguments = typing.get_args(annotation)
+        self._library = library_of(self._kind)
+        self._is_record = bool(self._library) or typing.is_typeddict(self._kind)
+        self._collection = _COLLECTIONS.get(self._kind) if isinstance(self._kind, type) else None
+        has_own_rules = self._library in ("pydantic", "msgspec") and not forbids_extras(self._kind)
+        self.checks_fields = self._is_record and not has_own_rules
+
+    @functools.cached_property
+    def parts(self) -> list[_Type]:
+        """The types of a container's keys and items."""
+        if self._kind in _MAPPINGS:
+            return [_Type(each) for each in self._arguments or (Any, Any)]
+        return [_Type(each) for each in self._arguments or (Any,)] if self._collection else []
+
+    @functools.cached_property
+    def _entries(self) -> dict[str, _Type]:
+        return {key: _Type(each) for key, each in entry_types(self._annotation).items()}
+
+    @functools.cached_property
+    def _parameters(self) -> dict[str, _Type]:
+        if not self._library:
+            return self._entries
+        return {field.argument: _Type(field.annotation) for field in fields_of(self._annotation).values()}
+
+    @functools.cached_property
+    def _choices(self) -> list[tuple[Any, Any]]:
+        choices = self._arguments if self._kind is typing.Literal else self._kind
+        return [(choice, choice.value if isinstance(choice, enum.Enum) else choice) for choice in choices]
+
+    def _item_types(self, count: int) -> list[_Type]:
+        is_fixed = self._kind is tuple and self._arguments and self._arguments[-1] is not Ellipsis
+        return self.parts if is_fixed else self.parts[:1] * count
+
+    def convert(self, value: Any) -> Any:
+        if isinstance(value, dict):
+            if self._is_record:
+                return self._record(value)
+            if self._kind in _MAPPINGS:
+                of_keys, of_values = self.parts
+                return {of_keys.convert(key): of_values.convert(item) for key, item in value.items()}
+        elif self._collection and isinstance(value, list | tuple | set | frozenset):
+            if len(item_types := self._item_types(len(value))) != len(value):
+                raise InvalidValueError(f"expected {len(item_types)} items")
+            return self._collection(map(_Type.convert, item_types, value))
+        return self._scalar(value)
+
+    def _scalar(self, value: Any) -> Any:
+        kind = self._kind
+        if kind is Any or kind is object:
+            return value
+        if kind is typing.Literal or isinstance(kind, enum.EnumType):
+            return _choose(self._choices, value)
+        if isinstance(kind, typing.TypeVar):
+            return convert(typing.Union[kind.__constraints__ or (kind.__bound__ or Any,)], value)  # noqa: UP007
+        if isinstance(kind, str | typing.ForwardRef):
+            raise InvalidValueError("the annotation cannot be resolved; define its types at module level")
+        if not isinstance(value, dict) and not self._collection and not self._library:
+            with contextlib.suppress(ValueError, TypeError, LookupError, ArithmeticError):
+                return _atom(kind, value)
+        raise InvalidValueError(f"expected {_FORMS.get(kind) or getattr(kind, '__name__', kind)}")
+
+    def _record(self, values: dict[str, Any]) -> Any:
+        kind = self._annotation
+        if self._library == "pydantic":
+            return kind.model_validate(values)
+        if self._library == "msgspec":
+            return importlib.import_module("msgspec").convert(values, kind, strict=False)
+        if not self._library and (missing := kind.__required_keys__ - values.keys()):
+            raise InvalidValueError("is missing", min(missing))
+        parameters, converted = self._parameters, {}
+        for name, value in values.items():
+            try:
+                if name in parameters:
+                    converted[name] = parameters[name].convert(value)
+            except InvalidValueError as exc:
+                raise InvalidValueError.of(exc, name) from None
+        return kind(**converted)
+
+    def unknown_fields(self, value: Any, current: object) -> list[tuple[str, ...]] | None:
+        """Return None if this type cannot hold the value, which is a list or a dict."""
+        if isinstance(value, list):
+            pairs = zip(self._item_types(len(value)), value, strict=False)
+            return [path for each, item in pairs for path in each.unknown_fields(item)] if self._collection else None
+        if self._kind in _MAPPINGS:
+            return [path for each in self.parts[1:] for item in value.values() for path in each.unknown_fields(item)]
+        if not self._is_record:
+            return None
+        found: list[tuple[str, ...]] = []
+        if self.checks_fields or library_of(type(current)):
+            for name, item in value.items():
+                if (known := self._entries.get(name)) is None:
+                    found.append((str(name),))
+                elif inner := known.unknown_fields(item, getattr(current, name, None)):
+                    found += [(str(name), *path) for path in inner]
+        return found
+
+
+def _choose(choices: list[tuple[Any, Any]], value: Any) -> Any:
+    for choice, plain in choices:
         if type(plain) is type(value) and plain == value:
             return choice
-    raise InvalidValueError(f"expected one of {', '.join(map(repr, stored))}")
+    raise InvalidValueError(f"expected one of {', '.join(repr(plain) for _, plain in choices)}")
 
 
 def _atom(kind: Any, value: Any) -> Any:
@@ -159,28 +288,6 @@ def parse_text(kind: Any, text: str) -> Any:
     return getattr(kind, "fromisoformat", kind)(text)
 
 
-def _record(kind: Any, values: dict[str, Any]) -> Any:
-    library = library_of(kind)
-    if library == "pydantic":
-        return kind.model_validate(values)
-    if library == "msgspec":
-        return importlib.import_module("msgspec").convert(values, kind, strict=False)
-    if library:
-        annotations = {field.argument: field.annotation for field in fields_of(kind).values()}
-    else:
-        annotations = _typed_dict_hints(kind)
-        if missing := kind.__required_keys__ - values.keys():
-            raise InvalidValueError("is missing", min(missing))
-    converted = {}
-    for name, value in values.items():
-        try:
-            if name in annotations:
-                converted[name] = convert(annotations[name], value)
-        except InvalidValueError as exc:
-            raise InvalidValueError.of(exc, name) from None
-    return kind(**converted)
-
-
 def _typed_dict_hints(kind: Any) -> dict[str, Any]:
     return {
         name: typing.get_args(hint)[0] if typing.get_origin(hint) in (typing.Required, typing.NotRequired) else hint
@@ -195,41 +302,6 @@ def entry_types(kind: Any) -> dict[str, Any]:
     return {key: one.annotation for name, one in fields_of(kind).items() for key in (name, one.argument)}
 
 
-def unknown_fields(annotation: Any, value: Any, current: object = None) -> list[tuple[str, ...]]:
-    """Return the paths of the dict keys in a value that match no field, and that conversion therefore ignores.
-
-    ``current`` is the object that the value changes, if any. Where there is none, pydantic and msgspec apply their own
-    rules for unknown fields. In a union, the member that fits best counts.
-    """
-    if not isinstance(value := structured(value), dict | list):
-        return []
-    members = alternatives(annotation) + ([class_of(current)] if library_of(type(current)) else [])
-    fits = [_unknown_in(member, value, current) for member in members]
-    return min((each for each in fits if each is not None), key=len, default=[])
-
-
 def forbids_extras(kind: Any) -> bool:
     """Return whether a pydantic model rejects unknown fields."""
     return bool(getattr(kind, "model_config", {}).get("extra") == "forbid")
-
-
-def _unknown_in(member: Any, value: Any, current: object) -> list[tuple[str, ...]] | None:
-    """Implement :func:`unknown_fields` for a type that is not a union. Return None if it cannot hold the value."""
-    kind, arguments = typing.get_origin(member) or member, typing.get_args(member)
-    if isinstance(value, list):
-        if kind not in _COLLECTIONS:
-            return None
-        types_of_items = arguments if kind is tuple and Ellipsis not in arguments else arguments[:1] * len(value)
-        return [path for each, item in zip(types_of_items, value, strict=False) for path in unknown_fields(each, item)]
-    if kind in _MAPPINGS:
-        return [path for item in value.values() for each in arguments[1:] for path in unknown_fields(each, item)]
-    if not library_of(kind) and not typing.is_typeddict(kind):
-        return None
-    if library_of(kind) in ("pydantic", "msgspec") and not library_of(type(current)) and not forbids_extras(kind):
-        return []
-    known = entry_types(member)
-    found: list[tuple[str, ...]] = []
-    for name, item in value.items():
-        inner = unknown_fields(known[name], item, getattr(current, name, None)) if name in known else [()]
-        found += [(str(name), *path) for path in inner]
-    return found

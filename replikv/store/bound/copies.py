@@ -12,6 +12,7 @@ from collections.abc import Collection
 
 from replikv.errors import OutcomeUnknownError, ReplikvError, UnavailableError
 from replikv.machine.envelope import CommandKind
+from replikv.machine.ranges import KeyRange
 from replikv.machine.record import mod_revision_of
 from replikv.machine.txn import Comparison, Delete, Put, RawTxn, Relation, Target, encode_transact
 from replikv.store.bound.effective import LAST_VALID_PREFIX, EffectiveValues
@@ -45,7 +46,10 @@ class LastValidCopies:
 
     def _next_write(self) -> RawTxn | None:
         for effective in self._effective_values:
-            for key in effective.binding.paths:
+            copies = self._replicator.replica.keyspace.count(
+                KeyRange(prefix=LAST_VALID_PREFIX + effective.binding.prefix)
+            )
+            for key in effective.binding.paths if copies or effective.refused else ():
                 stored, copied = self._revision(key), self._revision(LAST_VALID_PREFIX + key)
                 right = effective.used(key) if stored and key in effective.refused else None
                 if (stored and copied >= stored) or not (right or copied):
@@ -56,7 +60,7 @@ class LastValidCopies:
                 ]
                 return RawTxn(
                     unchanged,
-                    [Put(LAST_VALID_PREFIX + key, right, 0) if right else Delete(LAST_VALID_PREFIX + key)],
+                    [Put(LAST_VALID_PREFIX + key, right.data, 0) if right else Delete(LAST_VALID_PREFIX + key)],
                     (),
                 )
         return None

@@ -6,13 +6,22 @@ records it, so that a change can be undone, and ``replikv get`` prints it.
 
 from __future__ import annotations
 
+import datetime
+import decimal
 import enum
+import functools
+import itertools
 import json
 import re
-from collections.abc import Callable, Collection, Mapping
+import types
+import uuid
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final
 
 from replikv.store.bound.conversion import structured
+from replikv.store.bound.fields import MISSING, fields_of, library_of
+from replikv.store.bound.listing import DEPTH_MAX as DISPLAYED_DEPTH_MAX
+from replikv.store.bound.listing import displayed
 from replikv.store.bound.secrets import HIDDEN, without_passwords
 
 __all__ = ["NOT_SECRET", "Credentials", "is_credential"]
@@ -39,6 +48,9 @@ _CREDENTIAL: Final = re.compile(
     r"|(api|auth)(?![a-z])(?!.*(/|(url|uri|host|endpoint|prefix|version)$))"
 )
 
+_STEM: Final = re.compile("secret|credential|signature|auth|pass|key|token|pwd|salt|dsn|cookie|api")
+"""Every match of ``_CREDENTIAL`` contains one of these, which are much faster to search for."""
+
 # These are whole phrases, because the same words also occur in SECRET_KEY_BASE and API_KEY_BACKEND. Some services call
 # their credentials a cache key, a primary key or a routing key, so those are not listed.
 _HARMLESS: Final = re.compile(
@@ -50,6 +62,13 @@ _HARMLESS: Final = re.compile(
 _EMBEDDED: Final = re.compile(r"[@?={]|[A-Za-z0-9]{32}")
 """Signs that a text has a credential inside it: a login, a query, options, JSON or a long token."""
 
+_JUDGED: Final = (str, bytes, list, set, dict)
+"""The types of the dict entries that may be credentials."""
+
+_NO_TEXT: Final = frozenset(
+    {types.NoneType, bool, int, float, decimal.Decimal, uuid.UUID, datetime.datetime, datetime.date, datetime.timedelta}
+)
+
 DEPTH_MAX: Final = 100
 """The nesting depth at which a value is masked without being examined."""
 
@@ -59,7 +78,13 @@ def is_credential(path: str) -> bool | None:
 
     Return None for a name such as ``api_base``, which is harmless unless its value has a credential inside it.
     """
-    name = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", path[-200:]).lower()
+    end = path[-200:]
+    return _verdict(end) if _STEM.search(end.lower()) else False
+
+
+@functools.lru_cache(1024)
+def _verdict(path: str) -> bool | None:
+    name = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", path).lower()
     if not _CREDENTIAL.search(name):
         return False
     return True if _CREDENTIAL.search(_HARMLESS.sub("", name)) else None
@@ -78,6 +103,14 @@ class Credentials:
         self.not_secret = not_secret
         self._exempt = tuple(f"{key}/" for key in not_secret)
         self.fields = {key: not self._is_exempt(key) and is_secret for key, is_secret in fields.items()}
+        self._parents = {key[:end] for key in fields for end, character in enumerate(key) if character == "/"}
+        # Stands for every key that has no bearing on its entries, so that the rows of a table share their verdicts.
+        self._anywhere = f"{prefix}\0"
+
+    def _is_neutral(self, key: str) -> bool:
+        """Return whether the entries of a dict under this key are judged by nothing but their own names and values."""
+        is_known = key in self._parents or self._is_exempt(key)
+        return not is_known and is_credential(f"{key.removeprefix(self._prefix)}/") is False
 
     def _is_exempt(self, key: str) -> bool:
         return f"{key}/".startswith(self._exempt)
@@ -90,6 +123,26 @@ class Credentials:
         """Return the credentials in a value."""
         found: list[Any] = []
         self._replaced(key, value, found.append, str)
+        return found
+
+    def held_by(self, key: str, value: Any, other: Any = MISSING, depth: int = DISPLAYED_DEPTH_MAX) -> list[Any]:
+        """Return the credentials in a field's converted value, except in fields that it shares with ``other``."""
+        if value is other or self._is_exempt(key):
+            return []
+        parts = [(key, [value], depth)]
+        if self.fields.get(key) is False:
+            if key in self._parents and _is_record(type(value)) and depth > 1:
+                names = fields_of(value.__class__)
+                pairs = [(f"{key}/{n}", getattr(value, n, None), getattr(other, n, MISSING)) for n in names]
+                return [each for pair in pairs for each in self.held_by(*pair, depth - 1)]
+            if self._is_neutral(key):
+                parts = [(f"{self._anywhere}/{name}", items, left) for name, items, left in _suspects([value], depth)]
+        found: list[Any] = []
+        for place, items, left in parts:
+            is_secret = place not in self.fields and is_credential(place.removeprefix(self._prefix))
+            for item in items:
+                plain = displayed(item, left, is_masked=False)
+                found += [plain] if is_secret and type(plain) is str else self.found(place, plain)
         return found
 
     def restored(self, key: str, edited: Any, current: Any) -> Any:
@@ -116,7 +169,7 @@ class Credentials:
         self, key: str, value: Any, replace: Callable[[Any], Any], text: Callable[[str], str], depth: int = DEPTH_MAX
     ) -> Any:
         is_secret = self.fields.get(key)
-        if is_secret is None and isinstance(value, str | bytes | list | set | dict) and not self._is_exempt(key):
+        if is_secret is None and isinstance(value, _JUDGED) and not self._is_exempt(key):
             is_secret = is_credential(key.removeprefix(self._prefix))
             if is_secret is None and type(value) is not list:
                 is_secret = not isinstance(value, str) or _EMBEDDED.search(value) is not None
@@ -125,10 +178,60 @@ class Credentials:
         if type(value) is list:
             return [self._replaced(key, item, replace, text, depth - 1) for item in value]
         if type(value) is dict:
-            return {n: self._replaced(f"{key}/{n}", item, replace, text, depth - 1) for n, item in value.items()}
+            above = self._anywhere if self._is_neutral(key) else key
+            if above is self._anywhere and depth > 1 and _is_harmless_row(value):
+                return value.copy()
+            return {n: self._replaced(f"{above}/{n}", item, replace, text, depth - 1) for n, item in value.items()}
         if type(value) is not str:
             return value
         if (parsed := structured(value)) is not value:
             changed = self._replaced(key, parsed, replace, text, depth - 1)
             return value if changed == parsed else json.dumps(changed, ensure_ascii=False)
         return text(value)
+
+
+def _is_harmless_row(row: dict[Any, Any]) -> bool:
+    """Return whether a dict has only numbers and texts, with no suspicious name, no JSON and no login."""
+    for item in row.values():
+        if type(item) not in _NO_TEXT and (type(item) is not str or "{" in item or "[" in item or "@" in item):
+            return False
+    return not _STEM.search("/".join(map(str, row)).lower())
+
+
+def _is_record(kind: Any) -> bool:
+    """Return whether the instances of a class are displayed as a dict of all their fields."""
+    if not library_of(kind) or hasattr(kind, "get_secret_value") or issubclass(kind, enum.Enum):
+        return False
+    return all(field.shown for field in fields_of(kind).values())
+
+
+def _suspects(values: list[Any], depth: int) -> Iterator[tuple[str, list[Any], int]]:
+    """Yield the parts of the values that may hold a credential, with their name (or "") and the remaining depth.
+
+    All the rows of a table are examined together, one level at a time, which takes no function call for each row.
+    """
+    below: list[Any] = []
+    for kind in set(map(type, values)) - _NO_TEXT:
+        group: list[Any] = [value for value in values if type(value) is kind]
+        named: dict[str, list[Any]] = {}
+        if kind is str:
+            yield "", [text for text in group if "{" in text or "[" in text], depth
+        elif depth > 1 and kind in (list, tuple, set, frozenset):
+            below += itertools.chain.from_iterable(group)
+        elif depth > 1 and kind is dict and set(map(type, names := set[Any]().union(*group))) <= {str, int}:
+            if _STEM.search("/".join(map(str, names)).lower()):
+                named = {name: [] for name in names if type(name) is str and _STEM.search(name.lower())}
+                for row in group:
+                    for name, item in row.copy().items():  # the application may be modifying it
+                        named.get(name, below).append(item)
+            else:
+                below += itertools.chain.from_iterable(map(dict.values, group))
+        elif depth > 1 and _is_record(kind):
+            named = {name: [] for name in fields_of(kind) if _STEM.search(name.lower())}
+            for name in fields_of(kind):
+                named.get(name, below).extend([getattr(value, name, None) for value in group])
+        else:
+            yield "", list({id(value): value for value in group}.values()), depth
+        yield from ((name, items, depth - 1) for name, items in named.items())
+    if below:
+        yield from _suspects(below, depth - 1)

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import sys
+from collections.abc import Iterator
 from typing import Any, Final
 
 from replikv.errors import EncodingError, SchemaError
 from replikv.machine.keyspace import Keyspace
-from replikv.machine.record import unpack_record
-from replikv.machine.values import decode_value, encode_value
-from replikv.store.bound.binding import Binding, Values
+from replikv.machine.record import Record, is_live, mod_revision_of, unpack_record, value_of
+from replikv.machine.values import encode_value
+from replikv.store.bound.binding import Binding, Refusal, Values
 from replikv.store.bound.objects import same
+from replikv.store.bound.stored import Stored, StoredValues
 from replikv.store.bound.templates import Version
 
 __all__ = ["LAST_VALID_PREFIX", "EffectiveValues"]
@@ -22,6 +24,9 @@ this prefix (see ``copies.py``)."""
 
 VERSIONS_MAX: Final = 32
 """The number of recent versions of a key that are searched for its last valid value."""
+
+REFUSALS_MAX: Final = 8
+"""How many rejected combinations a replay remembers. Each keeps its decoded values in memory."""
 
 
 class EffectiveValues:
@@ -34,8 +39,12 @@ class EffectiveValues:
 
     def __init__(self, binding: Binding) -> None:
         self.binding = binding
-        self._stored: Values = {}
-        self._used: Values = {}
+        self._stored: dict[str, Stored | None] = dict.fromkeys(binding.paths)
+        self._used: StoredValues = {}
+        # The record of each key at the previous read. The changes up to that one have been replayed already.
+        self._records: dict[str, Record | None] = {}
+        # During a read, the changes that the class has rejected on top of the values now in effect.
+        self._refusals: dict[tuple[tuple[str, Stored | None], ...], Refusal] = {}
         self.made = binding.first
         """The version of the settings object that holds the effective values."""
         self.refused: dict[str, str] = {}
@@ -44,87 +53,132 @@ class EffectiveValues:
     def resume_from(self, other: EffectiveValues) -> None:
         """Start from the values that are in effect on another replica, so that they are not validated again."""
         self._used, self.made = other._used, other.made
+        self._stored, self._records = other._stored, other._records
 
     def read(self, keyspace: Keyspace) -> None:
         """Load the replica's values, skipping any that are invalid."""
-        self._stored = {key: keyspace.get_value(key) for key in self.binding.paths}
+        earlier, before = self._records, self._stored
+        self._records = {key: keyspace.get(key) for key in self.binding.paths}
+        self._stored = before | {key: _value_in(one) for key, one in self._records.items() if one != earlier.get(key)}
         if self._apply(self._stored) is not None:
-            wanted: Values = {}
-            for changes in [*self._history(keyspace), self._stored]:
-                wanted = {**wanted, **changes}
-                self._apply_valid(wanted)
-                self._apply_valid(changes)
-                for key, data in wanted.items():
-                    self._apply({key: data})
-        errors = {key: self._apply({key: data}) for key, data in self._differences(self._stored).items()}
-        self.refused = {key: str(error) for key, error in errors.items() if error is not None}
+            wanted: StoredValues = {}
+            for changes, is_new in self._history(keyspace, earlier, before):
+                # The oldest change comes first, whether or not this process saw the key's earlier changes.
+                kept = {key: one for key, one in wanted.items() if key not in changes or changes is self._stored}
+                wanted = {**kept, **changes}
+                if is_new:
+                    self._apply_valid(wanted)
+                    self._apply_valid(changes)
+                    for key, value in self._differences(wanted).items():
+                        self._apply({key: value})
+        refusals = {key: self._apply({key: value}) for key, value in self._differences(self._stored).items()}
+        self._refusals.clear()
+        self.refused = {key: self.binding.explain(one) for key, one in refusals.items() if one is not None}
 
-    def used(self, key: str) -> bytes | None:
+    def stored(self, key: str) -> Stored | None:
+        """Return the key's value in the replicated map, or None if there is none."""
+        return self._stored[key]
+
+    def used(self, key: str) -> Stored | None:
         """Return the value in effect for the key, or None if the field is not using a value from the replicated map."""
         return self._used.get(key)
 
-    def check(self, changes: Values) -> None:
+    def check(self, writes: Values) -> None:
         """Raise SchemaError unless these changes would take effect, and as their author meant them."""
-        plain = {key: decode_value(data) for key, data in changes.items() if data is not None}
+        changes = {key: None if data is None else Stored(data) for key, data in writes.items()}
+        plain = {key: one.plain for key, one in changes.items() if one is not None}
         for key, value in plain.items():
-            if (error := self.binding.unknown_in(key, value)) is not None:
-                raise error
-        made = self._made_with(changes)
+            self.binding.check_known(key, value)
+        if isinstance(made := self._made_with(changes), Refusal):
+            raise self.binding.error_for(made)
         for key, value in plain.items():
             if changes[key] != self._used.get(key) and (reason := self.binding.misreading(key, value, made, self.made)):
                 field = ".".join(self.binding.paths[key])
                 raise SchemaError(f"{key}: {reason}", key, field, self.binding.masked(key, value))
 
-    def _made_with(self, changes: Values) -> Version:
-        if self.refused:
-            with contextlib.suppress(SchemaError):  # previously rejected values may be valid after these changes
-                return self.binding.make(self._stored, changes, self.made)
+    def _made_with(self, changes: StoredValues) -> Version | Refusal:
+        # Previously rejected values may be valid after these changes.
+        if self.refused.keys() - changes.keys():
+            made = self.binding.make(self._stored, changes, self.made)
+            if isinstance(made, Version):
+                return made
         return self.binding.make(self._used, changes, self.made)
 
     def text_of(self, key: str, value: Any) -> str | None:
         """Return a text that the class would convert to this list or dict for a field, or None if none is known."""
         one, stored = self.binding.fields[key], self._used.get(key)
         joined = [separator.join(map(str, value)) for separator in ",; \n|:"]
-        for text in [stored and decode_value(stored), one.field.default, *joined]:
-            with contextlib.suppress(SchemaError, EncodingError):
+        for text in [stored and stored.plain, one.field.default, *joined]:
+            with contextlib.suppress(EncodingError):
                 if isinstance(text, str):
-                    made = self.binding.make(self._used, {key: encode_value(text, sys.maxsize)}, self.made)
-                    if same(self.binding.value_at(one.path, made.settings), value):
+                    made = self.binding.make(self._used, {key: Stored(encode_value(text, sys.maxsize))}, self.made)
+                    if isinstance(made, Version) and same(self.binding.value_at(one.path, made.settings), value):
                         return text
         return None
 
-    def _differences(self, values: Values) -> dict[str, bytes | None]:
-        return {key: data for key, data in values.items() if data != self._used.get(key)}
+    def _differences(self, values: StoredValues) -> dict[str, Stored | None]:
+        return {key: one for key, one in values.items() if one is not (used := self._used.get(key)) and one != used}
 
-    def _apply(self, values: Values) -> SchemaError | None:
-        """Apply all the values together, or apply none and return the validation error."""
+    def _apply(self, values: StoredValues) -> Refusal | None:
+        """Apply all the values together, or apply none and return the reason."""
         if differences := self._differences(values):
-            try:
-                self.made = self.binding.make(self._used, differences, self.made)
-            except SchemaError as exc:
-                return exc
-            self._used = {**self._used, **differences}
+            attempt = tuple(differences.items())
+            made = self._refusals.get(attempt) or self.binding.make(self._used, differences, self.made)
+            if isinstance(made, Refusal):
+                self._refusals[attempt] = made
+                if len(self._refusals) > REFUSALS_MAX:
+                    del self._refusals[next(iter(self._refusals))]
+                return made
+            self.made, self._used = made, {**self._used, **differences}
+            self._refusals.clear()
         return None
 
-    def _apply_valid(self, values: Values) -> None:
+    def _apply_valid(self, values: StoredValues) -> None:
         """Apply the values together, leaving out those that the class reports as invalid."""
         differences = self._differences(values)
-        while (error := self._apply(differences)) is not None and error.field:
-            del differences[error.key]
+        while (refusal := self._apply(differences)) is not None and refusal.path:
+            del differences[refusal.keys[0]]
 
-    def _history(self, keyspace: Keyspace) -> list[Values]:
-        """Return the changes in the key history that are newer than the values now in effect, grouped by revision.
+    def _history(
+        self, keyspace: Keyspace, earlier: dict[str, Record | None], before: StoredValues
+    ) -> Iterator[tuple[StoredValues, bool]]:
+        """Yield the changes that are newer than the values now in effect, by revision, and then the stored values.
 
-        If a key's history does not go back far enough, the saved copy of its last valid value is used as well.
+        Each comes with whether it is new since the previous read, which saw the records in ``earlier`` and the values
+        in ``before``. If a key's history does not go back far enough, the saved copy of its last valid value is used.
         """
-        revisions: dict[int, dict[str, bytes | None]] = {}
+        revisions: dict[int, dict[str, Stored | None]] = {}
+        new = {0}
         for key in self.binding.paths:
+            is_replayed = False
             for record in keyspace.versions(key, VERSIONS_MAX):
-                data, _, revision, _, _ = unpack_record(record)
-                if key in self._used and data == self._used[key]:
+                was_read = record == earlier.get(key)
+                is_latest = record == self._records[key]
+                value = before[key] if was_read else self._stored[key] if is_latest else _value_in(record)
+                if key in self._used and value == self._used[key]:
                     break
-                revisions.setdefault(revision, {})[key] = data
+                if not is_replayed:
+                    revisions.setdefault(mod_revision_of(record), {})[key] = value
+                    new.update(() if was_read else [mod_revision_of(record)])
+                    is_replayed = was_read
             else:
                 if (copy := keyspace.get_value(LAST_VALID_PREFIX + key)) is not None:
-                    revisions.setdefault(0, {})[key] = copy
-        return [revisions[revision] for revision in sorted(revisions)]
+                    revisions.setdefault(0, {})[key] = Stored(copy)
+        if not earlier and all(_is_retained(keyspace, *copy) for copy in revisions.get(0, {}).items()):
+            revisions.pop(0, None)  # replayed before its time, a copy could make an old value of another key valid
+        for revision in sorted(revisions):
+            yield revisions.pop(revision), revision in new
+        yield self._stored, True
+
+
+def _is_retained(keyspace: Keyspace, key: str, value: Stored | None) -> bool:
+    """Return whether a key's history goes back to its creation, and includes the value."""
+    records = list(keyspace.versions(key, VERSIONS_MAX))
+    if value not in map(_value_in, records):
+        return False
+    _, created, modified, _, _ = unpack_record(records[-1])
+    return created == modified
+
+
+def _value_in(record: Record | None) -> Stored | None:
+    return Stored(value_of(record)) if record is not None and is_live(record) else None

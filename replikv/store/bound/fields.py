@@ -20,6 +20,7 @@ from replikv.errors import ConfigurationError
 from replikv.store.bound.annotations import alternatives, evaluated, is_unresolved, substituted, type_arguments
 
 __all__ = [
+    "ATOMS",
     "MISSING",
     "TIME_FORMS",
     "Field",
@@ -37,6 +38,9 @@ __all__ = [
 
 MISSING: Final[Any] = object()
 """Stands for a value that does not exist or is not known."""
+
+ATOMS: Final = frozenset({types.NoneType, bool, int, float, str, bytes})
+"""The types that make up most of a large value. Code that walks a value checks for them first."""
 
 TIME_FORMS: Final[dict[type, str]] = {
     datetime.datetime: "a date and time like 2031-03-05T14:30",  # before date, which is its base class
@@ -136,8 +140,13 @@ def class_of(settings: object) -> Any:
 
 def library_of(kind: object) -> Literal["pydantic", "msgspec", "attrs", "dataclasses"] | None:
     """Return the name of the library that a class was built with, or None if ``kind`` is not a supported class."""
-    kind = typing.get_origin(kind) or kind
-    if not isinstance(kind, type) or type in kind.__mro__:
+    kind = kind if isinstance(kind, type) else typing.get_origin(kind)
+    return _library_of(kind) if isinstance(kind, type) else None
+
+
+@functools.lru_cache(256)
+def _library_of(kind: Any) -> Literal["pydantic", "msgspec", "attrs", "dataclasses"] | None:
+    if type in kind.__mro__:
         return None
     if hasattr(kind, "__pydantic_root_model__"):
         return None if kind.__pydantic_root_model__ else "pydantic"

@@ -10,8 +10,7 @@ import os
 import re
 import types
 import typing
-from collections.abc import Iterator, Mapping
-from functools import partial
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from replikv.store.bound.annotations import alternatives, is_unresolved, notes_of
@@ -164,29 +163,40 @@ def displayed(value: Any, depth: int = DEPTH_MAX, *, is_masked: bool = True) -> 
 
     Declared secrets are always hidden, and the passwords in URLs are if ``is_masked`` is true.
     """
-    if isinstance(value, enum.Enum):
-        value = value.value
+    return _displayed(value, depth, without_passwords if is_masked else str)
+
+
+def _displayed(value: Any, depth: int, mask: Callable[[str], str]) -> Any:
+    kind = type(value)
+    if kind is str and depth and value.isascii():
+        return mask(value)
+    if kind is int:
+        return value
+    if kind is dict and depth:
+        return {str(_displayed(n, depth - 1, mask)): _displayed(v, depth - 1, mask) for n, v in value.copy().items()}
+    return _displayed_object(value.value if isinstance(value, enum.Enum) else value, depth, mask)
+
+
+def _displayed_object(value: Any, depth: int, mask: Callable[[str], str]) -> Any:
     if value is None or value is MISSING or type(value) in (bool, int, float):
         return None if value is MISSING else value
     if hasattr(value, "get_secret_value"):
         return HIDDEN
     if not depth:
         return "..."
-    inner = partial(displayed, depth=depth - 1, is_masked=is_masked)
     if library_of(type(value)):
         fields = fields_of(value.__class__)
         value = {name: getattr(value, name, None) if one.shown else HIDDEN for name, one in fields.items()}
     elif getattr(value, "__pydantic_root_model__", False):
-        return inner(value.root)
+        return _displayed(value.root, depth - 1, mask)
     if isinstance(value, Mapping):
-        return {str(inner(key)): inner(item) for key, item in list(value.items())}
+        return _displayed(dict(value.items()), depth, mask)
     if isinstance(value, list | tuple | set | frozenset):
-        items = [inner(item) for item in list(value)]
+        items = [_displayed(item, depth - 1, mask) for item in list(value)]
         return sorted(items, key=repr) if isinstance(value, set | frozenset) else items
     if isinstance(value, datetime.timedelta):
         return value // datetime.timedelta(seconds=1) if not value.microseconds else value.total_seconds()
-    text = _text(value).encode(errors="backslashreplace").decode()
-    return without_passwords(text) if is_masked else text
+    return mask(_text(value).encode(errors="backslashreplace").decode())
 
 
 def _text(value: Any) -> str:

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from replikv.store.bound.conversion import structured
-from replikv.store.bound.fields import TIME_FORMS, library_of
+from replikv.store.bound.fields import ATOMS, TIME_FORMS, library_of
 
 __all__ = ["misreadings"]
 
@@ -43,14 +43,23 @@ def misreadings(typed: Any, value: Any, before: Any, *, by_person: bool) -> Iter
         elif isinstance(value, list | tuple) and len(value) == len(parsed):
             sample = next(iter(before), None) if isinstance(before, list | tuple) else None
             for item, converted in zip(parsed, value, strict=True):
-                yield from misreadings(item, converted, sample, by_person=by_person)
+                if not _is_taken_as_is(item, converted):
+                    yield from misreadings(item, converted, sample, by_person=by_person)
     elif isinstance(parsed, dict):
         for name, item in parsed.items():
-            yield from misreadings(item, _member(value, name), _member(before, name), by_person=by_person)
+            if not _is_taken_as_is(item, converted := _member(value, name)):
+                yield from misreadings(item, converted, _member(before, name), by_person=by_person)
+
+
+def _is_taken_as_is(typed: Any, value: Any) -> bool:
+    """Return whether a value is an unconverted atom, or a row of them."""
+    if type(typed) is type(value) is dict:
+        return ATOMS.issuperset(map(type, value.values())) and typed == value
+    return type(typed) is type(value) and type(value) in ATOMS
 
 
 def _member(value: Any, name: Any) -> Any:
-    if isinstance(value, Mapping):
+    if type(value) is dict or isinstance(value, Mapping):
         return value.get(name)
     return getattr(value, str(name), None) if library_of(type(value)) else None
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from replikv.store.bound.conversion import convert, first_accepted
 from replikv.store.bound.fields import MISSING, Field, InvalidValueError, internal, library_of
-from replikv.store.bound.objects import copied, lacks, same, update_in_place
+from replikv.store.bound.objects import copied, copied_objects, lacks, same, update_in_place
 from replikv.store.bound.templates import Template, Version
 
 __all__ = ["Model"]
@@ -39,6 +39,8 @@ class Model(Template):
         self._contextual: set[str] = set()
         self._computed: set[str] = set()
         self._has_input_validators = False
+        # The class of each nested object that its field accepts without passing it to a validator.
+        self._trusted: dict[str, Any] = {}
         # For the value at ``bind`` of a contextual field: whether each of its validators accepts its own result.
         self._repeatable: dict[tuple[str, int], bool] = {}
         self._uses_copy: bool | None = None
@@ -94,6 +96,8 @@ class Model(Template):
                 self._computed.add(name)
             convert_one = partial(self._value, name, list(_checks(inner)))
             kind = self._fields[name].nested_class(self._values[name])
+            if kind and not _has_field_validators(inner):
+                self._trusted[name] = kind
             wrapped = schemas.with_info_wrap_validator_function(
                 convert_one, self._trusting(inner, kind) if kind else inner
             )
@@ -165,16 +169,20 @@ class Model(Template):
         self, values: dict[str, Any], inputs: Mapping[str, Any], changed: Collection[str], frozen: dict[str, Any]
     ) -> dict[str, Any]:
         given = {n: v for n, v in values.items() if n in inputs or n not in self._derived or not self._may_derive(n)}
-        given |= {name: self._as_arguments(name, inputs[name]) for name in inputs.keys() & given}
+        is_exposed = {*self._contextual, *changed, *(given if self._has_input_validators else ())}
+        given |= {name: self._as_arguments(name, inputs[name]) for name in inputs.keys() & given & is_exposed}
         self._given, self._inputs, self._frozen = given, inputs, frozen
         # An input validator may have replaced a stored value in the previous version, so that value cannot be kept.
         stale = inputs.keys() if self._has_input_validators else inputs.keys() & changed
         self._kept = {name: values[name] for name in given if name not in stale}
-        is_exposed = {*self._contextual, *changed, *(given if self._has_input_validators else ())}
         try:
-            self._converter.validate_python(
-                self._input({name: copied(value) if name in is_exposed else value for name, value in given.items()})
-            )
+            data = dict(given)
+            for name in is_exposed & given.keys():
+                is_trusted = (
+                    name in inputs and given[name] is values[name] and type(given[name]) is self._trusted.get(name)
+                )
+                data[name] = (copied_objects if is_trusted and not self._has_input_validators else copied)(given[name])
+            self._converter.validate_python(self._input(data))
         except Exception as exc:
             raise InvalidValueError.of(exc) from None
         return self._converted
@@ -252,6 +260,13 @@ class Model(Template):
         elif hasattr(self._class, "__post_init__"):
             self._class.__post_init__(self._target, *self._arguments.values())
         return self._target
+
+
+def _has_field_validators(schema: Any) -> bool:
+    """Return whether a field's core schema wraps that of its class in a validator."""
+    if "ref" in schema:
+        return False
+    return _has_field_validators(schema["schema"]) if schema["type"] == "nullable" else "function" in schema
 
 
 def _sees_other_fields(schema: Any) -> bool:

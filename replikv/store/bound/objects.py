@@ -12,9 +12,19 @@ from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 from replikv.store.bound.caches import UPDATES, cached_names
-from replikv.store.bound.fields import MISSING, library_of
+from replikv.store.bound.fields import ATOMS, MISSING, library_of
 
-__all__ = ["FIELDS_SET", "attributes_of", "clone", "copied", "lacks", "same", "set_attribute", "update_in_place"]
+__all__ = [
+    "FIELDS_SET",
+    "attributes_of",
+    "clone",
+    "copied",
+    "copied_objects",
+    "lacks",
+    "same",
+    "set_attribute",
+    "update_in_place",
+]
 
 T = TypeVar("T")
 
@@ -22,14 +32,20 @@ FIELDS_SET: Final = "__pydantic_fields_set__"
 _PRIVATE: Final = "__pydantic_private__"
 
 COPY_DEPTH_MAX: Final = 8
+"""How deep inside a value settings objects are copied. They may refer to each other in cycles."""
+
+DATA_DEPTH_MAX: Final = 100
+"""How many further levels of lists and dicts are copied. This is more than a stored value can have."""
 
 
 def attributes_of(settings: Any) -> dict[str, Any]:
     """Return an object's attributes, wherever it keeps them, except for cached properties."""
     found = dict(getattr(settings, "__dict__", ()))
     for name, slot in _slots(settings.__class__).items():
-        with contextlib.suppress(AttributeError):
+        try:
             found[name] = slot.__get__(settings)
+        except AttributeError:
+            continue
     found |= found.pop(_PRIVATE, None) or {}
     for name in cached_names(settings.__class__):
         found.pop(name, None)
@@ -62,40 +78,69 @@ def clone(settings: T) -> T:
 
 def copied(value: Any, depth: int = COPY_DEPTH_MAX) -> Any:
     """Copy the containers and settings objects in a value, which a validator may mutate, and share everything else."""
-    if depth and type(value) is list:
-        return [copied(item, depth - 1) for item in value]
-    if depth and type(value) is dict:
-        return {key: copied(item, depth - 1) for key, item in value.items()}
-    if type(value) is set:
-        return value.copy()
-    if not depth or not library_of(type(value)):
+    kind = type(value)
+    if not depth or kind is set:
+        return _copied_data(value, DATA_DEPTH_MAX, set())
+    if kind is list:
+        return [item if type(item) in ATOMS else copied(item, depth - 1) for item in value]
+    if kind is dict:
+        made = value.copy()
+        for key, item in made.items():
+            if type(item) not in ATOMS:
+                made[key] = copied(item, depth - 1)
+        return made
+    if not library_of(kind):
         return value
     made = clone(value)
     for name, item in attributes_of(made).items():
-        set_attribute(made, name, copied(item, depth - 1))
+        if type(item) not in ATOMS:
+            set_attribute(made, name, copied(item, depth - 1))
     return made
+
+
+def copied_objects(settings: T, depth: int = COPY_DEPTH_MAX) -> T:
+    """Copy a settings object and those nested in it, and share their lists and dicts, which may be large."""
+    made = clone(settings)
+    for name, item in attributes_of(made).items():
+        if depth > 1 and library_of(type(item)):
+            set_attribute(made, name, copied_objects(item, depth - 1))
+    return made
+
+
+def _copied_data(value: Any, depth: int, seen: set[int]) -> Any:
+    if type(value) is set:
+        return value.copy()
+    if type(value) not in (list, dict) or not depth or id(value) in seen:
+        return value
+    seen.add(id(value))
+    if type(value) is list:
+        return [_copied_data(item, depth - 1, seen) for item in value]
+    return {key: _copied_data(item, depth - 1, seen) for key, item in value.items()}
 
 
 def same(one: Any, other: Any) -> bool:
     """Return whether two values are interchangeable, which 1 and True, or 1.0 and 1.00, are not. Never raises."""
     if one is other:
         return True
-    with contextlib.suppress(Exception):  # comparisons run the application's code
-        if type(one) is not type(other):
-            return False
-        if type(one) is dict:
-            return same(list(one.items()), list(other.items()))
-        if type(one) in (list, tuple):
-            return len(one) == len(other) and all(map(same, one, other))
-        if type(one) is float:
+    kind = type(one)
+    if kind is not type(other):
+        return False
+    if kind is str or kind is int:
+        return bool(one == other)
+    try:
+        if kind is dict or kind is list or kind is tuple:
+            are_alike = len(one) == len(other) and all(map(same, one, other))
+            return are_alike and (kind is not dict or all(map(same, one.values(), other.values())))
+        if kind is float:
             return repr(one) == repr(other)
-        if library_of(type(one)):
+        if library_of(kind):
             left, right = attributes_of(one), attributes_of(other)
             return left.keys() == right.keys() and all(same(left[n], right[n]) for n in left if n != FIELDS_SET)
         return bool(one == other) and (
             isinstance(one, set | frozenset) or str(one) == str(other) or lacks(one, "__repr__")
         )
-    return False
+    except Exception:  # comparisons run the application's code
+        return False
 
 
 def lacks(value: object, method: str) -> bool:

@@ -106,6 +106,9 @@ class Recorder:
                 self._replicator.start_soon(self._catch_up, "history of settings")
         found: dict[int, dict[str, dict[str, Any]]] = {}
         for key in keys:
+            seen, latest = self._seen.get(key), keyspace.get(key)
+            if seen and latest and seen.data is not None and mod_revision_of(latest) == seen.revision:
+                continue
             for revision, record in self._changes_of(keyspace, key):
                 found.setdefault(revision, {})[key] = record
         for revision, records in sorted(found.items()):
@@ -128,9 +131,6 @@ class Recorder:
         """Yield the revision and the record of each change to a setting since it was last seen."""
         now = time.time() if key in self._seen and self._is_caught_up else None  # otherwise, it may be much older
         seen = self._seen[key] = self._seen.get(key) or self._last_recorded(keyspace, key)
-        latest = keyspace.get(key)
-        if latest is not None and seen.data is not None and mod_revision_of(latest) == seen.revision:
-            return
         versions = [unpack_record(each) for each in keyspace.versions(key, RECORDS_MAX)]
         if not versions and seen.state is not None:  # its deletion has been compacted
             versions = [(None, 0, seen.revision + 1, 0, 0)]

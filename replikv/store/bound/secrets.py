@@ -10,8 +10,8 @@ import urllib.parse
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
-from replikv.store.bound.conversion import interpretations
-from replikv.store.bound.fields import fields_of, is_secret, library_of
+from replikv.store.bound.conversion import interpretations, may_be_json
+from replikv.store.bound.fields import ATOMS, fields_of, is_secret, library_of
 
 __all__ = ["HIDDEN", "holds_secret", "parts_of", "quotes", "redact", "redactor", "texts_of", "without_passwords"]
 
@@ -26,10 +26,13 @@ FRAGMENT_CHARACTERS_MIN: Final = 12
 
 _URL_PASSWORD: Final = re.compile(r"(://[^\s/:]{0,200}:)(?!\d+(?:[/,?]|$))\S{1,1000}@")  # digits alone are a port
 
+_TOKEN: Final = re.compile(r"[A-Za-z0-9_.~+/=-]*")
+"""The usual form of a key, of which a table may have thousands. Only a URL escapes any of these characters."""
+
 
 def without_passwords(text: str) -> str:
     """Replace the password in each URL with the placeholder."""
-    return _URL_PASSWORD.sub(rf"\1{HIDDEN}@", text)
+    return _URL_PASSWORD.sub(rf"\1{HIDDEN}@", text) if "@" in text else text
 
 
 def holds_secret(value: Any) -> bool:
@@ -38,7 +41,7 @@ def holds_secret(value: Any) -> bool:
         return any(map(holds_secret, [*value, *value.values()] if type(value) is dict else value))
     if library_of(type(value)):
         return any(not f.shown or holds_secret(getattr(value, n, None)) for n, f in fields_of(value.__class__).items())
-    return is_secret(type(value))
+    return type(value) not in ATOMS and is_secret(type(value))
 
 
 def _is_short(secret: str) -> bool:
@@ -48,7 +51,7 @@ def _is_short(secret: str) -> bool:
 def quotes(reason: str, secret: str) -> bool:
     """Return whether a message contains a secret."""
     if _is_short(secret):
-        return secret in re.findall("[0-9]+|[A-Za-z]+", reason) or ("\\" in reason and secret in reason)
+        return secret in reason and ("\\" in reason or secret in re.findall("[0-9]+|[A-Za-z]+", reason))
     return bool(secret) and (secret in reason or repr(secret)[1:-1] in reason)
 
 
@@ -58,6 +61,9 @@ def texts_of(value: Any, *, keys: bool = False) -> Iterator[str]:
         value = value.get_secret_value()
     if isinstance(value, str):
         yield value.strip()
+        if not may_be_json(value):
+            yield value
+            return
         *_, value = interpretations(value)
     if isinstance(value, dict | list | tuple | set | frozenset):
         for item in [*value.values(), *(value if keys else ())] if isinstance(value, dict) else value:
@@ -71,24 +77,52 @@ def texts_of(value: Any, *, keys: bool = False) -> Iterator[str]:
 
 def redact(text: str, secrets: Iterable[object]) -> str:
     """Replace each of the secrets in a text with a placeholder, including its quoted and URL-encoded forms."""
-    return redactor(secrets)(text)
+    return redactor(secrets, only_for=text)(text)
 
 
-def redactor(secrets: Iterable[object]) -> Callable[[str], str]:
+def redactor(secrets: Iterable[object], only_for: str | None = None) -> Callable[[str], str]:
     """Return a function that does what :func:`redact` does, and is faster for several texts."""
     try:
-        plain = {found for part in parts_of(secrets) for found in texts_of(part) if found}
+        parts = parts_of(secrets)
+        if only_for is not None and len(parts) > len(only_for) // 10:  # otherwise, indexing the text takes longer
+            parts = frozenset(_candidates(parts, only_for))
+        plain = {found for part in parts for found in texts_of(part) if found}
     except RecursionError:
         return lambda _: "the error is hidden because it may contain a secret"
-    return functools.partial(_redact, {spelling for secret in plain for spelling in _spellings(secret)})
+    by_fragment: dict[str, list[str]] = {}
+    for spelling in {spelling for secret in plain for spelling in _spellings(secret)}:
+        for fragment in {spelling[:FRAGMENT_CHARACTERS_MIN], spelling[-FRAGMENT_CHARACTERS_MIN:]}:
+            by_fragment.setdefault(fragment, []).append(spelling)
+    return functools.partial(_redact, by_fragment, set(map(len, by_fragment)))
+
+
+def _candidates(parts: Iterable[object], text: str) -> Iterator[object]:
+    """Leave out the keys whose start and end are not in a text, without working out their spellings."""
+    length = FRAGMENT_CHARACTERS_MIN // len("%2F")  # a fragment has this many characters, even if all are escaped
+    pieces = {"", *(text[start : start + size + 1] for start in range(len(text)) for size in range(length))}
+    for part in parts:
+        if type(part) is str and _TOKEN.fullmatch(part) and not may_be_json(part):
+            marked = part.replace("+", "/").replace("=", "/")
+            if not pieces.issuperset(marked[:length].split("/")) and not pieces.issuperset(marked[-length:].split("/")):
+                continue
+        yield part
 
 
 def parts_of(secrets: Iterable[object]) -> frozenset[object]:
     """Return the plain values that the secrets consist of."""
-    return frozenset(part for secret in secrets for part in _parts(secret))
+    found: set[object] = set()
+    _add_parts(secrets, found)
+    return frozenset(found)
 
 
-def _redact(spellings: set[str], text: str) -> str:
+def _redact(by_fragment: dict[str, list[str]], lengths: set[int], text: str) -> str:
+    """Redact a text. ``by_fragment`` indexes the secrets by their starts and ends, which have these ``lengths``."""
+    if len(by_fragment) < len(text):
+        fragments = {fragment for fragment in by_fragment if fragment in text}
+    else:
+        fragments = {text[start : start + length] for length in lengths for start in range(len(text))}
+    if not (spellings := {spelling for fragment in fragments for spelling in by_fragment.get(fragment, ())}):
+        return text
     hidden = bytearray(len(text))  # marked first and replaced later, because secrets can overlap
     for spelling in spellings:
         for start, end in _beginnings(text, spelling):
@@ -117,24 +151,34 @@ def _beginnings(text: str, secret: str) -> Iterator[tuple[int, int]]:
             yield start, end
 
 
-def _parts(value: Any) -> Iterator[object]:
-    """Iterate over the plain values in a secret, which may be an object such as a URL, or a list of objects."""
-    if hasattr(value, "get_secret_value"):
-        yield from _parts(value.get_secret_value())
-    elif isinstance(value, dict | list | tuple | set | frozenset):
-        for item in [*value.values(), *value] if isinstance(value, dict) else list(value):
-            yield from _parts(item)
-    elif library_of(type(value)):
-        for name, field in fields_of(value.__class__).items():
-            if not field.shown or is_secret(field.annotation):
-                yield from _parts(getattr(value, name, None))
-    elif value is not None and not isinstance(value, bool):
-        yield value if isinstance(value, bytes | int) else str(value)
-        if isinstance(value, bytes):
-            yield value.decode(errors="replace")
+def _add_parts(secrets: Iterable[Any], found: set[object]) -> None:
+    """Collect the plain values in secrets, each of which may be an object such as a URL, or a list of objects."""
+    for value in secrets:
+        if type(value) is str or type(value) is int:
+            found.add(value)
+        elif hasattr(value, "get_secret_value"):
+            _add_parts([value.get_secret_value()], found)
+        elif isinstance(value, dict):
+            _add_parts([*value.values(), *value], found)
+        elif isinstance(value, list | tuple | set | frozenset):
+            _add_parts(list(value), found)
+        elif library_of(type(value)):
+            _add_parts([getattr(value, name, None) for name in _secret_fields(value.__class__)], found)
+        elif isinstance(value, bytes):
+            found |= {value, value.decode(errors="replace")}
+        elif value is not None and not isinstance(value, bool):
+            found.add(value if isinstance(value, int) else str(value))
+
+
+@functools.lru_cache(256)
+def _secret_fields(kind: Any) -> list[str]:
+    return [name for name, field in fields_of(kind).items() if not field.shown or is_secret(field.annotation)]
 
 
 def _spellings(secret: str) -> set[str]:
+    if _TOKEN.fullmatch(secret):
+        quoted = secret.replace("+", "%2B").replace("=", "%3D")
+        return {secret, quoted, quoted.replace("/", "%2F")}
     found = {secret}
     with contextlib.suppress(ValueError):
         if password := urllib.parse.urlsplit(secret).password:

@@ -44,7 +44,8 @@ class Version(NamedTuple):
 
     settings: Any
     inputs: Mapping[str, Any]
-    """The plain data for the fields that are set. For a nested object, this is usually a dict."""
+    """The plain data for the fields that are set. For a nested object, this is usually a dict. Versions share
+    this data, so the application's code must only ever receive a copy."""
     values: Mapping[str, Any]
     """The value of every field after conversion, before the hooks ran."""
     nested: Mapping[str, Version]
@@ -116,7 +117,7 @@ class Template:
         if not changed:
             return previous
         values, nested = self._values_for(inputs, changed, previous)
-        touched = changed | {name for name, value in values.items() if not same(value, previous.values[name])}
+        touched = changed | {name for name in values.keys() - changed if not same(values[name], previous.values[name])}
         if touched.isdisjoint(previous.trace.reads) and touched.isdisjoint(previous.trace.writes):
             settings, accessed = clone(previous.settings), previous.trace
             for name in touched:
@@ -252,7 +253,7 @@ class Template:
         """Return an object with these values on which the hooks have run, and what they accessed."""
         settings = self._assemble(values)
         self._mark_as_set(settings, inputs)
-        accessed = trace(lambda stand_in: self._run_hooks(stand_in, inputs), copied(settings))
+        accessed = trace(lambda stand_in: self._run_hooks(stand_in, inputs), settings)
         for name, value in attributes_of(settings).items():
             if name in accessed.reads:
                 set_attribute(settings, name, copied(value))
@@ -389,7 +390,7 @@ class Template:
 
     def _find_derived(self, declared: Mapping[str, Field]) -> None:
         """Find the attributes that the class fills in, so that it can do so again from their earlier state."""
-        accessed = trace(lambda stand_in: self._run_hooks(stand_in, {}), copied(self._original))
+        accessed = trace(lambda stand_in: self._run_hooks(stand_in, {}), self._original)
         assigned = accessed.writes.keys() | (accessed.reads & assigned_by(self._class))
         for name, value in attributes_of(self._original).items():
             field = declared.get(name)

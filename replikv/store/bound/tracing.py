@@ -10,10 +10,10 @@ import inspect
 import itertools
 import types
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from replikv.store.bound.objects import FIELDS_SET, attributes_of
+from replikv.store.bound.objects import FIELDS_SET, attributes_of, clone, copied, set_attribute
 
 __all__ = ["Trace", "assigned_by", "checked_by", "trace"]
 
@@ -26,9 +26,34 @@ class Trace(NamedTuple):
     """Maps each attribute that was assigned to those that had been read by then, and that it may thus depend on."""
 
 
+class _LazyCopy:
+    """A copy of an object, whose attributes are copied only once they are within the reach of a hook."""
+
+    def __init__(self, original: object) -> None:
+        self._copy = clone(original)
+        self._shared = attributes_of(self._copy)
+        self.names = frozenset(self._shared)
+
+    def get(self, name: str) -> Any:
+        for each in self._reachable_through(name):
+            if each in self._shared:
+                set_attribute(self._copy, each, copied(self._shared.pop(each)))
+        return getattr(self._copy, name)
+
+    def _reachable_through(self, name: str) -> Iterable[str]:
+        attribute = inspect.getattr_static(type(self._copy), name, None)
+        if name == "__pydantic_private__":
+            return [each for each in self.names if each.startswith("_")]
+        if name == "__class__" or isinstance(attribute, types.MemberDescriptorType):
+            return [name]
+        runs_code = hasattr(type(attribute), "__get__") or (attribute is None and name not in self.names)
+        return self.names if runs_code else [name]
+
+
 def trace(hooks: Callable[[Any], object], settings: object) -> Trace:
-    """Run the hooks on a stand-in for a disposable object. If they fail, assume that they accessed everything."""
-    everything = frozenset(attributes_of(settings))
+    """Run the hooks on a stand-in for an object. If they fail, assume that they accessed everything."""
+    disposable = _LazyCopy(settings)
+    everything = disposable.names
     assigned: dict[str, Any] = {}  # the stand-in's ``__dict__``, which also receives ``object.__setattr__``
     written: dict[str, Any] = {}
     reads: set[str] = set()
@@ -54,7 +79,7 @@ def trace(hooks: Callable[[Any], object], settings: object) -> Trace:
                 return attribute.__get__(stand_in, type(settings))
             if hasattr(type(attribute), "__get__") and not name.startswith("__"):  # a cached property, perhaps
                 reads.update(everything)
-        return getattr(settings, name)
+        return disposable.get(name)
 
     def write(stand_in: object, name: str, value: object) -> None:
         if isinstance(attribute := getattr(type(settings), name, None), property):

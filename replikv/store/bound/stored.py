@@ -1,0 +1,52 @@
+"""The stored value of a setting, together with what has been computed from it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Mapping
+from typing import Any, Final, TypeAlias, TypeVar
+
+from replikv.machine.values import decode_value
+from replikv.store.bound.fields import MISSING
+
+__all__ = ["Stored", "StoredValues"]
+
+T = TypeVar("T")
+
+RESULTS_MAX: Final = 32
+"""How many results are kept for a value. There is one for each error message that was checked for its secrets."""
+
+
+class Stored:
+    """One encoded value of one field. It is examined once, however often the other fields change."""
+
+    __slots__ = ("_plain", "_results", "data")
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
+        self._plain = MISSING
+        self._results: dict[Hashable, Any] = {}
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Stored) and self.data == other.data
+
+    def __hash__(self) -> int:
+        return hash(self.data)
+
+    @property
+    def plain(self) -> Any:
+        """The decoded value. It is shared, so the application's code must only ever receive a copy."""
+        if self._plain is MISSING:
+            self._plain = decode_value(self.data)
+        return self._plain
+
+    def result_of(self, function: Callable[..., T], *arguments: Hashable) -> T:
+        """Return ``function(*arguments, self.plain)``, which is cached."""
+        if (result := self._results.get((function, arguments), MISSING)) is MISSING:
+            if len(self._results) >= RESULTS_MAX:
+                self._results.clear()
+            result = self._results[function, arguments] = function(*arguments, self.plain)
+        return result  # type: ignore[no-any-return]
+
+
+StoredValues: TypeAlias = Mapping[str, Stored | None]
+"""Maps each key to its value, or to None if the key is absent."""

@@ -1,0 +1,95 @@
+"""Changing and displaying a setting of the largest allowed size causes no election and loses no lock."""
+
+import pytest
+from serving import open_project, separate_hosts
+from support.tiers import long, slow
+
+from replikv import Settings
+
+pytestmark = pytest.mark.posix("stops servers with signals to their process groups")
+
+PROGRAM = """
+    cluster, node = Cluster.from_env(), os.environ["REPLIKV_NODE"]
+    settings, busy_s = Live(flag=0, table={}), [0]
+    if node != "unbound":
+        cluster.bind("s/", settings)
+
+    async def measure():
+        while True:
+            start = time.thread_time()
+            await trio.sleep(0.01)
+            busy_s.append(time.thread_time() - start)
+
+    async def write(step, is_valid):
+        rows = {f"tenant-{n}": {"limit": n + step, "plan": "standard", "region": "eu"} for n in range(22_000)}
+        await trio.sleep(0.05)
+        try:
+            await cluster.store.put("s/table", rows | {"last": {"token": "hunter2"} if is_valid else 0})
+        except SchemaError:
+            note("refused", step=step)
+        await cluster.store.put("s/flag", step)
+
+    async def main():
+        async with cluster, cluster.lock(node), trio.open_nursery() as nursery:
+            while cluster.status().leader != "leader":
+                with contextlib.suppress(ReplikvError):
+                    await cluster.transfer_leadership("leader")
+                await trio.sleep(0.1)
+            nursery.start_soon(measure)
+            for step in itertools.count():
+                while step and ("s/flag" not in cluster.store or cluster.store["s/flag"] != step):
+                    await trio.sleep(0.05)
+                await cluster.store.barrier()
+                state = [settings.flag, settings.table.get("tenant-0", {}).get("limit")]
+                assert cluster.lock(node).locked()
+                note("done", step=step, state=state, term=cluster.status().term, busy_s=max(busy_s))
+                while not (files := list(pathlib.Path().glob(f"step.{step + 1}.*"))):
+                    await trio.sleep(0.05)
+                *_, writer, validity = files[0].name.split(".")
+                if writer == node:
+                    await write(step + 1, validity == "valid")
+
+    trio.run(main)
+"""
+
+IMPORTS = """
+    import contextlib, dataclasses, itertools, pathlib, attrs, msgspec, pydantic, trio
+    from replikv import Cluster, ReplikvError, SchemaError
+"""
+
+HEADERS = {
+    "pydantic": "class Live(pydantic.BaseModel):",
+    "dataclasses": "@dataclasses.dataclass\nclass Live:",
+    "attrs": "@attrs.define\nclass Live:",
+    "msgspec": "class Live(msgspec.Struct):",
+}
+
+FIELDS = " flag: int; table: dict[str, dict[str, int | str]]"
+
+STEPS = ["leader.valid", "follower.valid", "leader.invalid", "unbound.invalid", "unbound.invalid", "leader.valid"]
+
+
+@pytest.mark.parametrize("library", [slow("pydantic"), *map(long, ("dataclasses", "attrs", "msgspec"))])
+def test_the_largest_setting_causes_no_election_and_loses_no_lock(tmp_path, library):
+    """The timeouts are the defaults. A process that lost its lock would exit with an error."""
+    hosts = separate_hosts(["leader", "follower", "unbound"])
+    with open_project(tmp_path) as project:
+        project.write(IMPORTS, HEADERS[library] + FIELDS, PROGRAM)
+        for variables in hosts.values():
+            project.start("python shop.py", **variables)
+        project.wait_for_notes("done", 3, step=0)
+        for step, name in enumerate(STEPS, 1):
+            if name.endswith(".valid"):
+                in_effect = step
+            if step == len(STEPS):  # this shows both the table in effect and the rejected one
+                listing = project.cli("settings --json", **hosts["leader"])
+                assert (2, 0) == (listing.count("tenant-21999"), listing.count("hunter2"))
+            (tmp_path / f"step.{step}.{name}").touch()
+            project.wait_for_notes("done", 3, step=step)
+            assert 2 == len(project.notes("done", state=[step, in_effect]))
+        assert [3] == [note["step"] for note in project.notes("refused")]
+        assert "Traceback" not in project.log
+        notes, defaults = project.notes("done"), Settings()
+    # An overloaded machine causes elections too. A peer is to blame if its CPU time alone could have caused one.
+    terms, busy_s = {note["term"] for note in notes}, max(note["busy_s"] for note in notes)
+    assert len(terms) == 1 or busy_s < defaults.election_timeout_s - defaults.heartbeat_interval_s

@@ -1,0 +1,227 @@
+"""What a change costs beside a large field, and that the shared values behind that cannot be corrupted."""
+
+import dataclasses
+import json
+import urllib.parse
+from typing import Annotated, Any
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+import trio.testing
+from support.clusters import running
+from support.costs import counting_calls
+from support.tiers import slow
+
+from replikv import Cluster
+from replikv.control.operations import Operations
+from replikv.store.bound.secrets import HIDDEN
+
+Table = dict[str, dict[str, int | str]]
+
+
+class Model(pydantic.BaseModel):
+    flag: int = 0
+    table: Table = {}
+    _label: str = ""
+
+    def model_post_init(self, context):
+        self._label = str(self.flag)
+
+
+@dataclasses.dataclass
+class Data:
+    flag: int = 0
+    table: Table = dataclasses.field(default_factory=dict)
+
+    def __post_init__(self):
+        self.label = str(self.flag)
+
+
+@attrs.define
+class Attrs:
+    flag: int = 0
+    table: Table = attrs.Factory(dict)
+
+
+class Struct(msgspec.Struct):
+    flag: int = 0
+    table: Table = {}
+
+
+class Nested(pydantic.BaseModel):
+    inner: Model = Model()
+
+
+@dataclasses.dataclass
+class Absent:
+    inner: Attrs | None = None
+
+
+def rows(count, limit=0):
+    return {f"tenant-{number}": {"limit": limit, "plan": "standard", "region": "eu"} for number in range(count)}
+
+
+async def calls_of(function, *arguments):
+    await trio.testing.wait_all_tasks_blocked()
+    with counting_calls() as calls:
+        await function(*arguments)
+        await trio.testing.wait_all_tasks_blocked()
+    return calls
+
+
+@pytest.mark.parametrize("kind", [Model, Data, *map(slow, (Attrs, Struct, Nested, Absent))])
+async def test_changing_a_flag_does_not_touch_a_large_field(autojump_clock, kind):
+    """This covers the writer's check, the update, the history, a callback and monitoring."""
+    prefix, costs = "s/inner/" if kind in (Nested, Absent) else "s/", []
+    async with Cluster("a") as cluster:
+        cluster.bind("s/", kind())
+        cluster.on_change("s/")(lambda: None)
+
+        async def change(value):
+            await cluster.store.put(f"{prefix}flag", value)
+            assert [] == cluster.doctor()
+            cluster.metrics()
+
+        await change(0)
+        for count in 1, 2000:
+            await cluster.store.put(f"{prefix}table", rows(count))
+            costs.append(await calls_of(change, count))
+    assert costs[1].total() < costs[0].total() + 1000
+
+
+async def test_a_change_decodes_no_other_field(autojump_clock):
+    """The rest of the work for each of them is a few lookups."""
+    costs = []
+    for count in 20, 200:
+        async with Cluster("a") as cluster:
+            cluster.bind("s/", dataclasses.make_dataclass("Wide", [(f"f{n}", int, 0) for n in range(count)])())
+            await cluster.store.update({f"s/f{n}": 1 for n in range(count)})
+            costs.append(await calls_of(cluster.store.put, "s/f0", 2))
+    assert costs[0]["decode_value"] == costs[1]["decode_value"]
+    assert costs[1].total() - costs[0].total() < 50 * 180
+
+
+@pytest.mark.parametrize("kind", [Model, *map(slow, (Data, Attrs, Struct))])
+async def test_changing_a_table_takes_few_calls_for_each_row(autojump_clock, kind):
+    """Neither the annotation nor the rules for credentials are evaluated for each row."""
+    async with Cluster("a") as cluster:
+        cluster.bind("s/", kind())
+        await cluster.store.put("s/table", rows(1000))
+        unbound = await calls_of(cluster.store.put, "other", rows(1000, 1))
+        calls = await calls_of(cluster.store.put, "s/table", rows(1000, 1))
+    assert calls.total() - unbound.total() < 70 * 1000
+    assert calls["alternatives"] + calls["is_credential"] + calls["displayed"] < 100
+
+
+@dataclasses.dataclass
+class Limits:
+    size: int = 0
+    limit: int = 5
+    flag: int = 0
+
+    def __post_init__(self):
+        if self.size > self.limit:
+            raise ValueError("too large")
+
+
+@pytest.mark.parametrize(
+    ("writes", "expected"),
+    [
+        ([{"limit": 20}, {"size": 10, "limit": 1}], Limits(10, 20)),
+        ([{"size": 10}, {"size": "x", "limit": 10}, {"limit": "x"}], Limits(0, 10)),
+    ],
+)
+async def test_replaying_all_changes_gives_the_same_result_as_replaying_each(autojump_clock, writes, expected):
+    """A running process replays only the new changes, and one that starts replays all of them."""
+    async with running("ab") as peers:
+        early = peers["a"].bind("s/", Limits())
+        for values in writes:
+            await peers["b"].store.scoped("s/").update(values)
+            await trio.sleep(0.3)
+        assert expected == early == peers["b"].bind("s/", Limits())
+
+
+async def test_only_the_latest_invalid_value_is_tried_again(autojump_clock):
+    """An earlier one must not take effect later, because a process that starts would not arrive at it."""
+    async with Cluster("a") as cluster:
+        for size in 1, *range(10, 30):
+            await cluster.store.put("s/size", size)
+        early = cluster.bind("s/", Limits())
+        await cluster.store.put("s/limit", 10)
+        calls = await calls_of(cluster.store.put, "s/flag", 1)
+        assert Limits(1, 10, 1) == early == cluster.bind("s/", Limits())
+    assert calls["Binding.make"] <= 5
+
+
+@pytest.mark.parametrize("depth", [slow(0), slow(8), 60])
+@pytest.mark.parametrize("culprit", ["field validator", "input validator", "hook", "application"])
+async def test_modifying_a_value_does_not_affect_later_versions(autojump_clock, culprit, depth):
+    """Validation starts from the stored value each time."""
+
+    def innermost(value):
+        return innermost(value[0]) if type(value) is list else value
+
+    def modify(who, value):
+        if who == culprit and value:
+            innermost(value).add(len(innermost(value)))
+        return value
+
+    class Modifying(pydantic.BaseModel):
+        flag: int = 0
+        data: Annotated[Any, pydantic.BeforeValidator(lambda value, _: modify("field validator", value))] = None
+
+        def model_post_init(self, context):
+            modify("hook", self.flag and self.data)
+
+        if culprit == "input validator":
+
+            @pydantic.model_validator(mode="before")
+            @classmethod
+            def prepare(cls, values):
+                modify(culprit, values.get("data"))
+                return values
+
+    value = {0}
+    for _ in range(depth):
+        value = [value]
+    async with Cluster("a") as cluster:
+        settings = cluster.bind("s/", Modifying())
+        await cluster.store.put("s/data", value)
+        for flag in 1, 2, 3:
+            await cluster.store.put("s/flag", flag)
+            assert {0, 1} == innermost(modify("application", settings.data))
+
+
+@dataclasses.dataclass
+class Tenant:
+    api_key: str
+
+
+@pytest.mark.parametrize("annotation", [Table, slow(dict[str, Tenant]), slow(str)], ids=str)
+async def test_a_credential_that_was_removed_from_a_table_stays_hidden(autojump_clock, annotation):
+    """Later changes that replace no credential do not make the process forget it."""
+    table = {f"tenant-{n}": {"api_key": f"a+/hunter-{n}-hunter=="} for n in range(50)}
+    async with Cluster("a") as cluster:
+        cluster.bind("s/", dataclasses.make_dataclass("Shop", [("table", annotation, None), ("note", str, "")])())
+        for value in table, {}:
+            await cluster.store.put("s/table", json.dumps(value))
+        for number in range(70):
+            await cluster.store.put("s/note", str(number))
+        secret, redact = table["tenant-7"]["api_key"], cluster._runner.registrations.bindings.redact
+        for text in secret, secret[:13], secret[-13:], urllib.parse.quote(secret), urllib.parse.quote_plus(secret):
+            assert f"tenant-7: {HIDDEN}!" == redact(f"tenant-7: {text}!")
+
+
+async def test_a_large_value_is_masked_outside_the_event_loop():
+    """Calls in other threads are not counted."""
+    async with Cluster("a") as cluster:
+        cluster.bind("s/", Model())
+        await cluster.store.put("s/table", rows(600) | {"last": {"token": "hunter2"}})
+        peer, masked = Operations(cluster, None), rows(600) | {"last": {"token": HIDDEN}}
+        with counting_calls() as calls:
+            assert masked == (await peer.settings())[1]["value"]
+            assert masked == (await peer.get("s/table", masked=True))["value"]
+            assert masked == (await peer.setting_history("s/table"))["records"][0]["new"]["value"]
+    assert calls["Credentials._replaced"] < 100
