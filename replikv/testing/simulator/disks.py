@@ -273,6 +273,7 @@ class SimulatedLeaseNotes(LeaseNotes):
         self._all, self._directory, self.incarnation = mount.volume.leases, directory, incarnation
         self._noted = self._all.setdefault((directory, incarnation), {})
         self.previous = tuple(self._noted)
+        self._spare = set()
 
     def pass_to(self, incarnation: str) -> None:
         """See :meth:`LeaseNotes.pass_to`."""
@@ -283,10 +284,12 @@ class SimulatedLeaseNotes(LeaseNotes):
     def claim(self, origin: str, *, trust_unnamed: bool) -> None:
         """Do nothing, because a simulated volume belongs to only one cluster. See :meth:`LeaseNotes.claim`."""
 
-    def add(self, lease: int, granted: Collection[int]) -> None:  # noqa: ARG002
+    def add(self, lease: int, granted: Collection[int], ahead: int = 0) -> None:
         """See :meth:`LeaseNotes.add`."""
-        if not self._run.exited:
-            self._noted[lease] = None
+        if not self._run.exited and not self.take(lease):
+            spare = [each for each in range(lease + 1, lease + 1 + ahead) if each not in granted]
+            self._noted.update(dict.fromkeys([lease, *spare]))
+            self._spare.update(spare)
 
     def discard(self, lease: int) -> None:
         """See :meth:`LeaseNotes.discard`."""
