@@ -114,8 +114,12 @@ class Barrier:
                 return contenders._counts(key) and _is_inside(self._store.entry(key), claim, passage)
 
             with contenders._line() as line:
-                while inside := line.nearest(passage.generation, 1, is_inside):
-                    await contenders.wait_gone(inside)
+                await line.wait(
+                    claim.token,
+                    None if claim.key in self._store else ("leaving", passage.generation),  # see _is_inside
+                    lambda: line.nearest(passage.generation, 1, is_inside),
+                    contenders.wait_gone,
+                )
 
     async def _pass(self, claim: Claim) -> Passage:
         store, contenders, parties = self._store, self._contenders, self._parties
@@ -127,7 +131,7 @@ class Barrier:
             # First let earlier generations pass. From then on, the number of parties ahead can only decrease.
             await line.wait(
                 claim.token,
-                parties,
+                ("arriving", parties),
                 lambda: line.nearest(claim.token, parties, is_waiting),
                 lambda _: wait_changed(store, contenders.prefix, since=store.revision),
             )

@@ -303,7 +303,8 @@ class Contenders:
                 if blockers():
                     check_may_wait()
                     self._warn_if_held(claim)
-                    await line.wait(claim.token, limit, blockers, self.wait_gone)
+                    # With a limit of 1, each task already watches a different key, or is released with the others.
+                    await line.wait(claim.token, limit if limit > 1 else None, blockers, self.wait_gone)
 
     def _acquiring(self, claim: Claim) -> contextlib.AbstractContextManager[object]:
         self._store.check_thread()

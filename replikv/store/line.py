@@ -10,7 +10,9 @@ from __future__ import annotations
 import bisect
 import contextlib
 import itertools
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Hashable, Iterator
+from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Final
 
 import trio
@@ -25,6 +27,13 @@ CHANGES_PER_KEY: Final = 4
 """How many changes in the history can be skipped in the time that it takes to scan one key."""
 
 
+@dataclass(eq=False, slots=True)
+class _Waiter:
+    token: int
+    watching: trio.CancelScope | None = None
+    done: trio.Event = field(default_factory=trio.Event)
+
+
 class Line:
     """The keys under a prefix in the local replica, by create revision. Use it only in the peer's event loop."""
 
@@ -35,8 +44,8 @@ class Line:
         self._revision = -1
         self._places: list[tuple[int, str]] = []
         """The create revision and the name of each key that existed at ``_revision``, in ascending order."""
-        self._waiters: list[tuple[int, int, trio.Event]] = []
-        """The limit and token of each call to :meth:`wait` in ascending order, and an event that is set on return."""
+        self._waiters: dict[Hashable, list[_Waiter]] = {}
+        """The calls to :meth:`wait` in each group, in order of their tokens."""
 
     def first(self, counts: Callable[[str], bool]) -> str | None:
         """Return the oldest key that counts, if there is one."""
@@ -53,30 +62,35 @@ class Line:
 
     @trio.lowlevel.enable_ki_protection
     async def wait(
-        self, token: int, limit: int, blockers: Callable[[], list[str]], changed: Callable[[list[str]], Awaitable[None]]
+        self,
+        token: int,
+        group: Hashable,
+        blockers: Callable[[], list[str]],
+        changed: Callable[[list[str]], Awaitable[None]],
     ) -> None:
-        """Wait until fewer than ``limit`` keys are ahead of ``token``. A cancelled call has no side effects.
+        """Wait until ``blockers`` returns no keys. ``changed`` waits until one of its keys may no longer block.
 
-        ``blockers`` returns the result of :meth:`nearest`, and ``changed`` waits until one of those keys may no longer
-        count. Callers that share a limit above 1 must count the same keys.
-
-        Waiting for several keys means watching the whole prefix. So that a change does not wake every task, only the
-        earliest one with each limit does that. The others cannot be done any sooner, and wait for the task before them.
+        So that a change does not wake every task in a ``group``, only the one with the lowest token calls ``changed``,
+        and each of the others waits for the task before it. While a task is blocked, all later ones in its group must
+        therefore be blocked too. With None, the task waits on its own. A cancelled call has no side effects.
         """
-        waiters, done = self._waiters, trio.Event()
-        waiter = limit, token, done
-        waiters.insert(bisect.bisect_left(waiters, (limit, token)), waiter)
+        waiters, waiter = [] if group is None else self._waiters.setdefault(group, []), _Waiter(token)
+        if waiters and token < waiters[0].token and waiters[0].watching is not None:
+            waiters[0].watching.cancel()  # tasks whose keys are applied together resume in any order
+        bisect.insort(waiters, waiter, key=attrgetter("token"))
         try:
             while keys := blockers():
                 check_may_wait()
-                position = bisect.bisect_left(waiters, (limit, token))
-                if limit > 1 and position and waiters[position - 1][0] == limit:
-                    await waiters[position - 1][2].wait()
+                if position := bisect.bisect_left(waiters, token, key=attrgetter("token")):
+                    await waiters[position - 1].done.wait()
                 else:
-                    await changed(keys)
+                    with trio.CancelScope() as waiter.watching:
+                        await changed(keys)
         finally:
             waiters.remove(waiter)
-            done.set()
+            if not waiters:
+                self._waiters.pop(group, None)
+            waiter.done.set()
 
     @trio.lowlevel.enable_ki_protection
     def _current(self) -> list[tuple[int, str]]:

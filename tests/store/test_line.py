@@ -1,5 +1,6 @@
 """The order that waiters share always matches a scan of the replica."""
 
+import functools
 import random
 import weakref
 
@@ -77,3 +78,21 @@ async def test_a_line_is_shared_within_a_scope_and_freed_after_its_last_use(auto
         reference = weakref.ref(line)
         del line, same
         assert reference() is None
+
+
+@pytest.mark.parametrize("tokens", [(3, 4, 5, 6), (6, 5, 4, 3), (5, 3, 6, 4)])
+async def test_one_waiter_watches_the_prefix_in_whatever_order_they_start(autojump_clock, tokens):
+    async with Cluster("a") as cluster:
+        store, before = cluster.store, cluster.metrics().watches
+        for n in range(1, 7):
+            assert n == await store.put(f"x/{n}", None)
+        with shared_line(store, "x/") as line, trio.fail_after(1):
+            async with trio.open_nursery() as nursery:
+                for token in tokens:
+                    blockers = functools.partial(line.nearest, token, 2, bool)
+                    nursery.start_soon(line.wait, token, 2, blockers, Contenders(store, "x/", 10).wait_gone)
+                    await trio.sleep(0.01)
+                for n in range(1, 5):
+                    assert (1, 5 - n) == (cluster.metrics().watches - before, len(nursery.child_tasks))
+                    await store.delete(f"x/{n}")
+                    await trio.sleep(0.01)
