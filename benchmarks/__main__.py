@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import functools
+import importlib.util
 import json
 import sys
 import time
@@ -117,7 +118,15 @@ def _growth(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
         restart = measure_restart(directory / "restart", puts=(1, 100, 10_000))
     else:
         growth, restart = measure_growth(directory), measure_restart(directory / "restart")
-    return [dataclasses.replace(growth, curves=[*growth.curves, restart])]
+    return [dataclasses.replace(growth, curves=[*growth.curves, restart]), *_operations(directory, given)]
+
+
+def _operations(_directory: Path, given: argparse.Namespace) -> Sequence[Section]:
+    if not importlib.util.find_spec("pydantic"):
+        return [Section("Operations", "", notes=["pydantic is not installed. To include them: pip install pydantic"])]
+    from benchmarks.operations.report import measure_operations  # noqa: PLC0415 - needs pydantic
+
+    return measure_operations(rounds=given.rounds or (1 if given.quick else 3))
 
 
 def _startup(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
@@ -165,8 +174,11 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
     ),
     "reads": Benchmark("local reads compared with a dict", _reads, by_default=True),
     "growth": Benchmark(
-        "scaling with value size, keys, members, learners and watchers; restart time", _growth, by_default=True
+        "scaling with value size, keys, members, learners and watchers; restart time; includes operations",
+        _growth,
+        by_default=True,
     ),
+    "operations": Benchmark("the cost of each public operation at its usual size and at ten times that", _operations),
     "startup": Benchmark(
         "imports, worker starts, memory and snapshots, from 100,000 to a million keys", _startup, by_default=True
     ),
