@@ -406,9 +406,13 @@ class Balancer:
 
     def _in_turn(self) -> Iterator[Endpoint]:
         """Yield the endpoints after the last pick, and then all of them."""
-        start = f"{self._prefix}{self._rotation().last}\0"
-        yield from self._registry._endpoints(self._service, self._prefix, start)
-        yield from self._registry._endpoints(self._service, self._prefix)
+        registry, last = self._registry, self._rotation().last
+        if getattr(registry.resolve, "__func__", None) is ServiceRegistry.resolve:
+            yield from registry._endpoints(self._service, self._prefix, f"{self._prefix}{last}\0")
+            yield from registry._endpoints(self._service, self._prefix)
+        else:  # a subclass chooses the endpoints
+            endpoints = registry.resolve(self._service)
+            yield from [*(each for each in endpoints if each.address > last), *endpoints]
 
     def report_failure(self, endpoint: Endpoint) -> None:
         """Mark an endpoint as failed, so that it is avoided for ``retry_after_s`` seconds."""

@@ -17,6 +17,7 @@ from typing import Final
 
 import trio
 
+from replikv.errors import InternalError
 from replikv.machine.record import Record, is_live, unpack_record
 from replikv.process.callers import check_may_wait
 from replikv.store.store import Store
@@ -116,10 +117,16 @@ class Line:
                 for key, record, replaced in changes:
                     if key in part:
                         if replaced is not None:
-                            del places[bisect.bisect_left(places, self._place(key, replaced))]
+                            self._remove(self._place(key, replaced))
                         if is_live(record):
                             bisect.insort(places, self._place(key, record))
         return True
+
+    def _remove(self, place: tuple[int, str]) -> None:
+        index = bisect.bisect_left(self._places, place)
+        if self._places[index : index + 1] != [place]:  # removing another key could give a lock to two holders
+            raise InternalError(f"the line of waiters lacks {place[1]!r}, which was created at revision {place[0]}")
+        del self._places[index]
 
     def _place(self, key: str, record: Record) -> tuple[int, str]:
         return unpack_record(record)[1], key.removeprefix(self._store._prefix)

@@ -8,7 +8,9 @@ import struct
 from pathlib import Path
 
 import pytest
+from support.costs import counting_calls
 
+from replikv import Cluster
 from replikv.storage.lease_notes import NAME, PRUNE_THRESHOLD, LeaseNotes
 
 
@@ -133,3 +135,14 @@ def test_every_held_lease_is_in_a_file_of_bounded_size(directory):
             ended = held.pop(rng.randrange(10))
             if rng.random() < 0.5:
                 notes.discard(ended)
+
+
+async def test_most_locks_are_recorded_without_a_thread(tmp_path):
+    async with Cluster("a", data_dir=tmp_path) as cluster:
+        await cluster.store.put("ready", True)
+        with counting_calls() as calls:
+            for _ in range(40):
+                async with cluster.lock("x") as held:
+                    assert held.lease.id.to_bytes(8) in (tmp_path / NAME).read_bytes()
+
+    assert calls["run_in_thread"] < 40  # each use counts several times, once for every resumption
