@@ -77,9 +77,10 @@ def broadcast_append(raft: Raft, *, lazy: bool = True) -> None:
     """
     raft.commit_unsent = False
     members = raft.tracker.progress
-    for node_id in sorted(members, key=lambda node_id: members[node_id].is_lazy):  # the next commit needs the voters
-        if node_id != raft.id and (lazy or not members[node_id].is_lazy):
-            send_update(raft, node_id)
+    for is_lazy in [False, True] if lazy else [False]:  # the next commit needs the voters
+        for node_id, progress in members.items():
+            if progress.is_lazy == is_lazy and node_id != raft.id:
+                send_update(raft, node_id)
 
 
 def broadcast_commit(raft: Raft, first: str) -> None:

@@ -31,7 +31,9 @@ _MAGIC: Final = b"replikvW"
 _HEADER: Final = struct.Struct(">8sIQQQQI")
 _CHECKSUM: Final = struct.Struct(">I")
 _NAME: Final = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
-_ZEROS: Final = bytes(1 << 20)
+_ZEROS: Final = bytes(128 * 1024)
+"""Linux may cache each write as one large folio. The larger that is, the longer it takes to sync a frame inside it."""
+_PACE_BYTES: Final = 8 * len(_ZEROS)
 
 
 class SegmentHeader(NamedTuple):
@@ -187,7 +189,7 @@ class SegmentAllocator:
                 if self._closing.is_set():
                     raise StorageError(f"{self._directory} is being closed")
                 file.pwrite(_ZEROS[: length - offset], offset)
-                if paced:
+                if paced and ((end := offset + len(_ZEROS)) >= length or end % _PACE_BYTES == 0):
                     file.fdatasync()
         except BaseException:
             self._discard(temporary, file)

@@ -312,7 +312,8 @@ class Lease(ProcessLocal):
         return self._wait_confirmed
 
     async def _wait_confirmed(self) -> None:
-        await self._confirmed.wait()
+        if not self._confirmed.is_set():
+            await self._confirmed.wait()
         await trio.lowlevel.checkpoint_if_cancelled()  # a failed grant cancels the body
         if self._loss is not None:
             await trio.lowlevel.checkpoint()  # a body in another thread learns of the loss before its write returns
