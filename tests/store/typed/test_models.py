@@ -172,5 +172,8 @@ def test_pydantic_1_models_are_refused() -> None:
 def test_a_strict_model_that_rejects_its_unstorable_data_raises_schema_error(item):
     """The message names the type that cannot be stored."""
     model = pydantic.create_model("Strict", __config__={"strict": True}, items=(dict[Colour, type(item)], ...))
+    value = model(items={Colour.RED: item})
+    if type(value.model_dump()["items"][Colour.RED]) is dict:
+        pytest.skip("this version of pydantic dumps an OrderedDict as a dict, which can be stored")
     with pytest.raises(SchemaError, match=type(item).__name__):
-        Schema(model, 1, {}, False).encode("key", model(items={Colour.RED: item}))
+        Schema(model, 1, {}, False).encode("key", value)
