@@ -20,7 +20,6 @@ from support.systems import LINUX, WINDOWS, WINE
 from replikv.bridge.loop import PeerLoop
 from replikv.peer.system import SYSTEM, System
 from replikv.process import threads
-from replikv.version import COMPILED
 
 LONG_TIMEOUT_S = 3600
 
@@ -80,8 +79,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             cases[function] += 1
         if not is_first_tier(config) and is_hypothesis_test(getattr(item, "obj", None)):
             item.add_marker(pytest.mark.slow)
-        if COMPILED and item.get_closest_marker("interpreted"):
-            item.add_marker(pytest.mark.skip(reason="replaces parts of compiled modules"))
         for name, (is_skipped, summary) in SYSTEM_MARKERS.items():
             if is_skipped and (marker := item.get_closest_marker(name)):
                 item.add_marker(pytest.mark.skip(reason=f"{summary}: {marker.args[0]}"))

@@ -11,7 +11,6 @@ from benchmarks.features import Cost, measure_features
 
 
 @pytest.mark.slow
-@pytest.mark.interpreted
 def test_each_feature_has_a_cost_on_each_member(tmp_path: Path) -> None:
     """A feature can still be left out of a replica: this fails if its code has changed and the benchmark has not."""
     section = measure_features(tmp_path, rounds=2)

@@ -78,7 +78,6 @@ async def test_a_cancelled_holder_waits_for_a_slow_release(autojump_clock):
         assert [] == cluster.store.leases()
 
 
-@pytest.mark.interpreted
 async def test_a_put_with_a_ttl_never_reports_the_token_of_its_grant(autojump_clock, monkeypatch, nursery):
     """With command version 1, the grant is a separate round. Its outcome says nothing about the put."""
     monkeypatch.setattr("replikv.machine.replica.KNOWN_VERSION", 1)

@@ -335,7 +335,6 @@ async def test_a_holder_that_never_hears_of_its_grant_does_not_count_on_the_leas
             assert 0.0 == lease.remaining_s
 
 
-@pytest.mark.interpreted
 async def test_the_cluster_assigns_the_ids_while_a_member_supports_only_command_version_1(
     autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -249,7 +249,6 @@ async def test_urls_take_no_revision_and_go_with_their_gateway(autojump_clock):
         assert ([], 0, []) == (urls_of(client.backend, "a"), peers["c"].store.revision, peers["c"].store.leases())
 
 
-@pytest.mark.interpreted
 async def test_urls_are_in_the_map_while_a_member_reads_no_announcements(autojump_clock, monkeypatch):
     """Its gateway looks for them there. Clients do not see their leases."""
     monkeypatch.setattr("replikv.machine.replica.KNOWN_VERSION", 2)

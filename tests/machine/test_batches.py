@@ -92,7 +92,6 @@ def test_a_snapshot_finishes_while_keys_are_appended_faster_than_it_scans():
 
 @pytest.mark.parametrize("section", ["history", "leases"])
 def test_a_section_is_encoded_one_chunk_at_a_time(section):
-    """This guards the compiled wheel, in which a generator expression would do all of its work in one step."""
     keyspace, leases = Keyspace(), Leases()
     for _ in range(20_000):
         keyspace.put("key", b"v", leases.grant(1000))

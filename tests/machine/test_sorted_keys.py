@@ -17,8 +17,6 @@ from support.tiers import examples
 from replikv.machine import sorted_keys
 from replikv.machine.sorted_keys import SortedKeys
 
-pytestmark = pytest.mark.interpreted  # sets the sizes
-
 BLOCK_KEYS, PAGE_BLOCKS = sorted_keys.BLOCK_KEYS, sorted_keys.PAGE_BLOCKS
 """As they are meant to be."""
 

@@ -32,7 +32,6 @@ from replikv.settings import Settings
 from replikv.storage.base import Identity
 from replikv.transport.base import Hello
 
-pytestmark = pytest.mark.interpreted  # sets the version of the commands
 SETTINGS = Settings(keys_max=77)
 
 

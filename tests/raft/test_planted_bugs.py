@@ -249,7 +249,6 @@ PLANTS: list[tuple[Plant, str, int]] = [
 
 
 @pytest.mark.slow
-@pytest.mark.interpreted
 @pytest.mark.parametrize(("plant", "invariant", "first"), PLANTS, ids=[plant.__name__ for plant, *_ in PLANTS])
 def test_a_planted_bug_is_found(plant: Plant, invariant: str, first: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """A storm breaks the invariant that is meant to notice it."""

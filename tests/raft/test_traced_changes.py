@@ -2,14 +2,12 @@
 
 import io
 
-import pytest
 from network import Network, Peer
 
 from replikv.raft.membership import ChangeKind, MemberChange, MembershipChange
 from replikv.testing.traces import check_trace, tracing
 
 
-@pytest.mark.interpreted
 def test_the_trace_of_a_new_member_is_accepted() -> None:
     """Peers join by snapshots, which end a trace. This core gets the whole log, as a learner and then as a voter."""
     file = io.StringIO()

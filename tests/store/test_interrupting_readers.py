@@ -65,7 +65,6 @@ async def test_dropping_an_iterator_runs_no_python_code() -> None:
         assert ([], {}) == (lines, peer_of(cluster).replica.keyspace._breakable_pins)
 
 
-@pytest.mark.interpreted
 async def test_each_read_sees_one_revision_at_each_line_of_a_change() -> None:
     """Puts, deletes, transactions and compactions are interrupted."""
     async with Cluster("a", settings=Settings(history_revisions=2)) as cluster:
@@ -98,7 +97,6 @@ async def test_each_read_sees_one_revision_at_each_line_of_a_change() -> None:
         assert len(turns) >= 6
 
 
-@pytest.mark.interpreted
 @pytest.mark.parametrize("reverse", [False, True])
 async def test_an_iterator_continues_during_a_change(reverse: bool) -> None:
     """It repeats no key and skips none."""
@@ -114,7 +112,6 @@ async def test_an_iterator_continues_during_a_change(reverse: bool) -> None:
         assert sorted(state.items(), reverse=reverse) == found
 
 
-@pytest.mark.interpreted
 async def test_reads_see_one_map_while_a_snapshot_replaces_it() -> None:
     """The values that were read lately change at the same step as the others."""
     async with Cluster("a") as cluster:

@@ -109,7 +109,6 @@ def test_a_late_reader_keeps_no_old_value(store: Store, replicator: LocalReplica
     assert [store["key"] for _ in range(3)] == ["new"] * 3
 
 
-@pytest.mark.interpreted
 def test_the_kept_values_are_limited(
     store: Store, replicator: LocalReplicator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -139,7 +138,6 @@ def is_cached(store: Store, key: str) -> bool:
     return not calls["decode_value"]
 
 
-@pytest.mark.interpreted
 @pytest.mark.parametrize("rows", [1, 230, pytest.param(22_000, marks=pytest.mark.slow)])
 async def test_rereading_decodes_nothing(store: Store, replicator: LocalReplicator, rows: int) -> None:
     put(replicator, "key", table(rows))
@@ -177,7 +175,6 @@ SHAPES = {
 }
 
 
-@pytest.mark.interpreted
 @pytest.mark.usefixtures("small_cache")
 @pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
@@ -199,7 +196,6 @@ def test_the_byte_limit_bounds_the_allocated_memory(store: Store, replicator: Lo
     assert SMALL_CACHE_BYTES / 3 < with_cache - without_cache <= SMALL_CACHE_BYTES
 
 
-@pytest.mark.interpreted
 @pytest.mark.usefixtures("small_cache")
 def test_a_working_set_that_does_not_fit_stays_partly_cached(store: Store, replicator: LocalReplicator) -> None:
     keys = [f"k{number}" for number in range(10)]
@@ -222,7 +218,6 @@ def test_a_working_set_that_does_not_fit_stays_partly_cached(store: Store, repli
     assert is_cached(store, "k9")
 
 
-@pytest.mark.interpreted
 @pytest.mark.usefixtures("small_cache")
 def test_rewritten_and_oversized_values_do_not_use_up_the_cache(store: Store, replicator: LocalReplicator) -> None:
     put(replicator, "oversized", table(1000))

@@ -9,7 +9,7 @@ import sys
 def counting_calls():
     """Yield a ``Counter`` of the Python and built-in functions that this thread calls, by qualified name.
 
-    Resuming a generator or coroutine counts as a call. Calls within the compiled wheel's modules are not seen.
+    Resuming a generator or coroutine counts as a call.
     """
     calls = collections.Counter()
 

@@ -41,7 +41,6 @@ def test_a_planted_bug_is_detected(name):
     assert run(report.options).failure is None
 
 
-@pytest.mark.interpreted
 def test_every_bug_can_be_planted():
     """Patches name their targets by string, so a rename would otherwise go unnoticed until a release."""
     for name in CATALOGUE:
@@ -49,7 +48,6 @@ def test_every_bug_can_be_planted():
             pass
 
 
-@pytest.mark.interpreted
 def test_every_replacement_accepts_the_arguments_of_its_original():
     checked, outdated = 0, []
     for bug in CATALOGUE.values():

@@ -298,7 +298,6 @@ async def test_a_tool_without_the_machine_is_refused_the_directory(tmp_path):
         assert b"2" == await cluster.propose(b"add")
 
 
-@pytest.mark.interpreted
 async def test_commands_of_replikv_itself_wait_for_the_last_member(
     autojump_clock: trio.abc.Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -323,7 +322,6 @@ async def test_commands_of_replikv_itself_wait_for_the_last_member(
         await peers.converge()
 
 
-@pytest.mark.interpreted
 async def test_chosen_lease_ids_need_support_from_every_member(
     autojump_clock: trio.abc.Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
