@@ -37,7 +37,6 @@ from benchmarks.startup import measure_startup
 from benchmarks.svg import draw
 from benchmarks.tails import measure_tails
 from benchmarks.workers import measure_workers
-from replikv.version import COMPILED
 
 Measure: TypeAlias = Callable[[Path, argparse.Namespace], Sequence[Section]]
 """A function that runs a benchmark in an empty directory."""
@@ -254,7 +253,7 @@ def _sections(given: argparse.Namespace, directory: Path) -> Iterator[Section]:
 
 def main() -> None:
     given = _parse()
-    version = replikv.__version__ + (" (compiled)" if COMPILED else "")
+    version = replikv.__version__
     began = time.monotonic()
     out = sys.stderr if given.json == "-" else sys.stdout
     sections = []

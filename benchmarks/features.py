@@ -28,7 +28,6 @@ from replikv.machine.keyspace import Keyspace
 from replikv.machine.keyvalue import KeyValueMachine
 from replikv.machine.replica import Replica
 from replikv.machine.values import encode_value
-from replikv.version import COMPILED
 
 __all__ = ["Cost", "measure_features"]
 
@@ -93,11 +92,9 @@ class Cost(NamedTuple):
 
 def measure_features(directory: Path, *, rounds: int) -> Section:
     """Return a table with the cost of each feature, first on the leader and then on a follower."""
-    left_out = [feature for feature, edits in PARTS.items() if not (COMPILED and edits)]
+    left_out = list(PARTS)
     secured = ["secret", "TLS"] if shutil.which("openssl") else ["secret"]
     notes = []
-    if COMPILED:
-        notes.append("Divergence alarm, history and limits are measured only in the pure Python build.")
     if "TLS" in secured:
         make_certificate(directory)
     else:

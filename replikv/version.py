@@ -1,4 +1,4 @@
-"""The replikv version and build type."""
+"""The replikv version."""
 
 from typing import Final
 
@@ -6,5 +6,5 @@ __all__ = ["COMPILED", "__version__"]
 
 __version__ = "0.3.0"
 
-COMPILED: Final = not __file__.endswith(".py")
-"""Whether this is the compiled build (see ``tools/compiled_wheel.py``). That build compiles this module too."""
+COMPILED: Final = False
+"""Always false, because replikv is pure Python. Code written for earlier releases imports this name."""

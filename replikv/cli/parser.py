@@ -17,7 +17,7 @@ from replikv.cli.suggestions import CLIENT_COMMANDS, suggestion
 from replikv.cli.verify import add_verify
 from replikv.demo import run_demo
 from replikv.errors import AddressError, ReplikvError, cli_message
-from replikv.version import COMPILED, __version__
+from replikv.version import __version__
 
 __all__ = ["run_command"]
 
@@ -29,7 +29,7 @@ def run_command(args: Sequence[str]) -> int:
         description="A replicated map inside your own processes.",
         epilog="Run 'replikv COMMAND --help' for details and examples.",
     )
-    parser.add_argument("--version", action="version", version=f"replikv {__version__}{' (compiled)' * COMPILED}")
+    parser.add_argument("--version", action="version", version=f"replikv {__version__}")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     demo = commands.add_parser("demo", help="start three processes that replicate a map, and kill one of them")
     demo.set_defaults(run=lambda _: run_demo())

@@ -122,7 +122,7 @@ _PUT: Final = int(Operation.PUT)  # avoids an IntEnum attribute lookup for every
 # -- commands ----------------------------------------------------------------------------------------------------------
 
 
-def encode_key(key: object, bytes_max: int) -> bytes:
+def encode_key(key: str, bytes_max: int) -> bytes:
     """Encode a key as UTF-8. Raises EncodingError if it is not a valid str, and ValueTooLargeError if too long."""
     if not isinstance(key, str):
         raise EncodingError(f"keys must be str, not {type(key).__qualname__}: {key!r}")

@@ -383,7 +383,7 @@ class Keyspace:
         A run lists the keys, their new records and the records that those replaced, which may be tombstones. The caller
         must hold a firm pin at or below ``after``.
         """
-        items = itertools.chain.from_iterable(map(lambda at: self._log[at][1:], range(after + 1, last + 1)))  # noqa: C417  # lazy when compiled
+        items = itertools.chain.from_iterable(self._log[at][1:] for at in range(after + 1, last + 1))
         while run := list(itertools.islice(items, 3 * SCAN_KEYS_MAX)):
             yield run[::3], run[1::3], run[2::3]
 
@@ -829,16 +829,14 @@ class Pin:
     finalizer is swallowed, so a program that scans the map would sometimes ignore Ctrl-C.
     """
 
-    __slots__ = ("_keyspace", "_number", "_pins", "_sentinel", "revision")
+    __slots__ = ("__weakref__", "_keyspace", "_number", "_pins", "revision")
 
     def __init__(self, keyspace: _PinOwner, revision: int, pins: _Pins) -> None:
         self._keyspace = keyspace
         self._pins = pins
         self._number = number = next(_pin_numbers)
         self.revision = revision
-        # A compiled Pin does not support weak references, so use a weak reference to a sentinel with the same lifetime.
-        self._sentinel: set[None] = set()
-        pins[number] = (revision, weakref.ref(self._sentinel, partial(pins.pop, number)))
+        pins[number] = (revision, weakref.ref(self, partial(pins.pop, number)))
 
     @property
     def broken(self) -> bool:

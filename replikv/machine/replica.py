@@ -12,7 +12,7 @@ import itertools
 import struct
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, Final
+from typing import Final
 
 from replikv.errors import InternalError, UpgradeRequiredError
 from replikv.machine.base import StateMachine
@@ -254,9 +254,8 @@ class Replica:
     def _custom_digest(self) -> bytes:
         if self.custom is None or not self.has_custom_state:
             return b""
-        custom: Any = self.custom  # application code may return the wrong type, but it does so on every replica
         try:
-            digest = custom.digest()
+            digest = self.custom.digest()
         except MemoryError:
             raise
         except Exception as exc:  # every replica raises the same exception
@@ -332,12 +331,12 @@ class Replica:
         )
 
     def _execute_custom(self, command: bytes, offset: int) -> bytes:
-        custom: Any = self.custom  # application code may return the wrong type, but it does so on every replica
+        assert self.custom is not None
         # Peers running an earlier release may propose a custom command before every member has the StateMachine. In
         # that case, the StateMachine becomes part of the replicated state with the first such command.
         self.has_custom_state = True
         try:
-            result = custom.apply(self.position, command[offset:])
+            result = self.custom.apply(self.position, command[offset:])
         except MemoryError:
             raise
         except Exception as exc:  # every replica raises the same exception

@@ -11,7 +11,7 @@ from replikv.peer.driver import Driver
 from replikv.testing.simulator.base_process import BaseProcess
 from replikv.testing.simulator.host import Host
 from replikv.testing.simulator.oracle import ObservedNode
-from replikv.testing.simulator.patching import Patch, compiled_module
+from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.world import World
 
@@ -23,8 +23,8 @@ class Checks(abc.ABC):
 
     A check is called with the current simulated process, followed by the method's arguments.
 
-    Checks are skipped in killed processes, and for methods that cannot be wrapped in the compiled build. A failed check
-    stops the run directly, so that the peer cannot catch the exception.
+    Checks are skipped in killed processes. A failed check stops the run directly, so that the peer cannot catch the
+    exception.
     """
 
     in_disasters: ClassVar[bool] = False
@@ -44,8 +44,7 @@ class Checks(abc.ABC):
             self._run(check, *arguments)
             return method(*arguments, **named)
 
-        if not compiled_module(owner):
-            method = self._patch.set(owner, name, call)
+        method = self._patch.set(owner, name, call)
 
     def _after(self, owner: object, name: str, check: Callable[..., object]) -> None:
         """Run ``check`` after the method, passing its return value as ``result``.
@@ -61,9 +60,8 @@ class Checks(abc.ABC):
             self._run(check, *arguments, result=(result := await method(*arguments, **named)))
             return result
 
-        if not compiled_module(owner):
-            is_async = inspect.iscoroutinefunction(getattr(owner, name))
-            method = self._patch.set(owner, name, call_async if is_async else call)
+        is_async = inspect.iscoroutinefunction(getattr(owner, name))
+        method = self._patch.set(owner, name, call_async if is_async else call)
 
     def _run(self, check: Callable[..., object], *arguments: Any, **result: Any) -> None:
         process = BaseProcess.current
