@@ -76,13 +76,6 @@ def peer_tables(cluster: Cluster) -> dict[str, int]:
     return peers.call_sync(count)
 
 
-async def until(condition: Callable[[], object]) -> None:
-    """Wait for something that no event announces."""
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.005)
-
-
 @contextlib.asynccontextmanager
 async def three_peers(network: MemoryNetwork) -> AsyncIterator[list[Cluster]]:
     """A cluster of three with a leader: the leader comes first."""

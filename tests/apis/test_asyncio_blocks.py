@@ -9,7 +9,8 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, TypeAlias
 
 import pytest
-from asyncio_runs import run, three_peers, until
+from asyncio_runs import run, three_peers
+from support.polling import aio_until
 
 from replikv import LeaseExpiredError, MemoryNetwork
 from replikv.aio import Cluster
@@ -124,7 +125,7 @@ def test_a_time_limit_works_inside_and_outside(block: Block) -> None:
                     await asyncio.Event().wait()
 
             async def fail() -> None:
-                await until(cluster.store.leases)
+                await aio_until(cluster.store.leases)
                 raise ZeroDivisionError
 
             async def in_a_group() -> None:
@@ -141,7 +142,7 @@ def test_a_time_limit_works_inside_and_outside(block: Block) -> None:
                 await asyncio.create_task(in_a_group())  # on Python 3.11.2, it breaks later timeouts of its task
             assert caught.group_contains(ZeroDivisionError)
             gathered = asyncio.gather(stay(), stay())
-            await until(cluster.store.leases)
+            await aio_until(cluster.store.leases)
             gathered.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await gathered
@@ -149,7 +150,7 @@ def test_a_time_limit_works_inside_and_outside(block: Block) -> None:
                 with pytest.raises(TimeoutError):
                     async with asyncio.timeout(0.01):
                         await asyncio.Event().wait()
-            await until(lambda: not cluster.store.leases())
+            await aio_until(lambda: not cluster.store.leases())
 
     run(main)
 
@@ -242,10 +243,10 @@ def test_a_peer_without_its_cluster_gives_up_its_lock() -> None:
                         held.remove(name)
 
             first = asyncio.create_task(hold(second, "first"))
-            await until(lambda: held)
+            await aio_until(lambda: held)
             other = asyncio.create_task(hold(third, "other"))
             network.isolate(second.status().node_id)
-            await until(lambda: "other" in held)
+            await aio_until(lambda: "other" in held)
             assert ["other"] == held
             with pytest.raises(LeaseExpiredError):
                 await first

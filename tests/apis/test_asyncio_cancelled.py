@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 import trio
 from asyncio_calls import CASES, Case, Scene, Tally
-from asyncio_runs import SETTINGS, peer_tables, run, until
+from asyncio_runs import SETTINGS, peer_tables, run
+from support.polling import aio_until
 
 from replikv import DeleteRange, MemoryNetwork
 from replikv.aio import Cluster, MemoryTransport
@@ -79,7 +80,7 @@ async def cancel_everywhere(scene: Scene, case: Case, stride: int) -> int:
         cancelled += 1
         await begin(scene)
         try:
-            await until(lambda: before == peer_tables(scene.cluster))
+            await aio_until(lambda: before == peer_tables(scene.cluster))
         except TimeoutError:
             after = peer_tables(scene.cluster)
             changed = {name: (before[name], n) for name, n in after.items() if n != before[name]}

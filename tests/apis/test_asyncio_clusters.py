@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 import structlog.testing
 import trio
-from asyncio_runs import run, three_peers, until
+from asyncio_runs import run, three_peers
+from support.polling import aio_until
 
 import replikv.etcd
 import replikv.recipes
@@ -97,7 +98,7 @@ def test_run_lasts_as_long_as_the_peer() -> None:
             await cluster.shutdown()
         cluster = Cluster("a")
         running = asyncio.create_task(cluster.run())
-        await until(lambda: cluster.is_leader)
+        await aio_until(lambda: cluster.is_leader)
         running.cancel()
         with pytest.raises(asyncio.CancelledError):
             await running
@@ -290,7 +291,7 @@ def test_the_gateway_runs_beside_the_cluster() -> None:
                 await writer.wait_closed()
             gateway = EtcdGateway(cluster, f"{HOST}:{port}")
             serving = asyncio.create_task(gateway.run())
-            await until(lambda: gateway.address)
+            await aio_until(lambda: gateway.address)
             serving.cancel()
             await asyncio.wait([serving])
 

@@ -12,7 +12,8 @@ from collections.abc import Callable
 
 import pytest
 import trio
-from asyncio_runs import peer_tables, run, until
+from asyncio_runs import peer_tables, run
+from support.polling import aio_until
 
 from replikv import Change, LaggedError, SchemaError
 from replikv.aio import Cluster
@@ -80,7 +81,7 @@ def test_a_watch_without_a_block_ends_when_the_loop_is_left() -> None:
                 assert 1 == change.value
                 break
             gc.collect()
-            await until(lambda: before == peer_tables(cluster))
+            await aio_until(lambda: before == peer_tables(cluster))
 
     run(main)
 
@@ -166,7 +167,7 @@ def test_callbacks_run_in_the_loop_of_the_caller() -> None:
             await cluster.store.put("question", 42)
             await done.wait()
             assert 42 == cluster.store["answer"]
-            await until(lambda: len(found) == 2)
+            await aio_until(lambda: len(found) == 2)
             assert [(threading.main_thread(), "caller")] * 2 == found
             for subscription in subscriptions:
                 subscription.cancel()
@@ -218,7 +219,7 @@ def test_a_failing_callback_does_not_affect_others(callback: Callable[[Change], 
             subscription = cluster.store.subscribe(call_back, on_error=errors.put)
             for number in range(3):
                 await cluster.store.put("key", number)
-            await until(lambda: called == [0, 1, 2])
+            await aio_until(lambda: called == [0, 1, 2])
             if callback is not cancel_itself:
                 assert [ZeroDivisionError] * 3 == [type(await errors.get()) for _ in range(3)]
             subscription.cancel()
@@ -237,7 +238,7 @@ def test_a_change_that_arrives_as_a_callback_returns_is_delivered():
 
             cluster.store.subscribe(lambda change: seen.append(change.value))
             await asyncio.to_thread(write)
-            await until(lambda: len(seen) == 300)
+            await aio_until(lambda: len(seen) == 300)
             assert list(range(300)) == seen
 
     run(main)
@@ -275,7 +276,7 @@ def test_a_slow_callback_does_not_delay_others() -> None:
             cluster.store.subscribe(lambda change: quick.append(change.value))
             for number in range(5):
                 await cluster.store.put("key", number)
-            await until(lambda: quick == [0, 1, 2, 3, 4])
+            await aio_until(lambda: quick == [0, 1, 2, 3, 4])
         assert ended
 
     run(main)
@@ -297,7 +298,7 @@ def test_a_callback_may_cancel_its_subscription() -> None:
             for number in range(5):
                 await cluster.store.put("key", number)
             assert cluster.store.revision == before + 5
-            await until(lambda: called)
+            await aio_until(lambda: called)
             await asyncio.sleep(0.01)
             assert [0] == called
 
@@ -344,7 +345,7 @@ def test_a_batch_of_changes_survives_an_error_and_ends_with_its_subscription() -
 
             subscription = cluster.store.subscribe(callback, on_error=lambda _: seen.append("error"))
             await cluster.store.update({str(number): number for number in range(10)})
-            await until(lambda: 7 in seen)
+            await aio_until(lambda: 7 in seen)
         assert ([0, 1, 2, 3, "error", 4, 5, 6, 7], 2) == (seen, len(tasks))
 
     run(main)

@@ -6,9 +6,10 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from asyncio_runs import run, until
+from asyncio_runs import run
 from fastapi import Depends, FastAPI
 from httpx import ASGITransport, AsyncClient
+from support.polling import aio_until
 from support.programs import run_program
 
 from replikv import aio, blocking
@@ -146,7 +147,7 @@ def test_an_async_generator_that_is_left_early_releases_its_lock():
                 break
             async with lock as claim:
                 assert [claim.key] == list(cluster.store)
-            await until(lambda: len(asyncio.all_tasks()) == 1)
+            await aio_until(lambda: len(asyncio.all_tasks()) == 1)
 
     run(main)
 

@@ -5,11 +5,11 @@ import contextlib
 import ctypes
 import os
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from asyncio_runs import run, until
+from asyncio_runs import run
+from support.polling import aio_until, wait_until
 from support.systems import WINDOWS
 
 from replikv import LeaseExpiredError, OutcomeUnknownError, Settings, UnavailableError, aio, blocking
@@ -34,11 +34,6 @@ def stallable(cluster):
         yield stall
     finally:
         released.set()
-
-
-def wait_until(condition):
-    while not condition():
-        time.sleep(0.01)
 
 
 def blocks_of(cluster, recipes):
@@ -94,7 +89,7 @@ def test_the_body_of_each_kind_of_block_is_cancelled_on_asyncio():
             with stallable(cluster) as stall:
                 async with asyncio.TaskGroup() as group:
                     tasks = [group.create_task(hold(block)) for block in blocks_of(cluster, aio_recipes)]
-                    await until(lambda: len(inside) == len(tasks))
+                    await aio_until(lambda: len(inside) == len(tasks))
                     stall()
 
     run(main)
@@ -121,10 +116,10 @@ def test_scheduled_jobs_notice_a_lost_lease():
 
     async def main():
         async with cluster:
-            await until(lambda: len(begun) == 2)
+            await aio_until(lambda: len(begun) == 2)
             with stallable(cluster) as stall:
                 stall()
-                await until(lambda: ended == begun)
+                await aio_until(lambda: ended == begun)
 
     run(main)
 

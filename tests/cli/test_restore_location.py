@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 import trio
+from support.polling import until
 
 from replikv import Cluster, Settings
 from replikv.cli import main
@@ -82,12 +83,6 @@ async def test_a_cluster_that_is_still_running_does_not_undo_the_choice(location
         assert "later writes may be lost" in cluster.doctor()[0]
 
 
-async def wait_until(condition):
-    with trio.fail_after(60):
-        while not condition():  # noqa: ASYNC110  # nothing to wait on
-            await trio.sleep(0.01)
-
-
 async def test_cancelling_a_pending_restore_resumes_backups_without_a_restart(location, restore):
     await deploy(location, 15)
     async with Cluster("a", backup=location, settings=Settings(backup_interval_s=0.05)) as cluster:
@@ -95,11 +90,11 @@ async def test_cancelling_a_pending_restore_resumes_backups_without_a_restart(lo
         for name in (names[0], names[-1]):
             assert "--cancel" in " ".join(await restore(name))
         await cluster.store.put("discount", 20)
-        await wait_until(lambda: "backups are failing" in str(cluster.doctor()))
+        await until(lambda: "backups are failing" in str(cluster.doctor()))
         assert "replikv restore --cancel --location" in str(cluster.doctor())
         assert "another cluster" not in str(cluster.doctor())
         await restore("--cancel")
-        await wait_until(lambda: "backups are failing" not in str(cluster.doctor()))
+        await until(lambda: "backups are failing" not in str(cluster.doctor()))
         highest = await token(cluster)
     found, issued = await deploy(location)
     assert (20, True) == (found, issued > highest)

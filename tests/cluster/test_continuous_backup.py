@@ -12,7 +12,8 @@ import trio
 from structlog.testing import capture_logs
 from support.clusters import QuickDisk
 from support.disks import using_disk
-from support.pods import NOTICED_S, deployment, logged, until
+from support.pods import NOTICED_S, RECOVERY_S, deployment, logged
+from support.polling import until
 
 from replikv import Cluster, ConfigurationError, Settings, StateMachine, UpgradeRequiredError
 from replikv.machine.envelope import unpack_commands
@@ -82,7 +83,7 @@ async def test_a_new_cluster_has_everything_from_before_a_clean_shutdown(autojum
 
             async with trio.open_nursery() as nursery:
                 for worker in pods.all:
-                    await until(lambda worker=worker: worker._lifecycle.is_running)
+                    await until(lambda worker=worker: worker._lifecycle.is_running, RECOVERY_S)
                     nursery.start_soon(look, worker)
             await pods.check(20)
         assert {(20, 1)} == seen
@@ -339,7 +340,7 @@ async def test_a_restore_after_a_crash_is_reported_by_every_worker(autojump_cloc
     """That includes a crash so soon after a graceful restart that the newest backup is still the final one."""
     async with deployment(tmp_path, backup=location) as pods:
         await pods.begin()
-        await until(lambda: saved(location))
+        await until(lambda: saved(location), RECOVERY_S)
         if after_a_restart:
             await pods.delete("abc")
             pods.start("abc")
@@ -420,11 +421,11 @@ async def test_recovery_retries_a_location_that_fails_briefly(autojump_clock, tm
         await pods.begin()
         with pods.partitioned("ab", "c"):
             await pods["a"].store.update({"discount": 20, "later": 1})
-            await until(lambda: saved(location, "later"))
+            await until(lambda: saved(location, "later"), RECOVERY_S)
             await pods.kill("ab")
         break_location(location)
         with capture_logs() as logs:
-            await until(lambda: logged(logs, "cannot restore the backup"))
+            await until(lambda: logged(logs, "cannot restore the backup"), RECOVERY_S)
         repair_location(location)
         await pods.check(20)
 
@@ -447,10 +448,10 @@ async def test_recovery_uses_a_backup_that_is_newer_than_every_survivor(autojump
         await pods.begin()
         with pods.partitioned("ab", "c"):
             await pods["a"].store.update({"discount": 20, "later": 1})
-            await until(lambda: saved(location, "later"))
+            await until(lambda: saved(location, "later"), RECOVERY_S)
             await pods.kill("ab")
         await pods.check(20)
-        await until(lambda: saved(location, "checks"))
+        await until(lambda: saved(location, "checks"), RECOVERY_S)
 
 
 class Total(StateMachine):
@@ -478,7 +479,7 @@ async def test_recovery_prefers_the_backup_to_a_longer_log_that_was_never_commit
                 with trio.move_on_after(0.01):
                     await pods["c"].store.put("discount", -number)
             await pods["a"].store.update({"discount": 20, "later": 1})
-            await until(lambda: saved(location, "later"))
+            await until(lambda: saved(location, "later"), RECOVERY_S)
             await pods.kill("ab")
         await pods.check(20)
 

@@ -12,7 +12,7 @@ from functools import partial
 
 import pytest
 import trio
-from support.api_drivers import Asyncio, Entered, Threads, Trio, driving, in_thread, until
+from support.api_drivers import Asyncio, Entered, Threads, Trio, driving, in_thread
 from support.clusters import QuickDisk, call_at_once, peer_of
 from support.disks import use_disk
 from support.operation_table import (
@@ -33,6 +33,7 @@ from support.operation_table import (
     WAITS,
     Of,
 )
+from support.polling import until
 from support.workers import MEMBERS, Total
 
 from replikv import MemoryNetwork, MemoryTransport, Settings

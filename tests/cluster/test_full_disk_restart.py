@@ -10,6 +10,7 @@ from functools import partial
 import pytest
 import trio
 from structlog.testing import capture_logs
+from support.polling import until
 from support.tiers import slow
 from support.workers import Total
 
@@ -65,12 +66,6 @@ def start(tmp_path, nursery, quota):
     return run
 
 
-async def wait_until(condition):
-    with trio.fail_after(60):
-        while not condition():  # noqa: ASYNC110  # nothing to wait on
-            await trio.sleep(0.02)
-
-
 @pytest.mark.parametrize("machine", [lambda: None, slow(Total)], ids=["map", "machine"])
 async def test_a_worker_starts_without_room_for_a_snapshot(start, quota, machine):
     first = await start(machine=machine())
@@ -106,7 +101,7 @@ async def test_workers_serve_reads_and_name_the_disk_when_the_log_cannot_grow(st
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(fail_to_write, joined)
-        await wait_until(lambda: "disk is full" in str(joined.doctor()))
+        await until(lambda: "disk is full" in str(joined.doctor()))
         late = await start()
         assert ITEMS == dict(late.store.items())
         await fail_to_write(late)
@@ -114,7 +109,7 @@ async def test_workers_serve_reads_and_name_the_disk_when_the_log_cannot_grow(st
     quota.is_exceeded = lambda path: False
     await late.wait_ready()
     assert 1 == await late.store.increment("count")
-    await wait_until(lambda: "disk is full" not in str(joined.doctor()))
+    await until(lambda: "disk is full" not in str(joined.doctor()))
 
 
 async def test_a_shutdown_while_a_write_waits_for_space_releases_the_directory(start, quota, monkeypatch):
@@ -124,7 +119,7 @@ async def test_a_shutdown_while_a_write_waits_for_space_releases_the_directory(s
     quota.is_exceeded = lambda path: True
     async with trio.open_nursery() as nursery:
         nursery.start_soon(first.store.put, "large", bytes(900_000))
-        await wait_until(lambda: "the disk of a is full" in str(first.doctor()))
+        await until(lambda: "the disk of a is full" in str(first.doctor()))
         nursery.cancel_scope.cancel()
     await first.shutdown()
     assert ITEMS == dict((await start(workers=False)).store.items())
@@ -147,7 +142,7 @@ async def test_an_additional_worker_waits_for_space_if_the_reserve_does_not_help
     with capture_logs() as logs:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(start)
-            await wait_until(lambda: any(line["event"] == "disk full" for line in logs))
+            await until(lambda: any(line["event"] == "disk full" for line in logs))
             quota.is_exceeded = lambda path: False
     await first.store.barrier()
     assert "a.2" in first.status().members

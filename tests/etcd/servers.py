@@ -10,6 +10,7 @@ import time
 
 from etcdctl import etcdctl
 from json_client import JsonClient
+from support.polling import wait_until
 from support.systems import TERMINATED
 
 from benchmarks.go_client import running_cluster
@@ -69,11 +70,3 @@ def running_members(system, directory):
     with running_cluster(system, directory) as processes:
         wait_until(lambda: all(map(is_complete, processes)))
         yield processes
-
-
-def wait_until(condition):
-    """Fails after two minutes."""
-    deadline = time.monotonic() + 120
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)

@@ -16,7 +16,8 @@ from pathlib import Path
 
 import pytest
 import trustme
-from servers import running_peer, wait_until
+from servers import running_peer
+from support.polling import wait_until
 
 from replikv.demo.ports import HOST, free_ports
 

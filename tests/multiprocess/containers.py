@@ -7,20 +7,12 @@ import shlex
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
+from support.polling import wait_until
 
 TIMEOUT_S = 90.0
-
-
-def eventually(condition):
-    deadline = time.monotonic() + TIMEOUT_S
-    while not (result := condition()):
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
-    return result
 
 
 def _unshare():
@@ -58,7 +50,7 @@ class Container:
         return int(Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_bytes())
 
     def wait_for(self, text):
-        eventually(lambda: self.process.poll() is not None or text in self.log.read_text("utf-8"))
+        wait_until(lambda: self.process.poll() is not None or text in self.log.read_text("utf-8"))
         assert text in self.log.read_text("utf-8")
         return self
 

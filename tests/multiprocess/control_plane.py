@@ -12,7 +12,7 @@ from pathlib import Path
 
 import httpx
 import trustme
-from pods import wait_until
+from support.polling import wait_until
 
 from replikv.demo.ports import HOST, free_ports
 

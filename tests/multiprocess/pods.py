@@ -11,35 +11,21 @@ import random
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
+
+from support.polling import wait_until
 
 import replikv
 from replikv.demo.ports import free_ports
-
-T = TypeVar("T")
 
 CURRENT = Path(replikv.__file__).parents[1]
 HTTP_PORT, PEER_PORT = sorted(free_ports(2))
 """The same in every pod. Workers use the ports above the peer's."""
 TIMEOUT_S = 90.0
 """Generous enough for a busy host; a step normally takes a few seconds."""
-
-
-def wait_until(condition: Callable[[], T]) -> T:
-    """Poll until the condition returns something true, and return that. A failed request counts as false."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while True:
-        try:
-            last: Any = condition()
-            if last:
-                return last
-        except (OSError, http.client.HTTPException) as exc:
-            last = exc
-        assert time.monotonic() < deadline, f"still waiting after {TIMEOUT_S:g} s; the last result was {last!r}"
-        time.sleep(0.1)
+REQUEST_ERRORS = (OSError, http.client.HTTPException)
 
 
 class Pod:
@@ -82,15 +68,15 @@ class Pod:
         return json.loads(body)
 
     def put(self, key: str, value: str) -> None:
-        wait_until(lambda: self.get(f"/put/{key}/{value}"))
+        wait_until(lambda: self.get(f"/put/{key}/{value}"), retry_on=REQUEST_ERRORS)
 
     def token(self) -> int:
         """Acquire and release a lock, and return its fencing token."""
-        return wait_until(lambda: self.get("/token"))
+        return wait_until(lambda: self.get("/token"), retry_on=REQUEST_ERRORS)
 
     def status(self, condition: Callable[[dict[str, Any]], object] = lambda _: True) -> dict[str, Any]:
         """Wait for a worker whose status meets the condition."""
-        return wait_until(lambda: condition(status := self.get("/status")) and status)
+        return wait_until(lambda: condition(status := self.get("/status")) and status, retry_on=REQUEST_ERRORS)
 
     def ready(self) -> dict[str, Any]:
         """Wait as the startup probe does, and return the first status that passes it."""

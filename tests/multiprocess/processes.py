@@ -15,6 +15,7 @@ from pipes import read_lines
 from typing import Any
 
 import trio
+from support.polling import until
 from workload import read_histories
 
 from replikv.demo.ports import HOST, free_ports
@@ -338,13 +339,6 @@ class Group:
             verdict = await trio.to_thread.run_sync(partial(judge, history, timeout_s=CHECKED_S))
             assert verdict.outcome == "ok", verdict
         return history
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Wait for something that another process does."""
-    with trio.fail_after(SETTLED_S):
-        while not condition():  # noqa: ASYNC110  # there is no event for it
-            await trio.sleep(0.02)
 
 
 async def check_pauses(group: Group, leader: str, term: int, *, own_max_s: float) -> None:

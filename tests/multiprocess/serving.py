@@ -11,19 +11,17 @@ import signal
 import subprocess
 import sys
 import textwrap
-import time
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from http.client import HTTPException
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
+from support.polling import wait_until
 
 from replikv.blocking import Cluster
 from replikv.demo.ports import HOST, free_ports
-
-T = TypeVar("T")
 
 DEADLINE_S = 60.0
 """The limit for any single wait. Only a failing test reaches it."""
@@ -211,7 +209,7 @@ class Project:
             ):
                 return json.load(response)
 
-        return wait_for(attempt)
+        return wait_until(attempt)
 
     @property
     def log(self) -> str:
@@ -228,7 +226,7 @@ class Project:
 
     def wait_for_notes(self, kind: str, count: int = 1, **fields: object) -> set[int]:
         """Wait until there are ``count`` matching notes, and return the processes that wrote them."""
-        wait_for(lambda: len(self.pids(kind, **fields)) >= count)
+        wait_until(lambda: len(self.pids(kind, **fields)) >= count)
         return set(self.pids(kind, **fields))
 
 
@@ -249,15 +247,6 @@ def separate_hosts(nodes: str) -> dict[str, dict[str, str]]:
     members = ",".join(f"{node}={HOST}:{port}" for node, port in zip(nodes, ports, strict=True))
     shared = {"REPLIKV_MEMBERS": members, "REPLIKV_SECRET": "only for this test"}
     return {node: {**shared, "REPLIKV_NODE": node, "REPLIKV_DATA_DIR": f"data-{node}"} for node in nodes}
-
-
-def wait_for(condition: Callable[[], T]) -> T:
-    """Return the first true value of ``condition``."""
-    deadline = time.monotonic() + DEADLINE_S
-    while not (value := condition()):
-        assert time.monotonic() < deadline, f"still waiting after {DEADLINE_S:g} s"
-        time.sleep(0.05)
-    return value
 
 
 def stop(process: subprocess.Popen[bytes], number: signal.Signals = signal.SIGTERM) -> int:

@@ -7,7 +7,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from serving import separate_hosts, wait_for
+from serving import separate_hosts
+from support.polling import wait_until
 from support.releases import check_out, releases_since
 
 import replikv
@@ -98,7 +99,7 @@ def test_backups_continue_throughout_a_rolling_upgrade(start, released, location
         processes[node] = start(CURRENT, node, **hosts[node])
         reply(processes[node])
         call(processes[node], "put", node, "upgraded")
-        wait_for(lambda node=node: node in newest(location))
+        wait_until(lambda node=node: node in newest(location))
         assert [[0, []]] * 3 == [call(process, "health") for process in processes.values()]
     for process in processes.values():
         process.kill()

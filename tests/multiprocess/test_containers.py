@@ -10,8 +10,9 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from containers import eventually, run_container  # noqa: F401
+from containers import run_container  # noqa: F401
 from support.examples import EXAMPLES
+from support.polling import wait_until
 from support.releases import ROOT, check_out
 
 # ruff: noqa: F811  # the fixture is imported
@@ -29,7 +30,7 @@ def ask(container, expression):
 
     count = len(answers())
     os.write(container.process.stdin.fileno(), expression.encode() + b"\n")
-    eventually(lambda: answers()[count:] or container.process.poll() is not None)
+    wait_until(lambda: answers()[count:] or container.process.poll() is not None)
     return ast.literal_eval(answers()[count])
 
 
@@ -39,7 +40,7 @@ def test_settings_locks_and_jobs_survive_the_death_of_the_first_container(run_co
     assert 1 == ask(first, "os.getpid()") == ask(second, "os.getpid()")
 
     ask(first, "cluster.store.put('settings/discount', 20)")
-    eventually(lambda: ask(second, "settings.discount") == 20)
+    wait_until(lambda: ask(second, "settings.discount") == 20)
     ask(first, "held.enter_context(cluster.lock('stock', ttl_s=600)) and None")
     second.exec("replikv lock stock --no-wait -- true", status=5)
 
@@ -49,7 +50,7 @@ def test_settings_locks_and_jobs_survive_the_death_of_the_first_container(run_co
     third = run_container(*APP).wait_for("started")  # takes the slot, and finds its stale socket file
     assert 30 == ask(third, "settings.discount")
     ask(second, "held.enter_context(cluster.lock('stock')) and None")
-    eventually(lambda: ask(third, "cluster.store.get('signed')") == "box2")
+    wait_until(lambda: ask(third, "cluster.store.get('signed')") == "box2")
     assert "cannot connect" not in second.stop() + third.stop()
 
 
@@ -112,8 +113,8 @@ def test_a_volume_without_working_sockets_is_diagnosed(run_container, tmp_path, 
     assert any(cause in finding for finding in ask(first, "LocalClient(cluster._wrapped).call('doctor')"))
 
     first.stop()
-    eventually(lambda: ask(second, "cluster.ready()"))
-    eventually(lambda: not list(tmp_path.rglob("notice")))
+    wait_until(lambda: ask(second, "cluster.ready()"))
+    wait_until(lambda: not list(tmp_path.rglob("notice")))
 
 
 @pytest.mark.slow
@@ -152,7 +153,7 @@ def test_a_container_that_reaches_the_address_but_does_not_have_it_is_diagnosed(
     """
     first = run_container("sh", "-ec", script, **variables).wait_for("started")
     first.exec(f"(sleep 600 | nsenter --net=/run/netns/other {shlex.join(APP)}) >other.log 2>&1 &")
-    eventually(lambda: "but cannot be reached at 10.0.0.1:7102: " in first.exec("replikv doctor", status=None))
+    wait_until(lambda: "but cannot be reached at 10.0.0.1:7102: " in first.exec("replikv doctor", status=None))
 
 
 @pytest.mark.slow
@@ -187,18 +188,18 @@ def test_the_commands_on_the_page_work_with_the_compose_file(run_container, tmp_
                 output = running[name].exec(shlex.join(command))
             case ["up", "--detach"]:
                 running = {name: start(name) for name in model["services"]}
-                eventually(lambda: '"cents": 400' in products())
+                wait_until(lambda: '"cents": 400' in products())
             case ["restart", name]:
                 running[name].stop()
                 running[name] = start(name)
-                eventually(lambda: '"cents": 300' in products())
+                wait_until(lambda: '"cents": 300' in products())
             case ["down"]:
                 assert "Traceback" not in "".join(each.stop() for each in running.values())
             case _:
                 pytest.fail(f"unknown command: {line}")
         assert expected in output
         if "restock" in line:
-            eventually(lambda: '"stock": 15' in products())
+            wait_until(lambda: '"stock": 15' in products())
     assert "down" == commands[-1][0]
 
 

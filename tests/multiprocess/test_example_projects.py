@@ -9,13 +9,13 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
 from support.examples import EXAMPLES
+from support.polling import wait_until
 
 from replikv.demo.ports import HOST, free_ports
 
@@ -142,14 +142,16 @@ class Project:
 
     def wait_for(self, path: str, condition: Callable[[Any], object]) -> None:
         """Poll the server until it is up and its response meets the condition."""
-        deadline = time.monotonic() + TIMEOUT_S
-        while True:
-            with contextlib.suppress(httpx.TransportError):
-                if condition(self.request("GET", path)):
-                    return
-            assert self._server.poll() is None, self.log.read_text("utf-8")
-            assert time.monotonic() < deadline, self.log.read_text("utf-8")
-            time.sleep(0.05)
+
+        def is_expected() -> object:
+            assert self._server.poll() is None
+            return condition(self.request("GET", path))
+
+        try:
+            wait_until(is_expected, retry_on=httpx.TransportError)
+        except AssertionError as exc:
+            exc.add_note(self.log.read_text("utf-8"))
+            raise
 
 
 @pytest.fixture(params=COMMANDS)

@@ -10,7 +10,6 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -18,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.polling import wait_until
 from support.ports import ports_in_a_row
 
 from replikv.demo.ports import HOST, free_ports
@@ -68,15 +68,19 @@ class Server:
 
     def wait_for(self, path: str, condition: Callable[[Any], bool], value: object = None) -> Any:
         """Make a request until the answer is right. One that fails is made again."""
-        deadline = time.monotonic() + PATIENCE_S
         answer = None
-        while time.monotonic() < deadline:
-            with contextlib.suppress(OSError):
-                answer = self.request(path, value)
-                if condition(answer):
-                    return answer
-            time.sleep(0.02)
-        raise TimeoutError(f"{self.name} answers {answer!r}: {self._log.read_text('utf-8')}")
+
+        def is_expected() -> bool:
+            nonlocal answer
+            answer = self.request(path, value)
+            return condition(answer)
+
+        try:
+            wait_until(is_expected, retry_on=OSError)
+        except AssertionError as exc:
+            exc.add_note(f"{self.name} answers {answer!r}: {self._log.read_text('utf-8')}")
+            raise
+        return answer
 
     def kill(self) -> None:
         """End the master and its worker at once."""

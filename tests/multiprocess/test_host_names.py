@@ -8,7 +8,8 @@ import subprocess
 import sys
 
 import pytest
-from serving import CLUSTER, open_project, wait_for
+from serving import CLUSTER, open_project
+from support.polling import wait_until
 
 from replikv.peer.monitoring.loopback import CHECK_INTERVAL_S
 
@@ -69,11 +70,11 @@ def loopback_findings(project):
 
 def test_the_log_and_doctor_name_the_loopback_address_and_the_remedy(project):
     start_hosts(project, LAN)
-    wait_for(lambda: len(loopback_findings(project)) == len(PORTS))
+    wait_until(lambda: len(loopback_findings(project)) == len(PORTS))
     for node, finding in loopback_findings(project).items():
         assert "127.0.1.1" in finding
         assert f"REPLIKV_LISTEN=0.0.0.0:{PORTS[node]}" in finding
-    wait_for(lambda: project.log.count("listening on loopback only") == len(PORTS))
+    wait_until(lambda: project.log.count("listening on loopback only") == len(PORTS))
 
 
 @pytest.mark.parametrize(

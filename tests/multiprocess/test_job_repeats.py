@@ -1,7 +1,8 @@
 """``cut_off="repeat"`` does not repeat a run forever if the run itself is the reason that it is aborted."""
 
 import pytest
-from serving import CLUSTER, GUNICORN, SERVICE, START, WSGI, open_project, separate_hosts, wait_for
+from serving import CLUSTER, GUNICORN, SERVICE, START, WSGI, open_project, separate_hosts
+from support.polling import wait_until
 
 from replikv.jobs.status import JobStatus
 from replikv.recipes.jobs.job import CRASH_REPEATS
@@ -53,14 +54,14 @@ def test_a_run_that_kills_its_process_is_repeated_a_few_times_and_then_reported(
     project.write(CLUSTER, SCHEDULE, CRASHING_JOB, START, WSGI)
     project.start(GUNICORN)
     project.wait_for_notes("run", attempts)
-    wait_for(lambda: len(JobStatus(cluster.store, "report").history.runs) == attempts)
+    wait_until(lambda: len(JobStatus(cluster.store, "report").history.runs) == attempts)
 
     assert not JobStatus(cluster.store, "report").state.retry_at
     assert project.get()["pid"] not in project.pids("run")
     [finding] = [finding for finding in cluster.doctor() if "job 'report' was aborted" in finding]
     assert f"attempt {attempts}" in finding
     assert "replikv jobs run report" in finding
-    wait_for(lambda: "job has no attempts left" in project.log)
+    wait_until(lambda: "job has no attempts left" in project.log)
     runs = project.notes("run")
     assert list(range(1, attempts + 1)) == [run["attempt"] for run in runs]
     assert 1 == len({run["due"] for run in runs})
@@ -75,7 +76,7 @@ def test_a_run_that_holds_the_gil_past_its_lease_and_then_returns_is_repeated_at
     project.wait_for_notes("started", 3)  # so that another process can take over
     (project.directory / "stall").touch()
     project.wait_for_notes("completed")
-    wait_for(lambda: len(project.pids("returned")) == len(project.pids("run")))
+    wait_until(lambda: len(project.pids("returned")) == len(project.pids("run")))
     project.wait_for_notes("completed", len(project.pids("completed")) + 20, problems={})
 
     assert len(project.pids("run")) in (1, 2)

@@ -17,8 +17,8 @@ from serving import (
     open_project,
     slow,
     stop,
-    wait_for,
 )
+from support.polling import wait_until
 
 from replikv.jobs.state import JobHistory, JobKeys
 
@@ -89,7 +89,7 @@ def project(tmp_path):
 
 def assert_completed_once(project, cluster):
     key = JobKeys("send_invoices").history
-    history = JobHistory.of(wait_for(lambda: cluster.store.get(key)))
+    history = JobHistory.of(wait_until(lambda: cluster.store.get(key)))
     assert [("done", "")] == [(run.outcome, run.error) for run in history.runs]
     assert [cluster.store["sent"]] == project.pids("run")
     assert "Traceback" not in project.log
@@ -129,7 +129,7 @@ def test_a_gunicorn_worker_that_reaches_max_requests_waits_for_the_grace_period(
     [worker] = project.wait_for_notes("run")
     assert worker == project.get()["pid"]
     (project.directory / "stopping").touch()
-    wait_for(lambda: project.get()["pid"] != worker)
+    wait_until(lambda: project.get()["pid"] != worker)
     assert_completed_once(project, cluster)
 
 
@@ -198,7 +198,7 @@ def test_an_exiting_gunicorn_worker_starts_no_run_while_its_other_threads_exit(p
     project.start(f"{GUNICORN} --max-requests 1 {UVICORN_WORKER}")
     project.wait_for_notes("run")
     worker = project.get()["pid"]
-    wait_for(lambda: project.pids("run")[-1] != worker)
+    wait_until(lambda: project.pids("run")[-1] != worker)
     assert "Traceback" not in project.log
 
 

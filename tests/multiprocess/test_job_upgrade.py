@@ -5,7 +5,8 @@ import signal
 from pathlib import Path
 
 import pytest
-from serving import CLUSTER, SERVICE, long, open_project, separate_hosts, slow, stop, wait_for
+from serving import CLUSTER, SERVICE, long, open_project, separate_hosts, slow, stop
+from support.polling import wait_until
 from support.releases import check_out
 
 import replikv
@@ -73,7 +74,7 @@ def sources(tmp_path):
 def start(project, source, **variables):
     """Start the service with the package in ``source``."""
     process = project.start("python shop.py", PYTHONPATH=str(source), **variables)
-    [note] = wait_for(lambda: project.notes("imported", pid=process.pid))
+    [note] = wait_until(lambda: project.notes("imported", pid=process.pid))
     assert Path(note["package"]).is_relative_to(source)
     return process
 
@@ -145,14 +146,14 @@ def test_the_state_that_one_release_stored_stays_in_effect_in_the_other(project,
         project.wait_for_notes("run", job=name)
     cli(before, "jobs pause paused")
     cli(before, "jobs run requested")  # has to wait for the run that hangs
-    earlier = wait_for(lambda: has_outcomes(before, daily="done", paused="done", failed="failed"))
+    earlier = wait_until(lambda: has_outcomes(before, daily="done", paused="done", failed="failed"))
     stop(process, signal.Signals[signal_name])
 
     process = start(project, sources[after], HANGING="", **host)
     for name in ("requested", "aborted"):
         project.wait_for_notes("run", job=name, pid=process.pid)
     wait_for_more_runs(project, ["clock"], 3)
-    later = wait_for(lambda: has_outcomes(after, requested="done", aborted="done"))
+    later = wait_until(lambda: has_outcomes(after, requested="done", aborted="done"))
 
     runs = [run["job"] for run in project.notes("run", pid=process.pid) if run["job"] != "clock"]
     assert ["aborted", "requested"] == sorted(runs)

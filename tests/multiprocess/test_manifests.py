@@ -12,7 +12,7 @@ import httpx
 import pytest
 import yaml
 from control_plane import PROGRAMS, control_plane
-from pods import wait_until
+from support.polling import wait_until
 
 pytestmark = [
     pytest.mark.slow,

@@ -13,7 +13,8 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from pods import PEER_PORT, Deployment, Pod, deployment_in, wait_until
+from pods import PEER_PORT, Deployment, Pod, deployment_in
+from support.polling import wait_until
 from support.releases import check_out
 
 yaml = pytest.importorskip("yaml")

@@ -3,7 +3,8 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from serving import ASGI, CELERY, CELERY_WORKER, CLUSTER, GUNICORN, START, UWSGI, WSGI, open_project, stop, wait_for
+from serving import ASGI, CELERY, CELERY_WORKER, CLUSTER, GUNICORN, START, UWSGI, WSGI, open_project, stop
+from support.polling import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.posix("forks")]
 
@@ -74,7 +75,7 @@ def test_workers_share_a_global_scope_and_lock(project, command):
 def test_forking_workers_with_a_subscription_open_warns_once(project, app, command):
     project.write(CLUSTER, START, SUBSCRIBE, app)
     server = project.start(command)
-    wait_for(lambda: WARNING in project.log)
+    wait_until(lambda: WARNING in project.log)
     assert project.put("flags/search", 1)
     stop(server)
     [line] = [line for line in project.log.splitlines() if WARNING in line]

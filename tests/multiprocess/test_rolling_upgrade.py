@@ -9,12 +9,12 @@ import os
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
 import pytest
+from support.polling import wait_until
 from support.ports import ports_in_a_row
 from support.releases import check_out, releases_since
 from support.tiers import long
@@ -53,9 +53,8 @@ class Process:
                 self.counted.append(facts["counted"])
 
     def wait(self, condition: Callable[[Process], object]) -> None:
-        while not condition(self):
-            assert self.child.poll() is None
-            time.sleep(0.02)
+        wait_until(lambda: condition(self) or self.child.poll() is not None)
+        assert self.child.poll() is None
 
     def read_keys(self) -> set[str]:
         os.write(self.child.stdin.fileno(), b"\n")

@@ -26,8 +26,8 @@ from serving import (
     separate_hosts,
     slow,
     stop,
-    wait_for,
 )
+from support.polling import wait_until
 
 from replikv.demo.ports import HOST
 
@@ -77,11 +77,11 @@ def wait_for_state(project, *processes, **state):
     def matches(process):
         return any(note.items() >= state.items() for note in project.notes("state", pid=process.pid)[-1:])
 
-    wait_for(lambda: all(map(matches, processes)))
+    wait_until(lambda: all(map(matches, processes)))
 
 
 def set_discount(project, value, variables):
-    wait_for(lambda: project.put("settings/discount", value, **variables))
+    wait_until(lambda: project.put("settings/discount", value, **variables))
 
 
 def wait_for_finding(project, text, variables):
@@ -92,7 +92,7 @@ def wait_for_finding(project, text, variables):
         project.start("python -m replikv doctor", COLUMNS="1000", **variables).wait(DEADLINE_S)
         return any(text in line and "reason=" not in line for line in project.log[start:].splitlines())
 
-    wait_for(is_reported)
+    wait_until(is_reported)
 
 
 @pytest.mark.slow
@@ -139,11 +139,11 @@ def test_a_removed_host_stays_removed_until_its_server_is_restarted(project, par
     project.write(CLUSTER, SETTINGS, *parts)
     a, b = project.start("python plain.py", **hosts["a"]), project.start(command, **hosts["b"])
     wait_for_state(project, a, ready=True, voters=["a", "b"])
-    wait_for(lambda: f"b.{workers}" in project.cli("members", **hosts["a"]))
+    wait_until(lambda: f"b.{workers}" in project.cli("members", **hosts["a"]))
 
-    wait_for(lambda: project.start("python -m replikv member remove b", **hosts["a"]).wait(DEADLINE_S) == 0)
+    wait_until(lambda: project.start("python -m replikv member remove b", **hosts["a"]).wait(DEADLINE_S) == 0)
     # Some servers give up when a new worker fails, while others keep replacing it.
-    wait_for(lambda: b.poll() is not None or project.log.count("its workers cannot run") >= 2 * workers)
+    wait_until(lambda: b.poll() is not None or project.log.count("its workers cannot run") >= 2 * workers)
     with contextlib.suppress(ProcessLookupError, PermissionError):  # the server may have exited
         os.killpg(b.pid, signal.SIGKILL)  # Celery's shutdown can hang once its children have been replaced
     b.wait(DEADLINE_S)
@@ -172,7 +172,7 @@ def test_tls_is_turned_on_by_restarting_without_waiting_for_readiness(project):
     wait_for_state(project, a, ready=False, discount=15)
     for name in "ab":
         wait_for_finding(project, "only one side uses TLS", hosts[name])
-    wait_for(lambda: re.search("waiting for a leader.*only one side uses TLS", project.log))
+    wait_until(lambda: re.search("waiting for a leader.*only one side uses TLS", project.log))
 
     stop(b)
     b = project.start("python secure.py", **hosts["b"])

@@ -19,7 +19,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from pods import TIMEOUT_S, deployment_in, wait_until
+from pods import TIMEOUT_S, deployment_in
+from support.polling import wait_until
 
 from replikv.demo.ports import HOST, free_ports
 
@@ -276,7 +277,7 @@ def test_a_change_is_backed_up_within_10_s_and_survives_a_kill(server: Server, b
     assert {} == first.started()
     first.call("put", "discount", "10")
     acknowledged = datetime.now(UTC)
-    [key] = wait_until(lambda: server.backups(bucket))
+    [key] = wait_until(lambda: server.backups(bucket), retry_on=OSError)
     first.kill()
     [generation] = generations_in([key.removeprefix("shop/")])
     assert generation.created < acknowledged + timedelta(seconds=10)
@@ -371,7 +372,7 @@ def test_an_outage_is_reported_until_backups_work_again(server: Server, bucket: 
     wait_until(lambda: program.call("health")[0] == 1)
 
     server.start()
-    wait_until(lambda: program.call("health") == [0, []] and server.backups(bucket))
+    wait_until(lambda: program.call("health") == [0, []] and server.backups(bucket), retry_on=OSError)
     program.kill()
     assert {"discount": "10"} == run(OFTEN).started()
 
@@ -419,7 +420,7 @@ def test_old_generations_are_pruned(server: Server, bucket: str, run: Run) -> No
     seen: set[str] = set()
     for number in range(5):
         program.call("put", "discount", str(number))
-        seen |= wait_until(lambda seen=seen: server.backups(bucket) - seen)
+        seen |= wait_until(lambda seen=seen: server.backups(bucket) - seen, retry_on=OSError)
     program.exit()
     kept = server.backups(bucket)
     assert len(kept) in (2, 3)  # if the hour has just changed, the last backup of the previous one stays, too

@@ -24,8 +24,8 @@ from serving import (
     open_project,
     slow,
     stop,
-    wait_for,
 )
+from support.polling import wait_until
 
 from replikv.demo.ports import HOST, free_ports
 
@@ -182,7 +182,7 @@ def start_without_members(project, command):
     ports = sorted(free_ports(15))[::5]
     members = ",".join(f"{name}={HOST}:{port}" for name, port in zip("abc", ports, strict=True))
     server = project.start(command, REPLIKV_NODE="a", REPLIKV_MEMBERS=members)
-    wait_for((project.directory / ".replikv/a/workers/0/lock").exists)
+    wait_until((project.directory / ".replikv/a/workers/0/lock").exists)
     return server
 
 
@@ -279,5 +279,5 @@ def test_stopping_a_worker_whose_lifespan_is_waiting_for_members_does_not_stop_t
     server = start_without_members(project, command)
     workers = project.wait_for_notes("waiting", 2 if "--workers" in command else 1)
     os.kill(min(workers), signal.SIGTERM)
-    wait_for(lambda: len(project.pids("waiting")) > len(workers) or server.poll() is not None)
+    wait_until(lambda: len(project.pids("waiting")) > len(workers) or server.poll() is not None)
     assert server.poll() is None

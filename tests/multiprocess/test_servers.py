@@ -10,13 +10,13 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from support.polling import wait_until
 from support.ports import ports_in_a_row
 from support.systems import LINUX
 from support.tiers import slow
@@ -27,18 +27,6 @@ EXAMPLES = Path(__file__).parents[2] / "examples" / "workers"
 
 PATIENCE_S = 60.0
 """Nothing here takes so long, however busy the machine is."""
-PAUSE_S = 0.05
-
-
-def wait_until(condition: Callable[[], Any]) -> Any:
-    """Wait for a process: return what the condition returns, as soon as that is true. A failed request is not."""
-    deadline = time.monotonic() + PATIENCE_S
-    while time.monotonic() < deadline:
-        with contextlib.suppress(OSError):
-            if found := condition():
-                return found
-        time.sleep(PAUSE_S)
-    raise TimeoutError(f"{condition} is not true after {PATIENCE_S:g} s")
 
 
 @pytest.fixture
@@ -139,15 +127,15 @@ UVICORN = ("uvicorn", "--workers=2", "--port={port}", "asgi:app")
 def test_a_killed_worker_is_replaced(programs: Path, command: tuple[str, ...], workers: set[int]) -> None:
     """Its place goes to the new worker. No data is lost, although the killed worker has run the peer of the machine."""
     with serving(programs, *command) as server:
-        assert wait_until(lambda: server.put("on"))
-        wait_until(lambda: server.places() == workers)
+        assert wait_until(lambda: server.put("on"), retry_on=OSError)
+        wait_until(lambda: server.places() == workers, retry_on=OSError)
         killed = server.holder()
         assert killed is not None
         os.kill(killed, signal.SIGKILL)
-        assert wait_until(lambda: server.holder() not in (None, killed))
-        assert "on" == wait_until(server.get)
-        assert wait_until(lambda: server.put("off"))
-        wait_until(lambda: server.places() == workers)
+        assert wait_until(lambda: server.holder() not in (None, killed), retry_on=OSError)
+        assert "on" == wait_until(server.get, retry_on=OSError)
+        assert wait_until(lambda: server.put("off"), retry_on=OSError)
+        wait_until(lambda: server.places() == workers, retry_on=OSError)
         assert ["off"] * 3 == [server.get() for _ in range(3)]
 
 
@@ -156,11 +144,11 @@ def test_a_killed_worker_is_replaced(programs: Path, command: tuple[str, ...], w
 def test_a_worker_whose_peer_fails_is_replaced(programs: Path) -> None:
     """It ends by itself, so that it does not answer each request with an error. Here a file of the peer is deleted."""
     with serving(programs, *GUNICORN) as server:
-        assert wait_until(lambda: server.put("on"))
-        failing = wait_until(server.holder)
+        assert wait_until(lambda: server.put("on"), retry_on=OSError)
+        failing = wait_until(server.holder, retry_on=OSError)
         (programs / "state" / "lock").unlink()
-        wait_until(lambda: not Path(f"/proc/{failing}").exists())
-        assert "on" == wait_until(server.get)
+        wait_until(lambda: not Path(f"/proc/{failing}").exists(), retry_on=OSError)
+        assert "on" == wait_until(server.get, retry_on=OSError)
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,8 @@ import json
 from pathlib import Path
 
 import pytest
-from serving import CLUSTER, SETTINGS, open_project, separate_hosts, wait_for
+from serving import CLUSTER, SETTINGS, open_project, separate_hosts
+from support.polling import wait_until
 from support.releases import check_out
 
 import replikv
@@ -34,7 +35,7 @@ def test_changes_through_a_released_peer_are_recorded_and_can_be_undone(tmp_path
             node: project.start("python shop.py", PYTHONPATH=str(sources[node]), **hosts[node]).pid for node in hosts
         }
         for node, pid in pids.items():
-            [note] = wait_for(lambda: project.notes("following", pid=pid))  # noqa: B023 - not deferred
+            [note] = wait_until(lambda: project.notes("following", pid=pid))  # noqa: B023 - not deferred
             assert Path(note["package"]).is_relative_to(sources[node])
 
         def wait_for_change(count):

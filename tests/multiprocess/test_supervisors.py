@@ -27,8 +27,8 @@ from serving import (
     open_project,
     slow,
     stop,
-    wait_for,
 )
+from support.polling import wait_until
 
 from replikv.demo.ports import HOST, free_ports
 
@@ -165,7 +165,7 @@ def test_a_script_that_becomes_a_gunicorn_master_later_passes_its_jobs_on(projec
     project.write(*SHOP, WSGI, "while not os.path.getsize('notes'): time.sleep(0.05)", GUNICORN_SCRIPT)
     master = project.start("python shop.py")
     worker = project.get()["pid"]
-    wait_for(lambda: worker in project.pids("run"))
+    wait_until(lambda: worker in project.pids("run"))
     assert master.pid == project.pids("run")[0]
 
 
@@ -203,10 +203,10 @@ def test_a_reload_picks_up_new_job_code_and_new_settings(project, package, comma
             os.utime(project.directory / "shop.py")
         return "shipping" in page
 
-    wait_for(has_reloaded)
+    wait_until(has_reloaded)
     project.wait_for_notes("run", code="newer")
     assert project.put("settings/shipping", 5)
-    wait_for(lambda: project.get()["shipping"] == 5)
+    wait_until(lambda: project.get()["shipping"] == 5)
     assert parent.pid not in project.pids("run")
     assert NOT_LIVE not in project.log
 
@@ -243,7 +243,7 @@ def test_celery_runs_jobs_in_the_replacement_of_a_pool_child(project):
     project.wait_for_notes("ready")
     [child] = project.wait_for_notes("run")
     os.kill(child, signal.SIGTERM)
-    wait_for(lambda: project.pids("run")[-1] != child)
+    wait_until(lambda: project.pids("run")[-1] != child)
     assert parent.pid not in project.pids("run")
 
 
@@ -265,7 +265,7 @@ def test_each_celery_process_that_never_starts_the_cluster_warns_once(project, o
     project.join()
     project.write(CLUSTER, SETTINGS, CELERY)
     worker = project.start(f"{CELERY_WORKER} {options}")
-    wait_for(lambda: project.log.count(NOT_LIVE) >= processes)
+    wait_until(lambda: project.log.count(NOT_LIVE) >= processes)
     stop(worker)
     assert processes == project.log.count(NOT_LIVE)
 
@@ -288,7 +288,7 @@ def test_a_supervisor_does_not_warn_if_its_children_start_the_cluster(project, p
     project.write(CLUSTER, SETTINGS, JOB, NOTE_WHEN_THREAD_EXITS, "note_when_thread_exits('replikv unstarted')", *parts)
     supervisor = project.start(command, WSGI_STARTS_CLUSTER="1")
     project.wait_for_notes("run")
-    wait_for(lambda: supervisor.pid in project.pids("exited"))
+    wait_until(lambda: supervisor.pid in project.pids("exited"))
     stop(supervisor)
     assert NOT_LIVE not in project.log
 
@@ -321,7 +321,7 @@ QUICK_CHECKS = """
 def test_uvicorns_master_and_workers_say_why_nobody_runs_the_jobs(project):
     project.write(QUICK_CHECKS, LONGER_SETTLING, CLUSTER, JOB, ASGI, START_IN_MAIN.format("workers=2"))
     project.start("python shop.py")
-    wait_for(lambda: project.log.count(NO_JOBS) >= 2 and "no process runs a job" in project.log)
+    wait_until(lambda: project.log.count(NO_JOBS) >= 2 and "no process runs a job" in project.log)
     assert "has not started its cluster" in project.log
 
     def doctor_blames_the_master():
@@ -330,7 +330,7 @@ def test_uvicorns_master_and_workers_say_why_nobody_runs_the_jobs(project):
         lines = [line for line in project.log[before:].splitlines() if "reason=" not in line]  # not the server's log
         return "master, which leaves jobs" in " ".join(" ".join(lines).split())
 
-    wait_for(doctor_blames_the_master)
+    wait_until(doctor_blames_the_master)
     assert [] == project.notes("run")
 
 
@@ -338,7 +338,7 @@ def test_uvicorns_master_and_workers_say_why_nobody_runs_the_jobs(project):
 def test_uvicorns_reloader_and_its_child_say_why_they_run_no_jobs(project):
     project.write(QUICK_CHECKS, LONGER_SETTLING, CLUSTER, JOB, ASGI, START_IN_MAIN.format("reload=True"))
     project.start("python shop.py")
-    wait_for(lambda: "uvicorn's reloader" in project.log and "has not started its cluster" in project.log)
+    wait_until(lambda: "uvicorn's reloader" in project.log and "has not started its cluster" in project.log)
 
 
 @pytest.mark.slow
@@ -346,7 +346,7 @@ def test_a_mounted_application_whose_lifespan_never_runs_says_so_once(project):
     project.write(QUICK_CHECKS, CLUSTER, JOB, LIFESPAN, ASGI, MOUNTED)
     server = project.start(UVICORN)
     project.get()
-    wait_for(lambda: NO_JOBS in project.log)
+    wait_until(lambda: NO_JOBS in project.log)
     stop(server)
     assert 1 == project.log.count(NO_JOBS)
 
@@ -394,7 +394,7 @@ def test_uwsgi_workers_see_changes_and_run_jobs(project, options, workers):
             updated.add(page["pid"])
         return len(updated) == workers
 
-    wait_for(all_workers_are_updated)
+    wait_until(all_workers_are_updated)
     assert project.wait_for_notes("run", 3) <= updated
     assert "Traceback" not in project.log
 
@@ -461,7 +461,7 @@ def test_a_forked_worker_whose_port_is_taken_retries_on_the_next_one(project, co
     with take_worker_port(project, slot, retry_delays_s=[0.2] * 300):
         project.start(command)
         worker = project.get()["pid"]
-        wait_for(lambda: "the peer has failed" in project.log)
+        wait_until(lambda: "the peer has failed" in project.log)
         assert {worker} == project.wait_for_notes("run")
 
 
@@ -475,5 +475,5 @@ def test_a_forked_worker_that_keeps_failing_is_replaced(project, command, slot):
             others.enter_context(socket.create_server((HOST, taken.getsockname()[1] + step)))
         project.start(command)
         worker = project.get()["pid"]
-        wait_for(lambda: project.get()["pid"] != worker)
+        wait_until(lambda: project.get()["pid"] != worker)
     assert worker not in project.wait_for_notes("run")

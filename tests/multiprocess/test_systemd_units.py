@@ -16,7 +16,7 @@ from pathlib import Path
 
 import httpx
 import pytest
-from pods import wait_until
+from support.polling import wait_until
 
 from replikv.demo.ports import HOST, free_ports
 

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 import trio
-from processes import SETTLED_S, Group, running_processes, until
+from processes import SETTLED_S, Group, running_processes
+from support.polling import until
 from turns import read_turns
 
 pytestmark = pytest.mark.posix("uses SIGSTOP and flock")

@@ -7,7 +7,8 @@ import os
 import signal
 
 import pytest
-from serving import CLUSTER, SETTINGS, START, UWSGI, WSGI, open_project, slow, wait_for
+from serving import CLUSTER, SETTINGS, START, UWSGI, WSGI, open_project, slow
+from support.polling import wait_until
 
 pytestmark = pytest.mark.posix("stops servers with signals to their process groups")
 
@@ -43,7 +44,7 @@ CALLBACK = """
 def wait_until_idle(project):
     """Return the worker's pid once it has finished a request. uWSGI skips the exit functions of a busy worker."""
     worker = project.get()["pid"]
-    wait_for(lambda: "GET /" in project.log)
+    wait_until(lambda: "GET /" in project.log)
     return worker
 
 
@@ -62,7 +63,7 @@ def test_replikvs_threads_leave_stop_signals_to_the_main_thread(project, options
     worker = wait_until_idle(project)
     project.wait_for_notes("called")
     os.kill(worker, number)
-    wait_for(lambda: WORKER_DIED in project.log)
+    wait_until(lambda: WORKER_DIED in project.log)
     assert [worker] == project.pids("exited")
 
 
@@ -134,4 +135,4 @@ def test_a_worker_exits_if_it_is_signalled_just_before_uwsgi_installs_its_handle
     project.write(CLUSTER, START, WSGI)
     (project.directory / "uwsgi.ini").write_text(f"[uwsgi]\nhook-post-fork = callint:raise {signal.SIGINT:d}\n")
     project.start(f"{UWSGI} --master --ini uwsgi.ini")
-    wait_for(lambda: WORKER_DIED in project.log)
+    wait_until(lambda: WORKER_DIED in project.log)

@@ -11,6 +11,7 @@ import pydantic
 import pytest
 import trio
 from support.clusters import id_of, running
+from support.polling import until
 
 from replikv import Cluster, Put, Settings, aio, blocking
 from replikv.aio import recipes as aio_recipes
@@ -32,12 +33,6 @@ def job_findings(cluster):
 def gaps(times):
     """Return the intervals between times, without the rounding error of Unix timestamps (under a microsecond)."""
     return [round(later - earlier, 5) for earlier, later in itertools.pairwise(times)]
-
-
-async def until(condition):
-    with trio.fail_after(120):
-        while not condition():  # noqa: ASYNC110
-            await trio.sleep(0.02)
 
 
 # -- retries -----------------------------------------------------------------------------------------------------------

@@ -28,12 +28,6 @@ async def finish(value):
     return await value if inspect.isawaitable(value) else value
 
 
-async def until(condition):
-    with trio.fail_after(60):
-        while not condition():  # noqa: ASYNC110  # the condition may change in another thread
-            await trio.sleep(0.05)
-
-
 class Hold:
     """An open ``with`` block. Its body ignores cancellation and keeps running until the test releases it."""
 

@@ -11,6 +11,7 @@ import trio
 from replikv import Cluster, MemoryNetwork, MemoryTransport, Settings
 from support.clusters import QuickDisk
 from support.disks import using_disk
+from support.polling import until
 
 QUICK = Settings(founding_timeout_s=2.0, control_socket="")
 """Quorum recovery starts after 8 s instead of 36 s. Virtual time costs processor time, too."""
@@ -141,12 +142,6 @@ class Pods:
     async def kill(self, names):
         await self.crash(names)
         self.forget(names)
-
-
-async def until(condition, within_s=RECOVERY_S):
-    with trio.fail_after(within_s):
-        while not condition():  # noqa: ASYNC110  # nothing to wait on
-            await trio.sleep(0.05)
 
 
 @contextlib.asynccontextmanager

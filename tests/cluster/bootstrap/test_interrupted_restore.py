@@ -2,7 +2,8 @@
 
 import pytest
 import trio
-from support.pods import RECOVERY_S, deployment, until
+from support.pods import RECOVERY_S, deployment
+from support.polling import until
 
 
 async def interrupt_the_restore(pods, location):
@@ -10,7 +11,7 @@ async def interrupt_the_restore(pods, location):
     aside = location.rename(location.with_name("aside"))
     location.touch()
     pods.start("abc")
-    await until(lambda: all((pods.directory / name / "meta").exists() for name in "abc"))
+    await until(lambda: all((pods.directory / name / "meta").exists() for name in "abc"), RECOVERY_S)
     await pods.crash("a")
     location.unlink()
     aside.rename(location)

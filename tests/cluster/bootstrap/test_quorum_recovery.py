@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 import trio
 from structlog.testing import capture_logs
-from support.pods import NOTICED_S, RECOVERY_S, deployment, logged, until
+from support.pods import NOTICED_S, RECOVERY_S, deployment, logged
+from support.polling import until
 
 from replikv import CompactedError, LeaseExpiredError, Settings, StateMachine, UnavailableError
 from replikv.offline.restore import check_backup
@@ -89,7 +90,7 @@ async def test_new_pods_may_get_the_addresses_of_former_ones(autojump_clock, tmp
         pods.start(lost)
         await trio.sleep(NOTICED_S)
         await pods.check()
-        await until(lambda: pods.voters() == lost.upper() + "abc"[len(lost) :])
+        await until(lambda: pods.voters() == lost.upper() + "abc"[len(lost) :], RECOVERY_S)
 
 
 @pytest.mark.slow
@@ -241,7 +242,7 @@ async def test_pods_that_were_wrongly_unlisted_rejoin_the_recovered_cluster(auto
             pods.listed[:] = "c"
             await pods["a"].store.put("discount", 20)
             await trio.sleep(NOTICED_S)
-            await until(pods["c"].ready)
+            await until(pods["c"].ready, RECOVERY_S)
             await pods["c"].store.put("discount", 30)
         pods.listed[:] = "abc"
         await until(lambda: [30] * 3 == [worker.store["discount"] for worker in pods.all], 60)

@@ -9,7 +9,8 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 from support.clusters import record_of
-from support.pods import deployment, logged, until
+from support.pods import RECOVERY_S, deployment, logged
+from support.polling import until
 from support.tiers import slow
 
 from replikv import Cluster
@@ -95,7 +96,7 @@ async def test_a_pod_takes_the_address_of_an_initial_member_that_never_connected
             pods.node_ids["c"] = "d"
             pods.start("c")
             await pods.check()
-            await until(lambda: pods.voters() == "abd")
+            await until(lambda: pods.voters() == "abd", RECOVERY_S)
 
 
 @pytest.mark.slow
@@ -164,9 +165,9 @@ async def test_a_worker_is_ready_only_once_its_host_votes_again(autojump_clock, 
             await pods.stop(name)
             shutil.rmtree(tmp_path / name)
             pods.start(name * 2)
-            await until(lambda name=name: all(worker._runner.peer for worker in pods.workers[name]))
+            await until(lambda name=name: all(worker._runner.peer for worker in pods.workers[name]), RECOVERY_S)
             worker = pods.workers[name][1]
-            await (worker.wait_ready() if name != "b" else until(worker.ready))
+            await (worker.wait_ready() if name != "b" else until(worker.ready, RECOVERY_S))
             (host,) = [one._runner.host.runner.served for one in pods.workers[name] if one._runner.host.runner.peer]
             assert (15, "voter") == (host.store["discount"], worker.status().members[name].role)
         await pods.check()

@@ -8,7 +8,8 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 from support.clusters import membership_of, running
-from support.pods import QUICK, deployment, logged, until
+from support.pods import QUICK, deployment, logged
+from support.polling import until
 
 from replikv import Settings
 

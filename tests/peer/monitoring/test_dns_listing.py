@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 import trio
-from support.pods import QUICK, deployment, until
+from support.pods import QUICK, RECOVERY_S, deployment
+from support.polling import until
 
 from replikv import Cluster, MemoryNetwork, MemoryTransport
 from replikv.peer.bootstrap.expect import dns_staleness_max_s
@@ -112,5 +113,5 @@ async def test_a_member_that_is_listed_under_another_address_is_not_reported(aut
     ]
     for cluster in clusters:
         nursery.start_soon(cluster.run)
-    await until(lambda: all(cluster.ready() for cluster in clusters))
+    await until(lambda: all(cluster.ready() for cluster in clusters), RECOVERY_S)
     await assert_no_findings(clusters)

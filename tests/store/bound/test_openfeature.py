@@ -13,6 +13,7 @@ from openfeature import api
 from openfeature.event import ProviderEvent
 from openfeature.exception import ErrorCode
 from openfeature.provider import ProviderStatus
+from support.polling import until
 from support.programs import run_program
 
 from replikv import Cluster, aio, blocking
@@ -162,11 +163,6 @@ def test_shutdown_leaves_nothing_behind_and_the_provider_can_be_set_again(client
                 await until(lambda: cluster.metrics().watches == 0)
             reference, provider = weakref.ref(provider), None
             await until(lambda: reference() is None or (gc.collect() and False))
-
-    async def until(condition):
-        with trio.fail_after(60):
-            while not condition():  # noqa: ASYNC110
-                await trio.sleep(0.01)
 
     trio.run(main)
 
