@@ -4,9 +4,10 @@ import dataclasses
 import json
 import shutil
 import sys
-from datetime import UTC, datetime
+from datetime import UTC, datetime, time, timedelta
 from decimal import Decimal
-from pathlib import Path
+from ipaddress import IPv4Network, IPv6Address
+from pathlib import Path, PurePosixPath
 
 import trio
 
@@ -14,7 +15,11 @@ import replikv
 from replikv import Cluster, MemoryNetwork, MemoryTransport, Settings
 from replikv.control.client import ControlClient
 from replikv.control.loopback import LoopbackAddress
+from replikv.offline.locations import restore_to_location
 from replikv.offline.restore import export_map
+from replikv.recipes import Queue
+from replikv.storage.filesystem import OsFileSystem
+from replikv.storage.meta import write_incarnation
 
 MEMBERS = {"a": "a:7000", "b": "b:7000", "c": "c:7000"}
 ZONES = {"a": "east", "b": "west", "c": "north"}
@@ -32,10 +37,32 @@ ADDRESS = LoopbackAddress(50123, b"9f" * 32)
 ADDRESS_PATH = "/srv/shop/a/control.sock"
 CLIENT_NONCE, PEER_NONCE = b"1" * 64, b"2" * 64
 
+NOTICE = "a process on café cannot reach the peer"
+
 
 @dataclasses.dataclass
 class Shop:
     discount: int = 0
+
+
+@dataclasses.dataclass
+class Texts:
+    """Fields that a typed map stores as text."""
+
+    opens: time
+    offset: timedelta
+    path: PurePosixPath
+    address: IPv6Address
+    network: IPv4Network
+
+
+TEXTS = Texts(
+    time(9, 30, tzinfo=UTC),
+    -timedelta(days=1, seconds=0.5),
+    PurePosixPath("/srv/shop"),
+    IPv6Address("fd00::4"),
+    IPv4Network("10.0.0.0/8"),
+)
 
 
 def peer(node, directory, network, **arguments):
@@ -100,9 +127,55 @@ async def write_cluster():
     return facts
 
 
+async def hold_item(store):
+    async with Queue(store, "mails", visibility_s=TTL_S).take():
+        await trio.sleep_forever()
+
+
+async def write_records(path):
+    """Back up a typed record, and a queue in which one consumer holds the only item and another waits in line."""
+    async with Cluster("a") as cluster, trio.open_nursery() as nursery:
+        store = cluster.store
+        await store.typed("typed/", Texts).put("texts", TEXTS)
+        await Queue(store, "mails").put("held")
+        async with store.watch(prefix="queues/mails/waiting/") as changes:
+            for _ in range(2):
+                nursery.start_soon(hold_item, store)
+            await anext(changes)
+        await cluster.backup(path)
+        nursery.cancel_scope.cancel()
+
+
+async def write_pending_restore(location, backup):
+    async with Cluster("a", backup=location) as cluster:
+        await cluster.store.put("current", True)
+    restore_to_location(backup, location)
+
+
+def write_worker_files(directory):
+    from replikv.cluster.workers.removal import RemovalNote  # noqa: PLC0415 - 0.3.0 lacks these modules
+    from replikv.control.notices import post_notice  # noqa: PLC0415
+
+    for slot in "01":
+        (directory / "workers" / slot).mkdir(parents=True)
+    write_incarnation(OsFileSystem(), directory, "5e" * 16)
+    RemovalNote(directory).write()
+    post_notice(directory / "workers/1", NOTICE)
+
+
+def write_additions():
+    """Write the formats that 0.4.0 added, apart from those of leases."""
+    trio.run(write_records, "records.backup")
+    trio.run(write_pending_restore, "pending-restore", "records.backup")
+    write_worker_files(Path("removed-host"))
+
+
 def main():
     assert Path(replikv.__file__).is_relative_to(sys.argv[1])
-    Path("facts.json").write_text(json.dumps(trio.run(write_cluster)) + "\n", "ascii")
+    facts = trio.run(write_cluster)
+    Path("facts.json").write_text(json.dumps(facts) + "\n", "ascii")
+    if "key_leases" in facts:
+        write_additions()
     Path("export.jsonl").write_text("".join(export_map("one-off.backup")), "utf-8")
     # A running peer would record the path of this directory.
     Path("control-address").write_bytes(ADDRESS.encode(ADDRESS_PATH))

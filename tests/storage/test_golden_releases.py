@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -11,27 +12,50 @@ import golden_release
 import pytest
 import trio
 from golden_release import ADDRESS, ADDRESS_PATH, CLIENT_NONCE, ELAPSED_S, PEER_NONCE, TTL_S, VALUES, ZONES, Shop, peer
-from support.releases import check_out, releases_since
+from support.releases import ROOT, check_out, releases_since
 
-from replikv import Cluster, MemoryNetwork, Settings
+from replikv import Cluster, MemoryNetwork, RemovedError, Settings
+from replikv.cluster.workers.removal import RemovalNote
 from replikv.control.client import ControlClient
 from replikv.control.loopback import LoopbackAddress
+from replikv.control.notices import read_notices
+from replikv.offline.locations import cancel_restore
 from replikv.offline.restore import import_map, restore
+from replikv.recipes import Queue
 
 LEASED = {"leased/snapshot": 1, "leased/log": 2}
 
+GOLDEN = Path(__file__).with_name("golden")
+RELEASES = releases_since("792d0ce")
 
-@pytest.fixture(params=releases_since("792d0ce"))
-def files(request, tmp_path):
+UNRELEASED = pytest.param("unreleased", marks=pytest.mark.long)
+"""The files that the working tree writes, so that a mistake shows before the release instead of after it."""
+
+with_additions = pytest.mark.parametrize("files", ["added-in-0.4", *RELEASES[1:], UNRELEASED], indirect=True)
+
+
+def write_files(source, directory):
+    command = [sys.executable, golden_release.__file__, source]
+    subprocess.run(command, cwd=directory, env=os.environ | {"PYTHONPATH": str(source)}, check=True)
+    return directory
+
+
+@pytest.fixture(scope="module")
+def unreleased(tmp_path_factory):
+    return write_files(ROOT, tmp_path_factory.mktemp("unreleased"))
+
+
+@pytest.fixture(params=[*RELEASES, UNRELEASED])
+def files(request, tmp_path, tmp_path_factory):
     """A copy of one release's golden files."""
-    golden = Path(__file__).with_name("golden") / f"release-{request.param}"
-    if not golden.exists():
+    name = request.param
+    golden = GOLDEN / (f"release-{name}" if name in RELEASES else name)
+    if name == "unreleased":
+        golden = request.getfixturevalue(name)
+    elif not golden.exists():
         assert os.environ.get("REPLIKV_REWRITE"), f"{golden} is missing; run this test with REPLIKV_REWRITE=1 and -n0"
-        source, written = check_out(request.param, tmp_path / "released"), tmp_path / "written"
-        written.mkdir()
-        command = [sys.executable, golden_release.__file__, source]
-        subprocess.run(command, cwd=written, env=os.environ | {"PYTHONPATH": str(source)}, check=True)
-        shutil.copytree(written, golden)
+        source = check_out(name, tmp_path / "released")
+        shutil.copytree(write_files(source, tmp_path_factory.mktemp("written")), golden)
     return shutil.copytree(golden, tmp_path / "copy")
 
 
@@ -131,3 +155,53 @@ def test_the_control_address_file_and_handshake_are_unchanged(files):
     challenge, answer = (files / "control-handshake").read_bytes().splitlines(keepends=True)
     assert challenge == ADDRESS.challenge(CLIENT_NONCE, PEER_NONCE)
     assert answer == ADDRESS.answer(CLIENT_NONCE, challenge)
+
+
+@with_additions
+async def test_typed_fields_keep_their_text(files):
+    restore(files / "records.backup", files / "new", "e")
+    async with Cluster("e", data_dir=files / "new") as cluster:
+        typed = cluster.store.typed("typed/", golden_release.Texts)
+        assert golden_release.TEXTS == await typed.get("texts")
+        await typed.put("again", golden_release.TEXTS)
+        assert typed.untyped["texts"] == typed.untyped["again"]
+
+
+@with_additions
+async def test_a_consumer_lines_up_behind_a_stored_one_and_overtakes_it(autojump_clock, files):
+    async with Cluster("e", backup=files / "pending-restore") as cluster, trio.open_nursery() as nursery:
+        store, line = cluster.store, "queues/mails/waiting/"
+        queue = Queue(store, "mails")
+        (stored,) = store.keys(line)
+        await queue.put("contested")
+        for _ in range(2):
+            nursery.start_soon(golden_release.hold_item, store)
+        await trio.sleep(1)
+        first, second = store.entries(line)
+        assert stored == first.key
+        for entry in (first, second):
+            assert re.fullmatch(rf"{line}\d{{20}}-{entry.lease}/{entry.lease:020}", entry.key)
+            assert entry.value is None
+
+        await queue.put("ignored by the stored consumer")
+        await trio.sleep(1)
+        assert (3, 0) == (queue.statistics().held, store.count(line))
+        nursery.cancel_scope.cancel()
+
+
+@with_additions
+async def test_a_pending_restore_can_be_cancelled(autojump_clock, files):
+    cancel_restore(files / "pending-restore")
+    async with Cluster("e", backup=files / "pending-restore") as cluster:
+        assert {"current": True} == dict(cluster.store)
+
+
+@with_additions
+def test_a_running_worker_understands_the_files_of_another(files):
+    host = files / "host"
+    note = RemovalNote(host)
+    shutil.copytree(files / "removed-host", host)
+    with pytest.raises(RemovedError):
+        note.check("a")
+    os.utime(host / "workers/1/notice")
+    assert [golden_release.NOTICE] == read_notices(host)
