@@ -7,7 +7,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from serving import separate_hosts
+from harness import PROGRAMS_DIR
+from harness.serving import separate_hosts
 from support.polling import wait_until
 from support.releases import check_out, releases_since
 
@@ -40,7 +41,7 @@ def start(tmp_path, location):
         cwd.mkdir(exist_ok=True)
         settings = {"backup_interval_s": 0.2, "cluster_name": "shop"}
         process = subprocess.Popen(
-            [sys.executable, Path(__file__).with_name("backed_up.py"), json.dumps(settings)],
+            [sys.executable, PROGRAMS_DIR / "backed_up.py", json.dumps(settings)],
             cwd=cwd,
             env=os.environ | {"PYTHONPATH": str(source), "REPLIKV_BACKUP": str(location)} | variables,
             stdin=subprocess.PIPE,

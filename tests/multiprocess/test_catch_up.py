@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from processes import check_pauses, running_processes
+from harness.processes import check_pauses, running_processes
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import trio
-from processes import SETTLED_S, CommandError, Group, running_processes
+from harness.processes import SETTLED_S, CommandError, Group, running_processes
 
 KEYS = 6
 NODE_IDS = "abcdefg"

@@ -7,10 +7,10 @@ import re
 import shlex
 import shutil
 import subprocess
-from pathlib import Path
 
 import pytest
-from containers import run_container  # noqa: F401
+from harness import PROGRAMS_DIR
+from harness.containers import run_container  # noqa: F401
 from support.examples import EXAMPLES
 from support.polling import wait_until
 from support.releases import ROOT, check_out
@@ -19,7 +19,7 @@ from support.releases import ROOT, check_out
 
 pytestmark = pytest.mark.linux("uses namespaces")
 
-APP = ("python", str(Path(__file__).with_name("contained.py")))
+APP = ("python", str(PROGRAMS_DIR / "contained.py"))
 
 WITHOUT_SOCKET_FILES = "792d0ce"
 

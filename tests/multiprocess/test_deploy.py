@@ -26,7 +26,8 @@ from typing import Any
 
 import pytest
 import trio
-from machine import addresses
+from harness import PROGRAMS_DIR
+from programs.machine import addresses
 
 from replikv import Cluster
 from replikv.demo.ports import HOST, free_ports
@@ -35,7 +36,7 @@ yaml = pytest.importorskip("yaml")
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 DEPLOY = EXAMPLES / "deploy"
-MACHINE = Path(__file__).with_name("machine.py")
+MACHINE = PROGRAMS_DIR / "machine.py"
 TIME_MAX_S = 90.0
 """Generous enough for a busy host; a test normally takes a few seconds."""
 QUORUM_LOSS_S = 15.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from processes import running_processes
+from harness.processes import running_processes
 
 KEYS = 6
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from harness import PROGRAMS_DIR
 from support.polling import wait_until
 from support.ports import ports_in_a_row
 
@@ -24,7 +25,7 @@ from replikv.demo.ports import HOST, free_ports
 
 pytestmark = pytest.mark.posix("stops servers with signals to their process groups")
 
-PROGRAM = Path(__file__).with_name("flask_flags.py")
+PROGRAM = PROGRAMS_DIR / "flask_flags.py"
 
 PATIENCE_S = 60.0
 """Nothing here takes so long, however busy the machine is."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from processes import Group, running_processes
+from harness.processes import Group, running_processes
 
 KEYS = 6
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import trio
-from processes import Group, running_processes
+from harness.processes import Group, running_processes
 
 KEYS = 6
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 import trio
-from processes import Group, running_processes
+from harness.processes import Group, running_processes
 
 TTL_S = 2.0
 """Four election timeouts."""

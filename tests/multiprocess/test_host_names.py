@@ -8,7 +8,7 @@ import subprocess
 import sys
 
 import pytest
-from serving import CLUSTER, open_project
+from harness.serving import CLUSTER, open_project
 from support.polling import wait_until
 
 from replikv.peer.monitoring.loopback import CHECK_INTERVAL_S

@@ -1,7 +1,7 @@
 """A run of a plain function neither inherits a Django database connection nor leaves one open."""
 
 import pytest
-from serving import CLUSTER, SERVICE, open_project
+from harness.serving import CLUSTER, SERVICE, open_project
 
 pytestmark = pytest.mark.posix("stops servers with signals to their process groups")
 

@@ -1,7 +1,7 @@
 """``cut_off="repeat"`` does not repeat a run forever if the run itself is the reason that it is aborted."""
 
 import pytest
-from serving import CLUSTER, GUNICORN, SERVICE, START, WSGI, open_project, separate_hosts
+from harness.serving import CLUSTER, GUNICORN, SERVICE, START, WSGI, open_project, separate_hosts
 from support.polling import wait_until
 
 from replikv.jobs.status import JobStatus

@@ -1,7 +1,7 @@
 """A process that shuts down gracefully lets the run in progress finish."""
 
 import pytest
-from serving import (
+from harness.serving import (
     ASGI,
     CELERY,
     CELERY_WORKER,
@@ -13,12 +13,11 @@ from serving import (
     UVICORN_WORKER,
     UWSGI,
     WSGI,
-    long,
     open_project,
-    slow,
     stop,
 )
 from support.polling import wait_until
+from support.tiers import long, slow
 
 from replikv.jobs.state import JobHistory, JobKeys
 

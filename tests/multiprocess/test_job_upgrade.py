@@ -5,9 +5,10 @@ import signal
 from pathlib import Path
 
 import pytest
-from serving import CLUSTER, SERVICE, long, open_project, separate_hosts, slow, stop
+from harness.serving import CLUSTER, SERVICE, open_project, separate_hosts, stop
 from support.polling import wait_until
 from support.releases import check_out
+from support.tiers import long, slow
 
 import replikv
 

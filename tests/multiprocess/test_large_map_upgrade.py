@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from release_process import CURRENT, ReleaseProcess, files_in
+from harness.release_process import CURRENT, ReleaseProcess, files_in
 from support.ports import ports_in_a_row
 from support.releases import check_out
 

@@ -1,7 +1,7 @@
 """Changing and displaying a setting of the largest allowed size causes no election and loses no lock."""
 
 import pytest
-from serving import open_project, separate_hosts
+from harness.serving import open_project, separate_hosts
 from support.tiers import long, slow
 
 from replikv import Settings

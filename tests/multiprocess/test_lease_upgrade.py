@@ -5,7 +5,7 @@ import itertools
 import time
 
 import pytest
-from release_process import CURRENT, ReleaseProcess, files_in
+from harness.release_process import CURRENT, ReleaseProcess, files_in
 from support.releases import check_out
 
 from replikv.demo.ports import free_ports

@@ -11,7 +11,7 @@ from typing import Any
 import httpx
 import pytest
 import yaml
-from control_plane import PROGRAMS, control_plane
+from harness.control_plane import PROGRAMS, control_plane
 from support.polling import wait_until
 
 pytestmark = [

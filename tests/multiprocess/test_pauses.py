@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import trio
-from processes import Group, check_pauses, running_processes
+from harness.processes import Group, check_pauses, running_processes
 
 PAUSE_MAX_S = 0.05
 SLOW_PAUSE_MAX_S = 0.5

@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from pods import PEER_PORT, Deployment, Pod, deployment_in
+from harness.pods import PEER_PORT, Deployment, Pod, deployment_in
 from support.polling import wait_until
 from support.releases import check_out
 

@@ -3,7 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from serving import ASGI, CELERY, CELERY_WORKER, CLUSTER, GUNICORN, START, UWSGI, WSGI, open_project, stop
+from harness.serving import ASGI, CELERY, CELERY_WORKER, CLUSTER, GUNICORN, START, UWSGI, WSGI, open_project, stop
 from support.polling import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.posix("forks")]

@@ -3,7 +3,7 @@
 import contextlib
 
 import pytest
-from release_process import CURRENT, ReleaseProcess
+from harness.release_process import CURRENT, ReleaseProcess
 from support.releases import check_out
 
 from replikv.demo.ports import free_ports

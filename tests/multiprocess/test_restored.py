@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from processes import CommandError, running_processes
+from harness.processes import CommandError, running_processes
 
 from replikv.cli import main
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from harness import PROGRAMS_DIR
 from support.polling import wait_until
 from support.ports import ports_in_a_row
 from support.releases import check_out, releases_since
@@ -35,7 +36,7 @@ class Process:
         self.counted: list[int] = []
         self.facts: dict[str, Any] = {}
         self.child = subprocess.Popen(
-            [sys.executable, Path(__file__).with_name("upgraded.py"), name, json.dumps(arguments)],
+            [sys.executable, PROGRAMS_DIR / "upgraded.py", name, json.dumps(arguments)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             env={**os.environ, "PYTHONPATH": str(source)},

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 import trustme
-from serving import (
+from harness.serving import (
     ASGI,
     CELERY,
     CELERY_WORKER,
@@ -21,13 +21,12 @@ from serving import (
     UVICORN_WORKER,
     UWSGI,
     WSGI,
-    long,
     open_project,
     separate_hosts,
-    slow,
     stop,
 )
 from support.polling import wait_until
+from support.tiers import long, slow
 
 from replikv.demo.ports import HOST
 

@@ -19,7 +19,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from pods import TIMEOUT_S, deployment_in
+from harness import PROGRAMS_DIR
+from harness.pods import TIMEOUT_S, deployment_in
 from support.polling import wait_until
 
 from replikv.demo.ports import HOST, free_ports
@@ -179,7 +180,7 @@ class Program:
                     sys.executable,
                     "-W",
                     "error::ResourceWarning",
-                    Path(__file__).with_name("backed_up.py"),
+                    PROGRAMS_DIR / "backed_up.py",
                     json.dumps(settings),
                 ],
                 cwd=directory,

@@ -5,7 +5,7 @@ import signal
 import time
 
 import pytest
-from serving import (
+from harness.serving import (
     ASGI,
     CELERY,
     CELERY_WORKER,
@@ -20,12 +20,11 @@ from serving import (
     UVICORN_WORKER,
     UWSGI,
     WSGI,
-    long,
     open_project,
-    slow,
     stop,
 )
 from support.polling import wait_until
+from support.tiers import long, slow
 
 from replikv.demo.ports import HOST, free_ports
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from harness import PROGRAMS_DIR
 from support.polling import wait_until
 from support.ports import ports_in_a_row
 from support.systems import LINUX
@@ -34,7 +35,7 @@ def programs(tmp_path: Path) -> Path:
     """A copy of the examples whose ports are free."""
     copy = tmp_path / "programs"
     shutil.copytree(EXAMPLES, copy, ignore=shutil.ignore_patterns("__pycache__"))
-    shutil.copytree(Path(__file__).with_name("with_hooks"), copy, dirs_exist_ok=True)
+    shutil.copytree(PROGRAMS_DIR / "with_hooks", copy, dirs_exist_ok=True)
     address = f"{HOST}:{ports_in_a_row(10)}"
     for program in copy.glob("*.py"):
         program.write_text(program.read_text("utf-8").replace("127.0.0.1:7001", address), "utf-8")

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
-from serving import CLUSTER, SETTINGS, open_project, separate_hosts
+from harness.serving import CLUSTER, SETTINGS, open_project, separate_hosts
 from support.polling import wait_until
 from support.releases import check_out
 

@@ -6,7 +6,7 @@ import signal
 from pathlib import Path
 
 import pytest
-from processes import running_processes
+from harness.processes import running_processes
 
 pytestmark = pytest.mark.posix("pauses a process with SIGSTOP")
 

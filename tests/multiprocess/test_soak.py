@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 import trio
-from processes import Group, running_processes
+from harness.processes import Group, running_processes
 
 SOAK_S = float(os.environ.get("REPLIKV_SOAK_S", "180"))
 

@@ -6,7 +6,7 @@ import signal
 import socket
 
 import pytest
-from serving import (
+from harness.serving import (
     ASGI,
     CELERY,
     CELERY_WORKER,
@@ -23,12 +23,11 @@ from serving import (
     UWSGI,
     VIEW,
     WSGI,
-    long,
     open_project,
-    slow,
     stop,
 )
 from support.polling import wait_until
+from support.tiers import long, slow
 
 from replikv.demo.ports import HOST, free_ports
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import trio
-from processes import Process, free_addresses, running_processes
+from harness.processes import Process, free_addresses, running_processes
 
 
 @pytest.mark.slow

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 import trio
-from processes import SETTLED_S, Group, running_processes
+from harness.processes import SETTLED_S, Group, running_processes
+from programs.turns import read_turns
 from support.polling import until
-from turns import read_turns
 
 pytestmark = pytest.mark.posix("uses SIGSTOP and flock")
 

@@ -7,8 +7,9 @@ import os
 import signal
 
 import pytest
-from serving import CLUSTER, SETTINGS, START, UWSGI, WSGI, open_project, slow
+from harness.serving import CLUSTER, SETTINGS, START, UWSGI, WSGI, open_project
 from support.polling import wait_until
+from support.tiers import slow
 
 pytestmark = pytest.mark.posix("stops servers with signals to their process groups")
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 import trio
-from processes import SETTLED_S, Group, running_processes
+from harness.processes import SETTLED_S, Group, running_processes
 from support.polling import until
 
 LEASE_S = 2.0

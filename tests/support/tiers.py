@@ -6,14 +6,14 @@ import pytest
 from hypothesis import settings
 
 
-def slow(*values: object) -> object:
-    """A case of ``parametrize`` that runs in the second tier."""
-    return pytest.param(*values, marks=pytest.mark.slow)
+def slow(*values: object, id: str | None = None) -> object:  # noqa: A002  # named as in pytest.param
+    """A case of ``parametrize`` that runs in the slow tier."""
+    return pytest.param(*values, id=id, marks=pytest.mark.slow)
 
 
-def long(*values: object) -> object:
+def long(*values: object, id: str | None = None) -> object:  # noqa: A002  # named as in pytest.param
     """A case of ``parametrize`` that runs in the long tier."""
-    return pytest.param(*values, marks=pytest.mark.long)
+    return pytest.param(*values, id=id, marks=pytest.mark.long)
 
 
 def examples(count: int) -> int:

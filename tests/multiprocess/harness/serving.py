@@ -125,14 +125,6 @@ CELERY_WORKER = "celery --app shop worker --without-gossip --without-mingle --wi
 UWSGI = "uwsgi --http-socket {host}:{port} --module shop:app --virtualenv {prefix} --need-app --die-on-term"
 
 
-def slow(*values: object, id: str) -> Any:  # noqa: A002  # named as in pytest.param
-    return pytest.param(*values, id=id, marks=pytest.mark.slow)
-
-
-def long(*values: object, id: str) -> Any:  # noqa: A002
-    return pytest.param(*values, id=id, marks=pytest.mark.long)
-
-
 class Project:
     """A directory that contains the application ``shop.py``, and the processes started in it."""
 

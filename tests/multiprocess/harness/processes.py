@@ -11,13 +11,14 @@ import sys
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from functools import partial
 from pathlib import Path
-from pipes import read_lines
 from typing import Any
 
 import trio
+from programs.pipes import read_lines
+from programs.workload import read_histories
 from support.polling import until
-from workload import read_histories
 
+from harness import PROGRAMS_DIR
 from replikv.demo.ports import HOST, free_ports
 from replikv.offline.restore import restore
 from replikv.testing.linearizability import Operation, check, check_revisions
@@ -38,7 +39,7 @@ class Process:
     def __init__(self, arguments: Mapping[str, object], errors: Path, program: str = "child.py") -> None:
         with errors.open("ab") as stderr:
             self._process = subprocess.Popen(
-                [sys.executable, str(Path(__file__).with_name(program)), json.dumps(arguments)],
+                [sys.executable, str(PROGRAMS_DIR / program), json.dumps(arguments)],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=stderr,

@@ -12,17 +12,18 @@ from typing import Any, Self
 import pytest
 
 import replikv
+from harness import PROGRAMS_DIR
 
 CURRENT = Path(replikv.__file__).parents[1]
 
 
 class ReleaseProcess:
-    """Runs a script from this directory with the package in ``source``."""
+    """Runs a script from ``programs`` with the package in ``source``."""
 
     def __init__(self, script: str, source: Path, **arguments: object) -> None:
         self.source = source
         self.child = subprocess.Popen(
-            [sys.executable, Path(__file__).with_name(script), json.dumps(arguments, default=str)],
+            [sys.executable, PROGRAMS_DIR / script, json.dumps(arguments, default=str)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             env={**os.environ, "PYTHONPATH": str(source)},

@@ -18,6 +18,7 @@ from typing import Any
 from support.polling import wait_until
 
 import replikv
+from harness import PROGRAMS_DIR
 from replikv.demo.ports import free_ports
 
 CURRENT = Path(replikv.__file__).parents[1]
@@ -44,7 +45,7 @@ class Pod:
             "POD_NAME": self.name,
             "HOME": str(directory),
             "XDG_RUNTIME_DIR": str(directory),
-            "PYTHONPATH": os.pathsep.join([str(source), str(Path(__file__).parent)]),
+            "PYTHONPATH": os.pathsep.join([str(source), str(PROGRAMS_DIR)]),
         }
         with self._log.open("wb") as log:
             self.process = subprocess.Popen(
