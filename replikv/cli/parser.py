@@ -6,6 +6,7 @@ import argparse
 import functools
 import sys
 from collections.abc import Sequence
+from typing import Final
 
 from replikv.cli.export import add_export
 from replikv.cli.importing.command import add_import
@@ -21,28 +22,77 @@ from replikv.version import __version__
 
 __all__ = ["run_command"]
 
+_OVERVIEW: Final = """\
+A replicated map inside your own processes.
+
+read and write keys:
+  get              print the value of a key
+  put              store a value
+  del              delete keys
+  ls               list keys
+  watch            print changes as they happen
+
+manage settings and jobs:
+  settings         list the live settings, show their history, or undo a change
+  jobs             list the scheduled jobs; show, run, pause or resume one
+  page             serve the dashboard for settings, jobs and the cluster
+
+check the cluster:
+  status           show the peer and its cluster
+  doctor           report problems and how to fix them
+  members          list the members
+  top              show the cluster live
+
+run processes:
+  demo             start three peers that replicate a map, and kill one of them
+  lock             run a command while holding a lock
+  lead             run a command while holding a leadership
+  run              run a standalone peer that can serve etcd clients
+
+maintain the cluster:
+  member           add, remove or promote a member
+  transfer-leader  transfer leadership to another voter
+  snapshot         take a snapshot now to compact the log
+
+back up and move data:
+  backup           write a backup to a file
+  export           write the map as JSON Lines
+  import           import keys from a file into a new or running cluster
+
+recover from a disaster:
+  verify           check a data directory and explain any damage
+  restore          create a new cluster from a backup
+  recover          create a new cluster from one survivor of a lost quorum
+"""
+"""Replaces argparse's own list of commands, which cannot be grouped."""
+
 
 def run_command(args: Sequence[str]) -> int:
     """Run the command named by the first argument and return its exit code, or report an unknown command."""
     parser = argparse.ArgumentParser(
         prog="replikv",
-        description="A replicated map inside your own processes.",
+        usage="%(prog)s [-h] [--version] COMMAND ...",
+        description=_OVERVIEW,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
         epilog="Run 'replikv COMMAND --help' for details and examples.",
     )
     parser.add_argument("--version", action="version", version=f"replikv {__version__}")
-    commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    demo = commands.add_parser("demo", help="start three processes that replicate a map, and kill one of them")
+    commands = parser.add_subparsers(
+        prog=parser.prog, dest="command", required=True, metavar="COMMAND", help=argparse.SUPPRESS
+    )
+    demo = commands.add_parser("demo", description="Start three peers that replicate a map, and kill one of them.")
     demo.set_defaults(run=lambda _: run_demo())
     add_command = functools.partial(commands.add_parser, formatter_class=argparse.RawDescriptionHelpFormatter)
-    add_run(add_command("run", help="run a standalone peer that can serve etcd clients"))
-    add_page(add_command("page", help="show settings, jobs and the cluster in a browser"))
-    add_recover(add_command("recover", help="create a new cluster from one survivor after permanent loss of quorum"))
-    add_restore(add_command("restore", help="create a new cluster from a backup"))
-    add_export(commands.add_parser("export", help="write the map as JSON Lines"))
-    add_import(add_command("import", help="import keys from a file into a new or running cluster"))
-    add_verify(add_command("verify", help="check a data directory and explain any damage"))
-    for name, what in CLIENT_COMMANDS.items():
-        commands.add_parser(name, help=what)
+    add_run(add_command("run"))
+    add_page(add_command("page"))
+    add_recover(add_command("recover"))
+    add_restore(add_command("restore"))
+    add_export(commands.add_parser("export"))
+    add_import(add_command("import"))
+    add_verify(add_command("verify"))
+    for name in CLIENT_COMMANDS:
+        commands.add_parser(name)
+    assert all(f"\n  {name} " in _OVERVIEW for name in commands.choices), "the overview must list every command"
     if args and not args[0].startswith("-"):
         if meant := suggestion(args, commands.choices):
             parser.error(f"unknown command: did you mean 'replikv {meant}'?")

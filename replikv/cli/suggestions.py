@@ -1,4 +1,4 @@
-"""The names and summaries of the client commands, and suggestions for unknown commands and options."""
+"""The names of the client commands, and suggestions for unknown commands and options."""
 
 from __future__ import annotations
 
@@ -8,26 +8,11 @@ from typing import Final
 
 __all__ = ["CLIENT_COMMANDS", "option_suggestion", "suggestion"]
 
-CLIENT_COMMANDS: Final = {
-    "get": "print the value of a key",
-    "put": "store a value",
-    "del": "delete keys",
-    "ls": "list keys",
-    "watch": "print changes as they happen",
-    "lock": "run a command while holding a lock",
-    "lead": "run a command while holding a leadership",
-    "settings": "list the bound settings; show the history of one, or undo a change",
-    "jobs": "list the scheduled jobs; show, run, pause or resume one",
-    "status": "show the peer and its cluster",
-    "members": "list the members",
-    "doctor": "report problems and how to fix them",
-    "top": "show the cluster live",
-    "member": "add, remove or promote a member",
-    "transfer-leader": "transfer leadership to another voter",
-    "snapshot": "take a snapshot now to compact the log",
-    "backup": "write a backup to a file",
-}
-"""Maps each client command to its help text. These commands talk to a running peer and require the ``cli`` extra."""
+CLIENT_COMMANDS: Final = (
+    "get", "put", "del", "ls", "watch", "lock", "lead", "settings", "jobs", "status", "members", "doctor", "top",
+    "member", "transfer-leader", "snapshot", "backup",
+)  # fmt: skip
+"""The commands that talk to a running peer and require the ``cli`` extra."""
 
 _FOREIGN_COMMANDS: Final = {
     # consul
