@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import collections
 import gc
 import os
 import random
@@ -14,7 +13,7 @@ from collections.abc import Generator, Iterator
 import pytest
 import structlog
 import trio
-from hypothesis import HealthCheck, is_hypothesis_test, settings
+from hypothesis import HealthCheck, settings
 from support.systems import LINUX, WINDOWS, WINE
 
 from replikv.bridge.loop import PeerLoop
@@ -47,38 +46,21 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 # A busy machine takes longer than any deadline for one example, or for making some. The timeout of each test finds
 # endless loops.
-settings.register_profile("thorough", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=True)
-settings.register_profile("quick", settings.get_profile("thorough"), max_examples=15)
+settings.register_profile("replikv", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=True)
+settings.load_profile("replikv")
 
 
-def is_first_tier(config: pytest.Config) -> bool:
-    return "not slow" in config.option.markexpr
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    """Property tests try a few fixed examples in the first tier, and all of their examples otherwise."""
-    settings.load_profile("quick" if is_first_tier(config) else "thorough")
-
-
-@pytest.hookimpl(tryfirst=True)  # before -m selects
+@pytest.hookimpl(tryfirst=True)  # before other plugins reorder the tests
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Divide sampled tests between the tiers. Put property tests into both, and long tests into neither."""
+    """Run long cases only if ``-m`` names them, even those of a slow test, and skip what this system cannot run."""
     if hasattr(config, "workerinput"):
         items.sort(key=lambda item: item.path)  # xdist needs the same order in all workers
     if "long" not in config.option.markexpr:
         config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("long")])
         items[:] = [item for item in items if not item.get_closest_marker("long")]
-    cases = collections.Counter[str]()
     for item in items:
         if item.get_closest_marker("long"):
             item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S))
-        elif sampled := item.get_closest_marker("sampled"):
-            function = item.nodeid.partition("[")[0]
-            if cases[function] % sampled.kwargs["every"]:
-                item.add_marker(pytest.mark.slow)
-            cases[function] += 1
-        if not is_first_tier(config) and is_hypothesis_test(getattr(item, "obj", None)):
-            item.add_marker(pytest.mark.slow)
         for name, (is_skipped, summary) in SYSTEM_MARKERS.items():
             if is_skipped and (marker := item.get_closest_marker(name)):
                 item.add_marker(pytest.mark.skip(reason=f"{summary}: {marker.args[0]}"))

@@ -12,6 +12,7 @@ import structlog.testing
 import trio
 from asyncio_runs import run, three_peers
 from support.polling import aio_until
+from support.tiers import slow
 
 import replikv.etcd
 import replikv.recipes
@@ -108,8 +109,7 @@ def test_run_lasts_as_long_as_the_peer() -> None:
     run(main)
 
 
-@pytest.mark.sampled(every=4)
-@pytest.mark.parametrize("turns", [0, 2, 10, 100])
+@pytest.mark.parametrize("turns", [0, slow(2), slow(10), slow(100)])
 @pytest.mark.parametrize("begin", [Cluster.__aenter__, Cluster.start, Cluster.run])
 def test_a_cancelled_start_leaves_no_peer(begin: Callable[[Cluster], object], turns: int, tmp_path: Path) -> None:
     """The directory is free again."""
@@ -188,8 +188,7 @@ def test_a_peer_that_fails_after_start_is_logged() -> None:
 # -- a blocked loop ----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.sampled(every=2)
-@pytest.mark.parametrize("busy", [False, True], ids=["sleeping", "computing"])
+@pytest.mark.parametrize("busy", [False, slow(True)], ids=["sleeping", "computing"])
 def test_a_blocked_loop_does_not_stop_the_peer(busy: bool) -> None:
     """While a program blocks its loop, its peers commit what other processes put."""
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from support.systems import INTERRUPTED, WINDOWS
+from support.tiers import slow
 
 from replikv.blocking import Cluster, stop_on_signal
 from replikv.blocking.recipes import Lock
@@ -93,8 +94,7 @@ def test_a_daemon_thread_that_waits_for_changes_prints_no_error_at_the_end() -> 
     assert ("", 0) == (ended.stderr, ended.returncode)
 
 
-@pytest.mark.sampled(every=4)
-@pytest.mark.parametrize("program", ["wait_in_a_call", "wait_to_enter", "work_in_a_body", "leave"])
+@pytest.mark.parametrize("program", ["wait_in_a_call", slow("wait_to_enter"), slow("work_in_a_body"), slow("leave")])
 def test_control_c_ends_a_program_wherever_it_is(program: str, cluster: Cluster) -> None:
     """It ends by KeyboardInterrupt alone. Its locks are released at once."""
     code, _, errors = end(cluster, program, signal.SIGINT)
@@ -104,16 +104,14 @@ def test_control_c_ends_a_program_wherever_it_is(program: str, cluster: Cluster)
     assert [] == left_behind(cluster)
 
 
-@pytest.mark.sampled(every=2)
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("number", [signal.SIGTERM, slow(signal.SIGINT)])
 def test_stop_on_signal_ends_the_block_without_an_error(number: int, cluster: Cluster) -> None:
     """The program continues after the block, and its lock is released."""
     assert (0, "stopped\n", "") == end(cluster, "stop", number)
     assert [] == left_behind(cluster)
 
 
-@pytest.mark.sampled(every=3)
-@pytest.mark.parametrize(("program", "expected"), [("forget", 0), ("leave_by_exit", 3), ("fail", 1)])
+@pytest.mark.parametrize(("program", "expected"), [("forget", 0), slow("leave_by_exit", 3), slow("fail", 1)])
 def test_a_program_that_does_not_close_its_cluster_ends_in_order(program: str, expected: int, cluster: Cluster) -> None:
     """Its peer releases the lock that the program still holds."""
     code, _, errors = end(cluster, program)

@@ -34,14 +34,12 @@ def run(api: str, program: str) -> str:
     return done.stdout
 
 
-@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("api", ["aio", "blocking"])
 def test_every_call_in_a_forked_child_raises_with_advice(api: str) -> None:
     """This includes plain reads, and blocks, watches and recipes that were made before the fork."""
     assert set() == {*run(api, "calls").split()} - SILENT
 
 
-@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("api", ["aio", "blocking"])
 def test_a_cluster_made_before_the_fork_starts_in_each_child(api: str) -> None:
     """One that was started before the fork refuses to start in a child."""

@@ -31,7 +31,6 @@ async def isolate_after(delays, peers, cluster):
     peers.network.isolate(id_of(cluster))
 
 
-@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("name", ACQUISITIONS)
 @pytest.mark.parametrize("delays", [5.5, 4.5, 1.5, 0.5])
 async def test_a_timeout_holds_whenever_the_outage_begins(autojump_clock, nursery, name, delays):

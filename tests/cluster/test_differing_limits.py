@@ -50,7 +50,6 @@ async def has(cluster: Cluster, key: str, value: object) -> None:
             await trio.sleep(0.05)
 
 
-@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("leader", ["a", "c"])
 @pytest.mark.parametrize("larger", ["a", "ab", "abc"])
 async def test_larger_values_are_allowed_one_peer_after_the_other(

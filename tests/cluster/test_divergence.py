@@ -61,7 +61,6 @@ async def alarm(peers: Peers, odd: str) -> InternalError:
     return peers.diverged[odd]
 
 
-@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize("how", ["tells", "digests"])
 async def test_a_nondeterministic_machine_is_detected(autojump_clock: trio.abc.Clock, role: str, how: str) -> None:

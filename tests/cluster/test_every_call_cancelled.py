@@ -37,7 +37,6 @@ def test_the_cases_cover_every_public_call() -> None:
     assert sorted(public_names()) == sorted(tested | OTHERWHERE)
 
 
-@pytest.mark.sampled(every=16)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 async def test_a_call_can_be_cancelled_at_any_checkpoint(
     autojump_clock: trio.abc.Clock, tmp_path: Path, case: Case
@@ -143,7 +142,6 @@ async def check_life(peers: Peers, lives: int, tasks: int) -> None:
     assert lives == await peers["a"].store.get("lives")
 
 
-@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("live", [live_in_a_block, live_in_a_nursery])
 @pytest.mark.parametrize("stride", [60, pytest.param(1, marks=pytest.mark.long)])
 async def test_a_peer_can_be_cancelled_at_any_step_from_start_to_stop(
@@ -243,7 +241,6 @@ PLANTED = {
 }
 
 
-@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize("bug", PLANTED, ids=lambda bug: bug.__name__)
 async def test_a_planted_bug_is_noticed(
     autojump_clock: trio.abc.Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bug: Callable[..., None]

@@ -327,7 +327,6 @@ async def disturb(peers: Peers, until: float, chance: random.Random) -> None:
         await trio.sleep(chance.uniform(0.1, 2.0))
 
 
-@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("seed", range(2))
 async def test_gets_never_go_back_in_time(autojump_clock: trio.abc.Clock, seed: int) -> None:
     """Any peer writes growing values to one key. A ``get`` that begins after the end of another one, or after an

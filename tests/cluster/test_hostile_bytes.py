@@ -19,7 +19,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.mutants import BOMBS, attack, mutants
-from support.tiers import examples, long
+from support.tiers import long
 
 from replikv.errors import EncodingError, UpgradeRequiredError
 from replikv.machine.commands import (
@@ -386,7 +386,7 @@ def test_decoders_survive_mutated_input(name: str, count: int) -> None:
     attack(make(), mutants(1, corpus), count)
 
 
-@settings(max_examples=examples(40))  # attack() has bounds that a busy machine does not reach
+@settings(max_examples=40)  # attack() has bounds that a busy machine does not reach
 @given(seed=st.integers(2, 2**32))
 @pytest.mark.parametrize("name", TARGETS)
 def test_decoders_survive_mutations_of_any_seed(name: str, seed: int) -> None:

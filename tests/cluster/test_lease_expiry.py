@@ -95,7 +95,6 @@ async def check_expiry(peers, ttl_s, disrupt, *, every_s, adds_s):
     assert trio.current_time() >= earliest
 
 
-@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("write", [with_ttl, never_renewed, abandoned])
 @pytest.mark.parametrize("disrupt", [hand_over, hand_over_on_request, restart_leader, restart_from_snapshots])
 async def test_a_graceful_leader_change_adds_at_most_a_second(autojump_clock, tmp_path, write, disrupt):
@@ -106,7 +105,6 @@ async def test_a_graceful_leader_change_adds_at_most_a_second(autojump_clock, tm
         await peers.converge()
 
 
-@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("write", [with_ttl, never_renewed, abandoned])
 @pytest.mark.parametrize(
     ("node_ids", "disrupt"),
@@ -149,7 +147,6 @@ async def test_handovers_do_not_keep_a_dead_holders_lock_alive(autojump_clock):
         assert "key" not in peers["a"].store
 
 
-@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize("delays", range(1, 12))
 async def test_a_first_renewal_just_before_a_crash_is_honoured(autojump_clock, nursery, delays):
     renewed_at = []

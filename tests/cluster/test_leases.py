@@ -74,7 +74,6 @@ async def test_leased_keys_are_deleted_when_the_application_is_cancelled(autojum
         assert "key" not in peers["a"].store
 
 
-@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("on_leader", [False, True])
 async def test_a_disconnected_holder_stops_before_its_lease_expires(
     autojump_clock: trio.abc.Clock, on_leader: bool

@@ -272,7 +272,6 @@ async def test_a_cancelled_start_leaves_no_open_file(tmp_path: Path) -> None:
         await cluster.store.put("key", 1)
 
 
-@pytest.mark.sampled(every=5)
 @pytest.mark.parametrize("attempt", range(5))  # tasks take turns in an order of chance
 async def test_a_start_can_be_cancelled_at_any_step(autojump_clock: trio.abc.Clock, attempt: int) -> None:
     """If the body is entered, the cluster is open. Only Cancelled is raised."""

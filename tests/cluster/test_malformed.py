@@ -33,7 +33,6 @@ def poison(record: bytes) -> bytes:
     )
 
 
-@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize(
     "frame",
     [

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 from support.clusters import Peers, id_of, running
 from support.plain_map import KEYS, Call, PlainMap, calls, keys, prefixes, txns, values
-from support.tiers import examples, long
+from support.tiers import long
 
 from replikv import ABSENT, EncodingError, Entry, Settings, Store, Transaction, UnavailableError
 from replikv.machine.cluster_settings import KNOWN_VERSION, Versions, encode_upgrade
@@ -216,7 +216,7 @@ class MapComparison(RuleBasedStateMachine):
             assert sorted(self.model.history[revision]) == [key for key, _ in keyspace.scan(revision=revision)]
 
 
-@settings(max_examples=examples(150))
+@settings(max_examples=150)
 @given(contents=st.dictionaries(keys, values), batch=st.lists(txns, min_size=1, max_size=4))
 def test_transactions_match_the_dict_model(contents: dict[str, Any], batch: list[Call]) -> None:
     """Some transactions run one after the other, on any map."""
@@ -228,7 +228,7 @@ def test_transactions_match_the_dict_model(contents: dict[str, Any], batch: list
 
 
 TestMapComparison = MapComparison.TestCase
-TestMapComparison.settings = settings(max_examples=examples(40), stateful_step_count=12)
+TestMapComparison.settings = settings(max_examples=40, stateful_step_count=12)
 
 
 @pytest.mark.slow

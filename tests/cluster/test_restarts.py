@@ -42,7 +42,6 @@ class Sum(StateMachine):
 # -- after a clean stop ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize("snapshot", [False, True])
 @pytest.mark.parametrize("node_ids", ["a", "abc"])
 async def test_all_writes_are_readable_right_after_a_clean_restart(

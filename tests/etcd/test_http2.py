@@ -13,7 +13,6 @@ import trustme
 from grpc_client import GrpcClient, MemoryListener, serving
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
-from support.tiers import examples
 
 from replikv.etcd import http2
 from replikv.etcd.grpc import serve_grpc, unary
@@ -254,7 +253,7 @@ async def test_a_connection_without_a_preface_times_out(autojump_clock):
         assert trio.current_time() == pytest.approx(10, abs=1)
 
 
-@settings(max_examples=examples(200), suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=200, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     st.lists(st.tuples(st.integers(0, 11), st.integers(0, 255), st.integers(0, 5), st.binary(max_size=40)), max_size=12)
 )

@@ -141,7 +141,6 @@ async def test_a_large_range_is_deleted_in_steps():
         assert ["a"] == list(cluster.store)
 
 
-@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize(
     ("stored", "read"),
     [

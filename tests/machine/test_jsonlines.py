@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.tiers import examples
 
 from replikv.errors import EncodingError, ValueTooLargeError
 from replikv.machine.json_values import from_json, to_json
@@ -75,7 +74,7 @@ def same(left: Any, right: Any) -> bool:
     return bool(left == right) and (type(left) is int or str(left) == str(right))
 
 
-@settings(max_examples=examples(300))
+@settings(max_examples=300)
 @given(plain)
 def test_every_storable_value_round_trips(value: Any) -> None:
     """An import gives every value with its type."""

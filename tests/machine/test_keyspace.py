@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
-from support.tiers import examples
 
 from replikv.errors import CompactedError, InternalError
 from replikv.machine.history import KeyspaceRestorer, _pinned_runs, keyspace_chunks
@@ -192,7 +191,7 @@ class KeyspaceComparison(RuleBasedStateMachine):
             assert all(is_live(record) for record in records_of(keyspace).values())
 
 
-KeyspaceComparison.TestCase.settings = settings(max_examples=examples(60), stateful_step_count=30)
+KeyspaceComparison.TestCase.settings = settings(max_examples=60, stateful_step_count=30)
 TestKeyspaceComparison = KeyspaceComparison.TestCase
 
 
@@ -384,7 +383,7 @@ def test_a_hot_key_keeps_no_stale_versions() -> None:
     assert {} == keyspace._skip_index
 
 
-@settings(max_examples=examples(60))
+@settings(max_examples=60)
 @given(
     st.lists(st.integers(0, 400), min_size=1, max_size=30),
     st.integers(0, 30),

@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.tiers import examples
 
 from replikv.errors import EncodingError, InternalError, ValueTooLargeError
 from replikv.machine import commands
@@ -225,7 +224,7 @@ def test_every_truncation_is_refused(command: bytes) -> None:
         }
 
 
-@settings(max_examples=examples(300))
+@settings(max_examples=300)
 @given(st.sampled_from(GOOD), st.data())
 def test_garbage_never_raises(command: bytes, data: st.DataObject) -> None:
     """Any bytes have a result, and a rejected command does not change the map."""

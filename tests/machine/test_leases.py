@@ -7,7 +7,6 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
-from support.tiers import examples
 
 from replikv.errors import InternalError
 from replikv.machine import commands
@@ -463,7 +462,7 @@ class LeasesMachine(RuleBasedStateMachine):
             assert (expected, len(expected)) == (keyspace.attachments.keys(lease), keyspace.attachments.count(lease))
 
 
-LeasesMachine.TestCase.settings = settings(max_examples=examples(60), stateful_step_count=40)
+LeasesMachine.TestCase.settings = settings(max_examples=60, stateful_step_count=40)
 TestLeases = LeasesMachine.TestCase
 
 

@@ -6,7 +6,6 @@ from __future__ import annotations
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
-from support.tiers import examples
 
 from replikv.machine import commands
 from replikv.machine.cluster_settings import Limits, ReplicatedSettings, Versions
@@ -105,5 +104,5 @@ class LimitedMap(RuleBasedStateMachine):
         assert (len(self.contents), size_of(self.contents)) == (len(keyspace), keyspace.state_bytes)
 
 
-LimitedMap.TestCase.settings = settings(max_examples=examples(40), stateful_step_count=30)
+LimitedMap.TestCase.settings = settings(max_examples=40, stateful_step_count=30)
 TestLimitedMap = LimitedMap.TestCase

@@ -5,7 +5,6 @@ from collections.abc import Iterable, Iterator
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.tiers import examples
 
 from replikv.errors import InternalError, UpgradeRequiredError
 from replikv.machine import commands
@@ -134,7 +133,7 @@ def chunks_of(replica: Replica) -> list[bytes]:
     return list(replica.snapshot())
 
 
-@settings(max_examples=examples(100))
+@settings(max_examples=100)
 @given(log=some_log(60), data=st.data())
 def test_equal_logs_make_equal_replicas(log: list[bytes], data: st.DataObject) -> None:
     """Replicas are equal byte for byte, whether they were restored in between, had pins, or trimmed at once."""
@@ -161,7 +160,7 @@ def test_equal_logs_make_equal_replicas(log: list[bytes], data: st.DataObject) -
         assert plain.digest() == replica.digest()
 
 
-@settings(max_examples=examples(60))
+@settings(max_examples=60)
 @given(log=some_log(40), data=st.data())
 def test_a_snapshot_has_the_state_at_the_time_of_the_call(log: list[bytes], data: st.DataObject) -> None:
     """Position, sessions, map and custom machine are those of the call, whatever is applied before the chunks are
@@ -178,7 +177,7 @@ def test_a_snapshot_has_the_state_at_the_time_of_the_call(log: list[bytes], data
     assert expected == found + list(snapshot)
 
 
-@settings(max_examples=examples(300))
+@settings(max_examples=300)
 @given(st.binary(max_size=80) | st.binary(max_size=40).map(lambda tail: b"\x01\x01\0\0" + b"\0" * 24 + tail))
 def test_garbage_has_a_result(command: bytes) -> None:
     """Any bytes take a position and have a status, and the next command is applied."""

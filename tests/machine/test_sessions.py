@@ -5,7 +5,6 @@ from collections import Counter
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.tiers import examples
 
 from replikv.errors import InternalError
 from replikv.machine.envelope import ResultStatus
@@ -241,7 +240,7 @@ def test_a_snapshot_is_not_disturbed() -> None:
     assert expected == list(snapshot)
 
 
-@settings(max_examples=examples(80))
+@settings(max_examples=80)
 @given(
     st.lists(
         st.tuples(

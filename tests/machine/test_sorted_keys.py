@@ -12,7 +12,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 from sortedcontainers import SortedList
-from support.tiers import examples
 
 from replikv.machine import sorted_keys
 from replikv.machine.sorted_keys import SortedKeys
@@ -53,7 +52,7 @@ def small() -> Iterator[None]:
         yield
 
 
-@settings(max_examples=examples(50))
+@settings(max_examples=50)
 @given(st.lists(st.tuples(few, st.integers(0, 60), st.booleans()), max_size=8))
 def test_keys_can_be_added_in_bulk(runs: list[tuple[str, int, bool]]) -> None:
     keys, expected = SortedKeys(), set()
@@ -130,11 +129,11 @@ class SortedKeysComparison(RuleBasedStateMachine):
         check(self.keys)
 
 
-SortedKeysComparison.TestCase.settings = settings(max_examples=examples(80), stateful_step_count=30)
+SortedKeysComparison.TestCase.settings = settings(max_examples=80, stateful_step_count=30)
 TestSortedKeysComparison = SortedKeysComparison.TestCase
 
 
-@settings(max_examples=examples(20))
+@settings(max_examples=20)
 @given(st.integers(0, 300), st.randoms(use_true_random=False))
 def test_blocks_are_merged_when_keys_are_removed(count: int, randomness: random.Random) -> None:
     """Blocks are joined when keys are removed, and an empty set has none."""

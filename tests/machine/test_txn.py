@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.tiers import examples
 
 from replikv.machine import commands
 from replikv.machine.cluster_settings import Limits, ReplicatedSettings, Versions
@@ -389,7 +388,7 @@ def choices_of(steps: st.SearchStrategy[Any]) -> st.SearchStrategy[RawTxn]:
 choices = choices_of(plain_steps | choices_of(plain_steps | choices_of(plain_steps)))
 
 
-@settings(max_examples=examples(150))
+@settings(max_examples=150)
 @given(choice=choices)
 def test_every_transaction_arrives_as_it_was_sent(choice: RawTxn) -> None:
     """Encoding and decoding return the same transaction, and the result has its structure."""
@@ -418,14 +417,14 @@ def puts_twice(way: list[Any]) -> bool:
     )
 
 
-@settings(max_examples=examples(150))
+@settings(max_examples=150)
 @given(choice=choices)
 def test_duplicate_writes_are_found_in_every_branch(choice: RawTxn) -> None:
     """The check of a transaction finds the same keys as a search through all branches."""
     assert any(map(puts_twice, ways(choice))) == (written_twice(choice) is not None)
 
 
-@settings(max_examples=examples(150))
+@settings(max_examples=150)
 @given(choice=choices, data=st.data())
 def test_a_malformed_transaction_changes_nothing(choice: RawTxn, data: st.DataObject) -> None:
     """Truncated, extended or damaged bytes have a result. Unless it is OK, the map keeps its state."""
@@ -445,7 +444,7 @@ def test_a_malformed_transaction_changes_nothing(choice: RawTxn, data: st.DataOb
     assert damage == "bytes" or ResultStatus.FAILED == result[0]
 
 
-@settings(max_examples=examples(200))
+@settings(max_examples=200)
 @given(noise=st.binary(max_size=200))
 def test_noise_is_refused(noise: bytes) -> None:
     """Random bytes after the operation are rejected."""

@@ -21,7 +21,6 @@ import cbor2
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.tiers import examples
 
 from replikv.errors import EncodingError, ValueTooLargeError
 from replikv.machine.values import DEPTH_MAX, NON_STR_KEYS_MAX, decode_value, encode_value, equal_values
@@ -93,7 +92,7 @@ plain = st.recursive(
 )
 
 
-@settings(max_examples=examples(150))
+@settings(max_examples=150)
 @given(plain)
 def test_plain_data_comes_back_equal(value: object) -> None:
     """Values of the allowed types are equal after decoding, except for tuples and frozensets."""
@@ -261,7 +260,7 @@ def test_a_value_that_is_far_too_large_is_refused_at_once(make: Callable[[], obj
     assert steps < 20_000
 
 
-@settings(max_examples=examples(300))
+@settings(max_examples=300)
 @given(plain)
 def test_no_value_that_fits_is_refused(value: object) -> None:
     """The estimate before the encoding is never larger than the encoded value."""
@@ -355,7 +354,7 @@ def test_foreign_bytes_are_refused(data: bytes) -> None:
         decode_value(data)
 
 
-@settings(max_examples=examples(200))
+@settings(max_examples=200)
 @given(st.binary(max_size=40))
 def test_random_bytes_decode_or_are_refused(data: bytes) -> None:
     """Random bytes raise no other exception than EncodingError."""

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import trio
 from harness.processes import Group, running_processes
+from support.tiers import slow
 
 pytestmark = pytest.mark.posix("pauses processes with SIGSTOP")
 
@@ -41,8 +42,7 @@ async def go_on(group: Group, victim: str) -> None:
         assert {"new"} == {await group[victim].answer(command) for command in waiting}
 
 
-@pytest.mark.sampled(every=2)
-@pytest.mark.parametrize("lease_reads", [False, True])
+@pytest.mark.parametrize("lease_reads", [False, slow(True)])
 @pytest.mark.parametrize("rounds", [1, pytest.param(40, marks=pytest.mark.long)])
 async def test_a_paused_peer_serves_no_stale_read(tmp_path: Path, rounds: int, lease_reads: bool) -> None:
     """Leaders are stopped until another one is elected, and so are followers. Clients read and write all the time. No

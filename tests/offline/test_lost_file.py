@@ -18,7 +18,6 @@ SETTINGS = Settings(wal_segment_bytes=8192)
 KEYS = 18
 
 
-@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("snapshots", [(), (9,), (8, 12)])
 @pytest.mark.parametrize("compacted", [False, True])
 async def test_start_verify_and_export_agree_on_each_lost_file(

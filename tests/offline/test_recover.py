@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 import trio
+from support.tiers import slow
 
 from replikv import (
     Cluster,
@@ -543,8 +544,7 @@ def attempt(directory: Path, filesystem: OsFileSystem) -> bool:
     return True
 
 
-@pytest.mark.sampled(every=2)
-@pytest.mark.parametrize("error", [CrashError, StorageError])
+@pytest.mark.parametrize("error", [CrashError, slow(StorageError)])
 def test_an_interrupted_recovery_loses_nothing_and_can_be_repeated(tmp_path: Path, error: type[Exception]) -> None:
     """The process may end, or the disk fail, before each call of the file system. The old data is then under its own
     name or the kept one, or the new directory is complete. A second recovery succeeds."""

@@ -8,7 +8,6 @@ from collections.abc import Callable
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.tiers import examples
 
 from replikv.errors import InternalError
 from replikv.machine.cluster_settings import Versions, encode_upgrade
@@ -299,7 +298,7 @@ def test_a_truncated_frame_is_invalid(size: int) -> None:
 # -- all of it ---------------------------------------------------------------------------------------------------------
 
 
-@settings(max_examples=examples(60))
+@settings(max_examples=60)
 @given(st.integers(0, 2**32), st.booleans())
 def test_only_the_diverged_replica_stops_under_faults(seed: int, one_is_odd: bool) -> None:
     """Frames are lost, repeated and late, and replicas restart from each other's snapshots. No correct replica stops,

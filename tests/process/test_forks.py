@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 import trio
+from support.tiers import slow
 
 from replikv import Cluster
 from replikv.demo.ports import free_ports
@@ -111,16 +112,15 @@ def test_a_forked_worker_has_no_open_files_and_its_calls_raise(program: Run) -> 
     assert (["held []", "the parent goes on"], "") == program(child)
 
 
-@pytest.mark.sampled(every=6)
 @pytest.mark.parametrize(
     ("end", "status", "told"),
     [
         ("os._exit(3)", 3, ""),
-        ("sys.exit(3)", 3, ""),
-        ("return", 0, ""),
-        ("raise ValueError('mine')", 1, "ValueError: mine"),
-        ("await trio.sleep(1)", 1, "exit the child with os._exit()"),
-        ("await cluster.store.put('key', 2)", 1, "was forked"),
+        slow("sys.exit(3)", 3, ""),
+        slow("return", 0, ""),
+        slow("raise ValueError('mine')", 1, "ValueError: mine"),
+        slow("await trio.sleep(1)", 1, "exit the child with os._exit()"),
+        slow("await cluster.store.put('key', 2)", 1, "was forked"),
     ],
 )
 def test_the_parent_survives_any_exit_of_a_child(program: Run, end: str, status: int, told: str) -> None:

@@ -96,7 +96,6 @@ def test_the_standard_librarys_levels_and_handlers_count() -> None:
     assert ("", "") == run(before="logging.getLogger('replikv').setLevel(logging.CRITICAL)")
 
 
-@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("when", ["before", "within"])
 def test_structlog_is_followed_once_it_is_configured(when: str) -> None:
     """This includes loggers that were created before."""

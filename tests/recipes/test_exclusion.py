@@ -16,6 +16,7 @@ import pytest
 import trio
 from contending import TTL_S, Stay, Stays, left_behind, overlaps
 from support.clusters import Peers, running
+from support.tiers import slow
 
 from replikv import Claim, LeaseExpiredError, OutcomeUnknownError, Put, Store, UnavailableError
 from replikv.recipes import Election, Lock, ReadWriteLock, Semaphore
@@ -117,9 +118,8 @@ def excluded(recipe: str, stays: Sequence[Stay]) -> list[object]:
             return list(pairs)
 
 
-@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))])
-@pytest.mark.parametrize("recipe", ["lock", "read_write_lock", "semaphore", "election"])
+@pytest.mark.parametrize("recipe", ["lock", slow("read_write_lock"), slow("semaphore"), slow("election")])
 async def test_holders_never_overlap_on_a_faulty_network(
     autojump_clock: trio.abc.Clock, recipe: str, seed: int
 ) -> None:

@@ -328,7 +328,6 @@ def test_an_asyncio_job_that_awaits_a_cancelled_future_has_failed():
 # -- a run that returns ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize(
     ("check", "expected"),
     [

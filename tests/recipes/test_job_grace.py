@@ -19,7 +19,6 @@ def outcomes(cluster, name="work"):
     return [run["outcome"] for run in reversed(describe_job(cluster.store, name)["runs"])]
 
 
-@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("takes_s", "grace_s", "waits_s", "outcome"),
     [

@@ -94,7 +94,6 @@ def set_clock():
     return lambda seconds: job_state._origin.set(job_state._origin.get(time.time()) + seconds)
 
 
-@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(("missed", "expected"), [("once", [0, 60, 120]), ("skip", [0, 60, 120]), ("all", [0])])
 async def test_an_interval_job_keeps_its_pace_when_the_clock_is_set_back(missed, expected, set_clock, autojump_clock):
     """With ``missed="all"``, the runs of that hour have been made already."""
@@ -130,7 +129,6 @@ async def test_a_long_backoff_ends_on_time_when_the_clock_is_set_back(set_clock,
         assert len(times) > before > 0
 
 
-@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(("is_down", "expected"), [(False, [0, 60]), (True, [0, 100])], ids=["running", "stopped"])
 async def test_a_restart_after_the_clock_was_set_back_delays_a_job_by_at_most_an_interval(
     is_down, expected, set_clock, autojump_clock
@@ -173,7 +171,6 @@ def function_of(module, body="pass", file="tasks.py"):
     return namespace["cleanup"]
 
 
-@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize(
     ("other", "options", "reported"),
     [
@@ -205,7 +202,6 @@ async def test_different_functions_with_one_name_are_reported(
             assert [] == first.doctor()
 
 
-@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("new_schedule", [False, True], ids=["one schedule", "a schedule per lifespan"])
 @pytest.mark.parametrize("is_open", [False, True], ids=["restarted", "kept open"])
 async def test_a_lifespan_that_runs_again_replaces_its_jobs(new_schedule, is_open, autojump_clock):

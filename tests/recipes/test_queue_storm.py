@@ -16,7 +16,6 @@ from consuming import EXPIRED_S, left_behind, queue_of
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.clusters import HEALED_S, Peers, id_of, running
-from support.tiers import examples
 
 from replikv import Cluster, LeaseExpiredError, OutcomeUnknownError, Store, UnavailableError
 from replikv.recipes import Delivery, Queue
@@ -158,7 +157,7 @@ class World:
         assert {number: number for number in self.dead} == self.queue.dead_letters()
 
 
-@settings(max_examples=examples(60))
+@settings(max_examples=60)
 @given(steps=st.lists(STEPS, max_size=30))
 def test_a_queue_equals_the_model(steps: list[tuple[str, int]]) -> None:
     """Items are taken, returned, lost, set aside and revived. At the end, all remaining items can be taken."""

@@ -60,7 +60,6 @@ async def job_of(cluster):
     return job
 
 
-@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(("end", "within_s"), [("shutdown", 1), ("kill", 10)])
 @pytest.mark.parametrize(("cut_off", "dues"), [("skip", [0, 20]), ("repeat", [0, 0, 20])])
 async def test_another_process_takes_over(end, within_s, cut_off, dues, autojump_clock):
@@ -78,7 +77,6 @@ async def test_another_process_takes_over(end, within_s, cut_off, dues, autojump
         assert dues == work.dues
 
 
-@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize("turns", range(0, 24, 2))
 async def test_a_stop_while_a_run_is_claimed_loses_no_run(turns, autojump_clock):
     """A run that was claimed and has not begun goes to the next process."""

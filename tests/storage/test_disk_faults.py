@@ -50,7 +50,6 @@ def test_a_crash_at_any_call_loses_nothing_that_was_acknowledged(stride: int, se
             crash_twice(seed, number)
 
 
-@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("sync", ["fdatasync", "fsync", "sync_directory"])
 def test_a_disk_that_ignores_a_kind_of_sync_is_noticed(sync: str) -> None:
     """If the disk ignores one kind of sync, acknowledged steps are lost. So each kind is necessary, and the tests above

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.tiers import examples
 
 from replikv.storage.filesystem import SECTOR_BYTES
 from replikv.storage.frames import HEADER_BYTES, Tail, classify_tail, decode_frame, encode_frame, frame_bytes
@@ -80,7 +79,7 @@ def test_any_changed_bit_of_the_last_frame_is_damage() -> None:
 
 
 @given(payload=st.binary(max_size=3000), written=st.sets(st.integers(0, 6)))
-@settings(max_examples=examples(200))
+@settings(max_examples=200)
 def test_any_missing_sectors_are_torn(payload: bytes, written: set[int]) -> None:
     """Any subset of the sectors of the last frame may be written: none is a clean end, some are torn, all are a valid
     frame.

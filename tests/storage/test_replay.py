@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.tiers import examples
 
 from replikv.errors import CorruptionError, InternalError
 from replikv.raft.entries import Entry, HardState, SnapshotMetadata
@@ -64,7 +63,7 @@ def writes(draw: st.DrawFn) -> list[Write]:
 
 
 @given(asked=writes())
-@settings(max_examples=examples(60))
+@settings(max_examples=60)
 def test_the_replayed_log_equals_the_log_in_memory(asked: list[Write]) -> None:
     """The replayed log is equal to the image in memory, with snapshots that replace it and entries that replace
     others.

@@ -14,7 +14,6 @@ from hypothesis import given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 from sequential_map import Map, is_linearizable, perform
-from support.tiers import examples
 
 from replikv import ABSENT
 from replikv.testing.linearizability import Operation, check, check_revisions
@@ -116,14 +115,14 @@ OTHER_RESULTS: dict[str, Callable[[st.DrawFn, Operation], Any]] = {
 }
 
 
-@hypothesis_settings(max_examples=examples(150))
+@hypothesis_settings(max_examples=150)
 @given(recorded(30))
 def test_histories_of_a_sequential_map_are_linearizable(history: list[Operation]) -> None:
     """This holds for all possible moments of effect, and the order of effects fits the revisions."""
     assert ("ok", "ok") == (check(history).outcome, check_revisions(history).outcome)
 
 
-@hypothesis_settings(max_examples=examples(400))
+@hypothesis_settings(max_examples=400)
 @given(falsified())
 def test_the_verdict_matches_an_exhaustive_search(history: list[Operation]) -> None:
     """The histories are almost correct, so that both verdicts are frequent."""

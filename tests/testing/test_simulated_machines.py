@@ -101,7 +101,6 @@ def test_a_machine_that_keeps_the_contract_passes() -> None:
         assert report.counts["operation propose"] > 20
 
 
-@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("machine", "reason"),
     [

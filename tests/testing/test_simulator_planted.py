@@ -8,7 +8,7 @@ import os
 from pathlib import Path
 
 import pytest
-from support.tiers import long
+from support.tiers import long, slow
 
 from replikv.testing.simulator.planted import CATALOGUE, find
 from replikv.testing.simulator.planted.catalogue import planted
@@ -29,10 +29,13 @@ QUICK = (
     "tell-no-previous-value",
 )
 """Bugs that are detected fast enough for the fast and slow tiers."""
+FAST = ("acknowledge-before-sync", "take-equal-arguments-for-one-cluster")
+"""The bugs that run in the fast tier."""
 
 
-@pytest.mark.sampled(every=10)
-@pytest.mark.parametrize("name", [name if name in QUICK else long(name) for name in sorted(CATALOGUE)])
+@pytest.mark.parametrize(
+    "name", [name if name in FAST else slow(name) if name in QUICK else long(name) for name in sorted(CATALOGUE)]
+)
 def test_a_planted_bug_is_detected(name):
     report = find(name)
 

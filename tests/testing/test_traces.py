@@ -300,7 +300,6 @@ def no_such_event(trace: list[Event]) -> Falsified:
     return trace, index + 1
 
 
-@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     "falsify",
     [
@@ -329,7 +328,6 @@ def test_falsified_traces_are_rejected(trace: list[Event], falsify: Callable[[li
     assert verdict.line == line, f"line {verdict.line}: {verdict.reason}"
 
 
-@pytest.mark.sampled(every=5)
 @pytest.mark.parametrize(
     "bug",
     [

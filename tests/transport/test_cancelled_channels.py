@@ -10,6 +10,7 @@ import trio
 from certificates import contexts
 from support.steps import CancelAtStep
 from support.systems import WINDOWS
+from support.tiers import slow
 
 from replikv.testing.transport_suite.fixture import RunningTransport, TransportFixture
 from replikv.transport.base import Channel, Transport
@@ -77,8 +78,7 @@ async def exchange(channel: Channel) -> None:
     assert bytes(200_000) == await channel.receive()
 
 
-@pytest.mark.sampled(every=4)
-@pytest.mark.parametrize("kind", [Memory, Tcp, TcpWithSecret, TcpWithTls])
+@pytest.mark.parametrize("kind", [Memory, slow(Tcp), slow(TcpWithSecret), slow(TcpWithTls)])
 @pytest.mark.parametrize("opening", [open_channel, call])
 async def test_a_channel_call_can_be_cancelled_at_any_checkpoint(
     kind: type[TransportFixture], opening: Callable[[RunningTransport, RunningTransport], Awaitable[Channel]]

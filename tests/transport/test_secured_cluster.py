@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import trio
 from certificates import OTHER_AUTHORITY, contexts
+from support.tiers import slow
 
 from replikv import AuthenticationError, Cluster, Settings, TcpTransport
 from replikv.demo.ports import HOST, free_ports
@@ -70,8 +71,7 @@ def connected(transport: TcpTransport) -> set[str]:
     return {node_id for node_id, counters in transport.statistics().items() if counters["connected"]}
 
 
-@pytest.mark.sampled(every=2)
-@pytest.mark.parametrize("kind", ["secret", "both"])
+@pytest.mark.parametrize("kind", ["secret", slow("both")])
 async def test_an_authenticated_cluster_replicates_and_grows(kind: str) -> None:
     """The cluster elects a leader and commits puts from any peer. A new peer joins by a snapshot, and all admit it."""
     async with three(kind) as peers:
@@ -87,13 +87,12 @@ async def test_an_authenticated_cluster_replicates_and_grows(kind: str) -> None:
                 await trio.sleep(0.02)
 
 
-@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("kind", "strangers"),
     [
         ("secret", [{"secret": OTHER}, {}]),
-        ("none", [{"secret": SECRET}]),
-        ("TLS", [{"tls": contexts("d", authority=OTHER_AUTHORITY)}, {"tls": contexts("d"), "secret": SECRET}, {}]),
+        slow("none", [{"secret": SECRET}]),
+        slow("TLS", [{"tls": contexts("d", authority=OTHER_AUTHORITY)}, {"tls": contexts("d"), "secret": SECRET}, {}]),
     ],
     ids=["secret", "none", "TLS"],
 )

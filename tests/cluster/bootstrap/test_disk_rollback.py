@@ -35,7 +35,6 @@ async def led_by(peers: Peers, node_id: str) -> Cluster:
     return peers[node_id]
 
 
-@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize(("voters", "compacted"), [("ab", False), ("ab", True), ("abc", False), ("abcd", True)])
 async def test_a_peer_with_an_old_disk_recovers_and_reports_it(
     autojump_clock: trio.abc.Clock, tmp_path: Path, voters: str, compacted: bool
@@ -232,7 +231,6 @@ async def test_a_request_of_the_empty_peer_does_not_replace_the_volume_that_has_
         await peers.roles("abc")
 
 
-@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("own", [True, False])
 async def test_a_disk_from_the_founding_joins_only_its_own_cluster(
     autojump_clock: trio.abc.Clock, tmp_path: Path, own: bool

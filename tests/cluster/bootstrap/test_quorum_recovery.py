@@ -192,7 +192,6 @@ async def test_recovery_can_be_turned_off_and_the_data_saved(autojump_clock, tmp
         assert 1 == check_backup(tmp_path / "saved").keys
 
 
-@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("durable", ["a", "c"])
 async def test_a_cluster_with_a_durable_member_never_recovers(autojump_clock, tmp_path, durable):
     """Whether that member is lost or survives."""

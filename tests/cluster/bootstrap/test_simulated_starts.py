@@ -38,7 +38,6 @@ def test_members_in_memory_that_have_met_the_last_old_process_found_anew():
         assert 3 == sum(process.cluster.ready() for process in simulation.site.processes())
 
 
-@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("delay_s", [0.008, 0.01, 0.013])
 def test_a_member_in_memory_that_has_only_the_hellos_of_old_processes_founds_anew(delay_s):
     """They end before their refusals arrive, and their successors have other incarnations."""
@@ -91,7 +90,6 @@ def test_a_peer_that_is_killed_before_its_first_snapshot_raises_no_alarm():
         assert not simulation.counts["disk rollbacks detected"]
 
 
-@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize("seed", range(4))
 def test_a_peer_that_applies_an_old_address_of_its_leader_catches_up(seed):
     """The others have moved twice while it was down, and many entries lie between the two moves."""

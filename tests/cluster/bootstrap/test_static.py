@@ -64,7 +64,6 @@ async def test_a_majority_begins_without_the_third_after_a_while(autojump_clock,
         await peers.roles("abc")
 
 
-@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("first", ["a", "ab"])
 async def test_with_join_a_cluster_begins_with_all_only(autojump_clock, tmp_path, first) -> None:
     """The doctor reports that. An operator who starts the members one by one sees it, too."""
@@ -79,7 +78,6 @@ async def test_with_join_a_cluster_begins_with_all_only(autojump_clock, tmp_path
         await peers.roles("abc")
 
 
-@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("joining", [True, False])
 async def test_a_wrong_list_may_be_mended_before_the_cluster_begins(autojump_clock, tmp_path, joining) -> None:
     """The members are restarted one after the other, and the list may change several times."""
@@ -127,7 +125,6 @@ async def test_a_founding_member_joins_a_leader_that_was_just_elected(autojump_c
 # -- later starts ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.sampled(every=6)
 @pytest.mark.parametrize("emptied", [True, False])
 @pytest.mark.parametrize("late", [0.0, 6.0, 60.0])
 async def test_removed_members_join_again(autojump_clock, tmp_path, emptied, late) -> None:
@@ -156,7 +153,6 @@ async def test_removed_members_join_again(autojump_clock, tmp_path, emptied, lat
             await peers["c"].store.put("held", 1, lease=lease)
 
 
-@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("emptied", [True, False])
 async def test_members_that_join_again_cause_no_alarm(autojump_clock, tmp_path, emptied) -> None:
     """The other members log no warning while two removed or emptied members join again by themselves."""
@@ -376,7 +372,6 @@ async def test_clusters_of_different_names_stay_apart(autojump_clock, tmp_path) 
 # -- anything, in any order --------------------------------------------------------------------------------------------
 
 
-@pytest.mark.sampled(every=12)
 @pytest.mark.parametrize("seed", [*range(6), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(6, 12))])
 async def test_no_second_cluster_takes_writes(autojump_clock, tmp_path, seed) -> None:
     """Peers with constant arguments are killed, emptied, removed and started at random. As long as a majority of the

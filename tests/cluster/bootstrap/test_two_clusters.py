@@ -53,7 +53,6 @@ async def twins(disks: Path | None) -> AsyncIterator[tuple[Peers, Peers]]:
             await cluster.shutdown()
 
 
-@pytest.mark.sampled(every=5)
 @pytest.mark.parametrize("data", ["kept", "kept, without origins", "lost", "in memory", "in memory, without join"])
 async def test_a_member_gets_an_address_of_the_other_cluster(
     autojump_clock: trio.abc.Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, data: str

@@ -11,7 +11,6 @@ from support.clusters import peer_of, running
 from replikv import Settings
 
 
-@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize("durable", [True, False])
 @pytest.mark.parametrize("snapshots", [True, False])
 async def test_a_returning_peer_finds_a_cluster_of_only_new_members(

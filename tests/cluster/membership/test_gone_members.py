@@ -27,7 +27,6 @@ async def test_peers_in_memory_are_removed_within_a_minute(autojump_clock: trio.
         await peers.roles("abc", "d")
 
 
-@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("durable", [False, True])
 @pytest.mark.parametrize("hears", [False, True])
 async def test_a_peer_that_was_only_cut_off_joins_again(

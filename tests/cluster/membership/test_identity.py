@@ -164,7 +164,6 @@ async def test_a_peer_that_lost_its_disk_has_no_vote_before_the_log_is_applied(
         assert "acknowledged" == await peers["c"].store.get("key")
 
 
-@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("on_disk", [True, False])
 async def test_a_second_process_under_the_same_id_is_refused(
     autojump_clock: trio.abc.Clock, tmp_path: Path, on_disk: bool

@@ -22,7 +22,6 @@ async def served(peers: Peers) -> None:
 # -- without disks: a put is enough ------------------------------------------------------------------------------------
 
 
-@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("members", ["ab", "abc", "abcde"])
 async def test_peers_in_memory_are_restarted_one_after_the_other(autojump_clock: trio.abc.Clock, members: str) -> None:
     """The leader may be among them. A put on the former peer is enough to continue, because a peer that stops waits for
@@ -108,7 +107,6 @@ async def test_a_peer_with_a_disk_keeps_its_vote(autojump_clock: trio.abc.Clock,
 # -- wait_ready --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("durable", [True, False])
 async def test_killed_peers_come_back_one_after_the_other(
     autojump_clock: trio.abc.Clock, tmp_path: Path, durable: bool
@@ -164,7 +162,6 @@ async def test_a_peer_logs_why_it_is_not_ready(autojump_clock: trio.abc.Clock, t
         assert "ready" == [line["event"] for line in logs if line["log_level"] == "warning"][-1]
 
 
-@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize("voters_max", [3, 5])
 @pytest.mark.parametrize("gone_first", [False, True])
 async def test_machines_are_replaced(

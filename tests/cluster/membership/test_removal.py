@@ -230,7 +230,6 @@ async def test_a_second_change_meanwhile_is_refused(autojump_clock: trio.abc.Clo
         await peers.roles("abcd")
 
 
-@pytest.mark.sampled(every=8)
 @pytest.mark.parametrize(
     "kill_after_s",
     [0.0, 0.06, 0.12, 0.2, *(pytest.param(after_s, marks=pytest.mark.long) for after_s in (0.03, 0.09, 0.15, 0.3))],
@@ -423,7 +422,6 @@ async def freed(cluster: Cluster) -> None:
             await trio.sleep(0.05)
 
 
-@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("leads", [False, True])
 @pytest.mark.parametrize("replaced", [False, True])
 async def test_the_leases_of_a_removed_peer_are_revoked(

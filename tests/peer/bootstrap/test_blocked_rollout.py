@@ -13,7 +13,6 @@ STALE_S = dns_staleness_max_s(QUICK)
 WAY_OUT = "scale the Deployment to zero and up again"
 
 
-@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("has_backup", "outcome", "discount"),
     [(True, "restarts from the latest backup", 15), (False, "restarts empty", None)],

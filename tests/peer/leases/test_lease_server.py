@@ -10,7 +10,6 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
-from support.tiers import examples
 
 from replikv.machine import commands
 from replikv.machine.cluster_settings import KNOWN_VERSION, Limits, Versions, encode_set_limits, encode_upgrade
@@ -657,7 +656,7 @@ def lease_keys(leader: Leader) -> int:
     return 3 * len(leader.leases)
 
 
-Promise.TestCase.settings = settings(max_examples=examples(100), stateful_step_count=50)
+Promise.TestCase.settings = settings(max_examples=100, stateful_step_count=50)
 TestPromise = Promise.TestCase
 
 

@@ -10,7 +10,6 @@ import trio.testing
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from own_session import NEVER, PLENTY, Peer, forget_session, mark, not_applied
-from support.tiers import examples
 
 from replikv.errors import OutcomeUnknownError, UnavailableError
 from replikv.machine.envelope import CommandKind, Envelope, ResultStatus, pack_commands, unpack_commands
@@ -244,7 +243,7 @@ async def test_many_questions_go_in_several_batches(asker: Asker) -> None:
 # -- all of it ---------------------------------------------------------------------------------------------------------
 
 
-@settings(max_examples=examples(60))
+@settings(max_examples=60)
 @given(st.integers(0, 2**32))
 def test_reported_outcomes_stay_true_under_faults(seed: int) -> None:
     """Commands and seals are lost, repeated and late, and sessions are evicted. A command with the outcome "applied" is

@@ -12,7 +12,6 @@ import trio.testing
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from own_session import PLENTY, Counted, Peer, forget_session, mark, not_applied, sequences
-from support.tiers import examples
 
 from replikv.errors import InternalError, OutcomeUnknownError, UnavailableError
 from replikv.machine.commands import encode_put
@@ -482,7 +481,7 @@ async def test_a_session_that_a_snapshot_no_longer_has_leaves_outcomes_unknown(p
 # -- all of it ---------------------------------------------------------------------------------------------------------
 
 
-@settings(max_examples=examples(60))
+@settings(max_examples=60)
 @given(st.integers(0, 2**32))
 def test_commands_apply_at_most_once_with_correct_outcomes_under_faults(seed: int) -> None:
     """Batches lost, refused, doubled and late, sessions evicted, callers cancelled or out of time, in any order:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
-from support.tiers import examples
 
 from replikv.machine.keyspace import Keyspace
 from replikv.peer.requests.proposer import SAMPLES_PER_AGE, Compactor
@@ -26,7 +25,7 @@ def put(keyspace: Keyspace, count: int) -> None:
         keyspace.put("key", b"value")
 
 
-@hypothesis_settings(max_examples=examples(100))
+@hypothesis_settings(max_examples=100)
 @given(age_ticks=st.sampled_from([1, 7, 100, 1000]), steps=st.lists(st.tuples(st.integers(1, 300), st.integers(0, 3))))
 def test_only_revisions_beyond_the_age_limit_are_compacted(age_ticks: int, steps: list[tuple[int, int]]) -> None:
     """Revisions within the age can be read. Those that are older by more than a hundredth and a tick cannot."""

@@ -92,7 +92,6 @@ CONVERSIONS = [
 ]
 
 
-@pytest.mark.sampled(every=3)
 async def test_values_are_converted_or_refused(cluster, define):
     """Text becomes the type of the field, a wrong value changes nothing, and a deletion gives the first value back."""
     for number, (kind, default, stored, expected, wrong) in enumerate(CONVERSIONS):

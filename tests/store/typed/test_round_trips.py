@@ -22,7 +22,6 @@ from hypothesis import given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, Field, HttpUrl, SecretStr, computed_field
-from support.tiers import examples
 
 from replikv import ABSENT, ConfigurationError, EncodingError, SchemaError
 from replikv.machine.values import decode_value, encode_value
@@ -127,7 +126,7 @@ def test_a_struct_with_paths_as_keys_is_refused_if_msgspec_would_return_text():
 
 
 @every_kind
-@hypothesis_settings(max_examples=examples(300))
+@hypothesis_settings(max_examples=300)
 @given(data=st.data())
 def test_any_record_is_read_back_equal(class_with, data):
     kind, values = data.draw(field_types(class_with))

@@ -18,7 +18,6 @@ import attrs
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.tiers import examples
 
 from replikv.errors import ConfigurationError, EncodingError, SchemaError
 from replikv.machine.values import decode_value, encode_value
@@ -201,7 +200,7 @@ everything = st.builds(
 )
 
 
-@settings(max_examples=examples(50))  # of thirty values each
+@settings(max_examples=50)  # of thirty values each
 @given(everything)
 def test_objects_round_trip(value: Everything) -> None:
     """The object is equal, with the same types at every level."""

@@ -4,6 +4,7 @@ import random
 
 import pytest
 import trio
+from support.tiers import slow
 from trio.testing import wait_all_tasks_blocked
 from watching import mark, put, update
 
@@ -92,8 +93,7 @@ async def test_only_a_large_subscription_can_miss_deletions_and_then_says_so(sto
     assert [not deleted] == ["which keys were deleted" in str(error) for error in errors]
 
 
-@pytest.mark.sampled(every=20)
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", [*range(3), *map(slow, range(3, 60))])
 async def test_a_mirror_converges_through_bursts_compactions_and_snapshots(store, replicator, autojump_clock, seed):
     rng = random.Random(seed)
     keys = [f"k{number}" for number in range(rng.choice([5, 400]))] + ["_replikv/own"]

@@ -17,7 +17,6 @@ import trio.testing
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from local_replicator import LocalReplicator
-from support.tiers import examples
 
 from replikv.errors import CompactedError, LaggedError
 from replikv.machine import commands
@@ -276,7 +275,7 @@ class World:
         self.blocks.callback(reader.watch.close)
 
 
-@settings(max_examples=examples(200), suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=200, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(first=st.lists(OPEN, min_size=1, max_size=4), steps=st.lists(STEPS, min_size=3, max_size=30))
 async def test_streams_equal_the_models(
     mock_clock: trio.testing.MockClock, first: list[tuple[Any, ...]], steps: list[tuple[Any, ...]]
