@@ -350,12 +350,6 @@ class _Rotation:
         self._clock = self._clock or trio.lowlevel.current_clock()
         return self._clock.current_time()
 
-    def fail(self, endpoint: Endpoint) -> None:
-        self.failed[_name(endpoint)] = self.now()
-
-    def succeed(self, endpoint: Endpoint) -> None:
-        self.failed.pop(_name(endpoint), None)
-
 
 class Balancer:
     """A round-robin load balancer for a service's endpoints, as returned by :meth:`ServiceRegistry.balancer`.
@@ -416,11 +410,12 @@ class Balancer:
 
     def report_failure(self, endpoint: Endpoint) -> None:
         """Mark an endpoint as failed, so that it is avoided for ``retry_after_s`` seconds."""
-        self._rotation().fail(endpoint)
+        rotation = self._rotation()
+        rotation.failed[_name(endpoint)] = rotation.now()
 
     def report_success(self, endpoint: Endpoint) -> None:
         """Mark an endpoint as healthy, so that it can be picked again immediately even after a reported failure."""
-        self._rotation().succeed(endpoint)
+        self._rotation().failed.pop(_name(endpoint), None)
 
     @contextlib.asynccontextmanager
     async def endpoint(self) -> AsyncGenerator[Endpoint]:
@@ -448,9 +443,17 @@ class Balancer:
         try:
             yield endpoint
         except Exception:
-            rotation.fail(endpoint)
+            if self._is_current(rotation):
+                self.report_failure(endpoint)
             raise
-        rotation.succeed(endpoint)
+        if self._is_current(rotation):
+            self.report_success(endpoint)
+
+    def _is_current(self, rotation: _Rotation) -> bool:
+        try:
+            return self._rotation() is rotation
+        except ClusterClosedError:  # the cluster is restarting, or this is a forked child
+            return False
 
 
 def _is_endpoint(entry: Entry) -> bool:

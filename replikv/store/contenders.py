@@ -275,7 +275,8 @@ class Contenders:
 
         A rule other than :meth:`nearest` makes each check read the whole queue, as :meth:`all` does.
         """
-        if getattr(rule, "__func__", rule) is Contenders.nearest:  # the default is the staticmethod object
+        # The default rule is the staticmethod object. A subclass may override who counts as a contender.
+        if getattr(rule, "__func__", rule) is Contenders.nearest and type(self) is Contenders:
             await self._wait_behind(claim, 1)
             return
         with self._acquiring(claim):

@@ -161,3 +161,15 @@ async def test_a_just_detached_key_is_deleted_with_the_block() -> None:
             with trio.CancelScope(shield=True):
                 await cluster.store.put(claim.key, "forged")
         assert ([], 0) == left_behind(cluster)
+
+
+async def test_a_subclass_decides_who_is_a_contender(autojump_clock):
+    class WithObservers(Contenders):
+        def all(self):
+            return [entry for entry in super().all() if entry.value != "observer"]
+
+    async with Cluster("a") as cluster:
+        contenders = WithObservers(cluster.store, "turns/", 10)
+        async with contenders.join("observer"), contenders.join("player") as claim:
+            with trio.fail_after(1):
+                await contenders.wait_turn(claim)

@@ -596,3 +596,17 @@ async def pick_as_the_model(steps: list[tuple[str, Any]]) -> None:
                     last = fit or {min(sorted(failed), key=failed.__getitem__)}
                     picks = sorted(picked(balancer, rounds * len(last)))
                     assert sorted(list(last) * rounds) == picks
+
+
+async def test_the_endpoint_block_calls_overridden_report_methods(autojump_clock):
+    async with Cluster("a") as cluster:
+        registry, failures, successes = ServiceRegistry(cluster.store), [], []
+        balancer = registry.balancer("payments")
+        balancer.report_failure, balancer.report_success = failures.append, successes.append
+        async with registry.register("payments", "a:1"):
+            async with balancer.endpoint() as endpoint:
+                pass
+            with pytest.raises(ConnectionError):
+                async with balancer.endpoint():
+                    raise ConnectionError
+        assert ([endpoint], [endpoint]) == (failures, successes)
