@@ -214,7 +214,8 @@ class Store(LocalReads):
         if ttl_s is not None:
             _check_no_lease(lease)  # takes precedence over an invalid key or value
             encode = partial(encode_put, self._key(key), self._value(key, value))
-            return commands.decode_put_result(await self._write(encode, lease, ttl_s))
+            ttl_ms = self._ttl_ms(ttl_s)
+            return commands.decode_put_result(await write_with_ttl(self._link.resolve(), ttl_ms, encode))
         if lease is KEEP:
             return (await self.txn((), [Put(key, value, KEEP)])).revision
         number = 0 if lease is None else await self._lease(lease)
@@ -248,7 +249,7 @@ class Store(LocalReads):
         ``lease`` and ``ttl_s`` apply only if the key is created. An existing key keeps its current lease or TTL.
         """
         data = self._value(key, value)
-        result = await self._write(partial(commands.encode_setdefault, self._key(key), data), lease, ttl_s)
+        result = await self._write(lambda held: commands.encode_setdefault(self._key(key), data, held), lease, ttl_s)
         old = commands.decode_old_value_result(result).value
         return decode_value(data if old is None else old)
 
@@ -293,7 +294,8 @@ class Store(LocalReads):
         change = Delete(key) if new is None else Put(key, value, lease)
         encode = partial(commands.encode_compare_and_set, name, old, new)
         if ttl_s is not None:
-            self._ttl_ms(ttl_s, lease)
+            _check_no_lease(lease)
+            self._ttl_ms(ttl_s)
         elif lease is not KEEP:
             await self._lease(lease)
         self._check_size(len(encode(0)))  # the command contains both the expected and the new value
@@ -345,7 +347,9 @@ class Store(LocalReads):
         if lease is KEEP and ttl_s is None:
             return bool(await self.txn([Compare.mod_revision(key, "==", revision)], [Put(key, value, KEEP)]))
         data = self._value(key, value)
-        result = await self._write(partial(commands.encode_replace, self._key(key), data, revision), lease, ttl_s)
+        result = await self._write(
+            lambda held: commands.encode_replace(self._key(key), data, revision, held), lease, ttl_s
+        )
         return commands.decode_outcome_result(result).done
 
     # -- multi-key writes ----------------------------------------------------------------------------------------------
@@ -857,8 +861,7 @@ class Store(LocalReads):
                 raise LeaseExpiredError(no_lease(number))
         return number
 
-    def _ttl_ms(self, ttl_s: Any, lease: object = None) -> int:
-        _check_no_lease(lease)
+    def _ttl_ms(self, ttl_s: Any) -> int:
         least = 2 * self._settings.heartbeat_interval_s
         if isinstance(ttl_s, bool) or not isinstance(ttl_s, int | float) or not least <= ttl_s <= TTL_MS_MAX / 1000:
             rule = f"must be a number of seconds from {least:g} (two heartbeats) to {TTL_MS_MAX // 1000}, not {ttl_s!r}"
@@ -899,7 +902,8 @@ class Store(LocalReads):
     async def _write(self, encode: Callable[[int], bytes], lease: Any, ttl_s: float | None) -> bytes:
         """Run a command that may set one key, with a lease or a TTL. ``encode`` takes the ID of the lease."""
         if ttl_s is not None:
-            ttl_ms = self._ttl_ms(ttl_s, lease)
+            _check_no_lease(lease)
+            ttl_ms = self._ttl_ms(ttl_s)
             return await write_with_ttl(self._link.resolve(), ttl_ms, encode)
         number = await self._lease(lease)
         return await self._run(encode(number), number)

@@ -210,3 +210,11 @@ async def test_put_reports_a_lease_with_a_ttl_before_an_invalid_key_or_value(aut
             await cluster.store.put(key, value, lease=1, ttl_s=5)
         with pytest.raises(EncodingError):
             await cluster.store.put(key, value, ttl_s=-1)
+
+
+async def test_conditional_writes_report_an_invalid_lease_before_an_invalid_key(autojump_clock):
+    async with Cluster("a") as cluster:
+        with pytest.raises(ConfigurationError, match="lease"):
+            await cluster.store.setdefault(5, 1, lease="x")
+        with pytest.raises(ConfigurationError, match="lease"):
+            await cluster.store.replace(5, 1, revision=0, lease="x")
