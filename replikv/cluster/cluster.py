@@ -32,7 +32,7 @@ from replikv.jobs.host import JobHost
 from replikv.jobs.status import job_findings
 from replikv.machine.base import StateMachine
 from replikv.machine.envelope import CommandKind, ResultStatus
-from replikv.peer.membership.admission import LEARNER
+from replikv.peer.membership.attributes import LEARNER
 from replikv.peer.monitoring.metrics import Metrics
 from replikv.peer.monitoring.status import Status
 from replikv.peer.peer import Peer

@@ -10,6 +10,8 @@
 - Detecting a disk rollback: ``bootstrap/disk_rollback.py``.
 - Quorum recovery: ``bootstrap/quorum_recovery.py``. ``seeding.py`` restarts the log after that or a restore.
 - Who may connect, and what happens to a connection: ``membership/admission.py`` and ``network/connections.py``.
+- A member's attributes and its kind: ``membership/attributes.py``.
+- How long a peer has been without a leader: ``leader_contact.py``.
 - Which members vote, and when one is replaced or removed: ``membership/voters.py``.
 - What a running member tells the others without using a revision: ``membership/announcements.py``.
 - Where the leader runs, and what an idle peer skips: ``placement.py`` and ``quiescence.py``.

@@ -34,7 +34,8 @@ from replikv.machine.cluster_settings import (
 )
 from replikv.machine.envelope import CommandKind, Envelope, pack_commands
 from replikv.machine.replica import Replica
-from replikv.peer.membership.admission import ANNOUNCEMENT_PREFIX, COMMANDS, GRANTED, MACHINE, Admission
+from replikv.peer.membership.admission import Admission
+from replikv.peer.membership.attributes import ANNOUNCEMENT_PREFIX, COMMANDS, MACHINE, has_reported
 from replikv.process.logs import get_logger
 from replikv.raft.errors import ProposalDroppedError
 from replikv.raft.node import RawNode
@@ -52,7 +53,7 @@ _FIRST: Final = Versions(0, 0)
 
 def versions_in(attributes: Mapping[str, str]) -> Versions | None:
     """Return the versions that a member announced in its attributes, or None if it has never sent any attributes."""
-    if not attributes.keys() - GRANTED:
+    if not has_reported(attributes):
         return None
     return Versions(_number(attributes.get(COMMANDS, "")), _number(attributes.get(MACHINE, "")))
 

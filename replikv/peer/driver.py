@@ -12,7 +12,6 @@ on three peers takes about seven such iterations, each of which would otherwise 
 
 from __future__ import annotations
 
-import math
 import random
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
@@ -26,6 +25,7 @@ from replikv.peer.applier import Applier
 from replikv.peer.bootstrap.disk_rollback import RollbackCheck
 from replikv.peer.cluster_settings import ClusterSettingsKeeper
 from replikv.peer.divergence import DivergenceCheck
+from replikv.peer.leader_contact import LeaderContact
 from replikv.peer.leases.messages import STOP_NOTICE, LeaseMessages
 from replikv.peer.leases.server import LeaseServer
 from replikv.peer.membership.admission import Admission
@@ -141,6 +141,7 @@ class Driver:
         self.lease_messages = LeaseMessages(node, transport, pending_requests.lease_client, lease_server)
         self.placement = LeaderPlacement(node, admission, transport, settings, factories.cpu_s)
         self.quiescence = Quiescence(node.raft, settings, self._has_work)
+        self.leader_contact = LeaderContact(node.raft, settings, self.quiescence)
         self.sizes = SizeLimits(settings, admission, node_id)
         self._fragments = FragmentReceiver(self.sizes.message_bytes_of)
         self._sender = FragmentSender(transport, settings, self.sizes)
@@ -185,8 +186,6 @@ class Driver:
         """The log index and term of the most recently applied membership changes."""
         self.ended = False
         """Whether the driver has stopped running."""
-        self.leader_found_at = -math.inf
-        """When this peer last learned of a new leader, which may be gone again by the next tick."""
         self.bootstrapping = False
         """Whether this peer is empty and is waiting for a new cluster to bootstrap. It does not campaign until then."""
         self.accepts: Callable[[Message], bool] = lambda _: True
@@ -272,11 +271,6 @@ class Driver:
         """Record activity, so that a quiescent peer resumes the periodic work that it skips while idle."""
         self.quiescence.record_activity(self.ticks, self.applier.index)
         self._woken.set()
-
-    @property
-    def has_known_leader(self) -> bool:
-        """Whether this peer has known a leader since it was started."""
-        return self.leader_found_at > -math.inf
 
     def _has_work(self) -> bool:
         persister = self.persister
@@ -406,6 +400,7 @@ class Driver:
     def end(self) -> None:
         """Mark the driver as stopped, and wake every task that is waiting on one of its events."""
         self.ended = True
+        self.leader_contact.stop()
         self.leader_changed.set()
         self.membership_changed.set()
         self.snapshots.close()
@@ -605,7 +600,7 @@ class Driver:
         self._role = raft.role
         self.quiescence.record_activity(self.ticks)
         if raft.leader != NO_NODE:
-            self.leader_found_at = trio.current_time()
+            self.leader_contact.record_new_leader()
             if raft.term != self._led_term:
                 if raft.role is Role.LEADER and self._led_term and raft.term != self._transfer_term:
                     self.failovers += 1

@@ -23,7 +23,8 @@ from replikv.peer.config import PeerConfig
 from replikv.peer.driver import Driver, DriverHooks
 from replikv.peer.leases.messages import STOP_NOTICE
 from replikv.peer.membership.addresses import AddressBook
-from replikv.peer.membership.admission import EMPTY, REJOINS, Admission, is_in_memory
+from replikv.peer.membership.admission import Admission
+from replikv.peer.membership.attributes import EMPTY, REJOINS, kind_of
 from replikv.peer.membership.changes import MembershipChanges
 from replikv.peer.monitoring.doctor import RECENT_S
 from replikv.peer.monitoring.full_disks import report_full_disk
@@ -81,7 +82,7 @@ class Runtime:
         """The time at which the next tick is due."""
         self.observe: Callable[[], None] = lambda: None
         """A callback that runs on every tick, except while the peer is quiescent."""
-        self._leaderless_waiters = trio.lowlevel.ParkingLot()
+        self._discovery_waiters = trio.lowlevel.ParkingLot()
         self.running = False
         """Whether all of the runtime's tasks are running."""
         self.ended = trio.Event()
@@ -302,11 +303,10 @@ class Runtime:
             await (await self._transport.open_channel(node_id)).aclose()
 
     @property
-    def leaderless(self) -> bool:
-        """Whether this peer has had no leader for an election timeout, or the cluster is still bootstrapping."""
-        raft = self.driver.node.raft
-        silent = raft.leader == NO_NODE and raft.leader_contact_elapsed >= self.settings.election_ticks
-        return self.driver.bootstrapping or silent
+    def needs_discovery(self) -> bool:
+        """Whether this peer knows no leader and has heard none for an election timeout, or is still bootstrapping."""
+        driver = self.driver
+        return driver.bootstrapping or (driver.node.raft.leader == NO_NODE and driver.leader_contact.is_silent)
 
     def record_hello(self, hello: Hello) -> None:
         """Handle the hello from a member's handshake."""
@@ -363,15 +363,14 @@ class Runtime:
                 driver.replay_ticks(ticks)
             await trio.sleep_until(self.tick_due)
             driver.tick()
-            self.decisions.tick()
+            driver.leader_contact.tick()
+            self.decisions.record_binding()
             if not driver.quiescence.skips_sweep or trio.current_time() > self.tick_due + settings.heartbeat_interval_s:
                 self._poll()
 
     def _poll(self) -> None:
         driver, raft = self.driver, self.driver.node.raft
-        self.address_book.tick(
-            driver.ticks, raft.leader, 0 if raft.role is Role.LEADER else raft.leader_contact_elapsed
-        )
+        self.address_book.tick(driver.ticks, raft.leader, driver.leader_contact.silent_ticks)
         self.address_book.dial_senders(driver.voter_manager.last_contact)
         self.try_bootstrap()
         if self._campaigns_first:
@@ -380,8 +379,8 @@ class Runtime:
             # Peers send no messages before the cluster starts, so each connected voter counts as alive.
             connected = filter(self.address_book.connected, self.admission.membership.voters)
             driver.voter_manager.last_contact.update(dict.fromkeys(connected, driver.ticks))
-        if self.leaderless:
-            self._leaderless_waiters.unpark_all()
+        if self.needs_discovery:
+            self._discovery_waiters.unpark_all()
         if driver.persister.lacks_space and not self._reports_full_disk and self._nursery is not None:
             self._reports_full_disk = True
             self._nursery.start_soon(self._report_full_disk)
@@ -392,11 +391,11 @@ class Runtime:
         await report_full_disk(self.driver, self.greet)
         self._reports_full_disk = False
 
-    async def wait_leaderless(self) -> bool:
-        """Wait until :attr:`leaderless` is true, and return whether it already was."""
-        if self.leaderless:
+    async def wait_needs_discovery(self) -> bool:
+        """Wait until :attr:`needs_discovery` is true, and return whether it already was."""
+        if self.needs_discovery:
             return True
-        await self._leaderless_waiters.park()
+        await self._discovery_waiters.park()
         return False
 
     @trio.lowlevel.enable_ki_protection
@@ -470,7 +469,7 @@ def core_config(node_id: str, settings: Settings, applied: int) -> Config:
         message_bytes_max=settings.message_bytes_max,
         uncommitted_bytes_max=settings.uncommitted_bytes_max,
         piggyback_commit=True,
-        lazy_learner=lambda record: is_in_memory(record.attributes),
+        lazy_learner=lambda record: kind_of(record.attributes).is_volatile,
         inflight_messages_max=settings.inflight_messages_max,
         inflight_bytes_max=settings.inflight_bytes_max,
         entry_bytes_max=entry_bytes_max(settings),

@@ -6,7 +6,6 @@ import math
 
 import trio
 
-from replikv.peer.membership.admission import is_durable
 from replikv.peer.runtime import Runtime
 from replikv.peer.snapshots.continuous import ContinuousBackup
 from replikv.process.logs import get_logger
@@ -23,7 +22,7 @@ class Departure:
         self._node_id = node_id = runtime.identity.node_id
         self._backup = backup
         # Durable voters lose their leader when they stop one after another. Ephemeral voters only do so in a crash.
-        self._has_every_write = leader != NO_NODE or is_durable(runtime.admission.hello().attributes)
+        self._has_every_write = leader != NO_NODE or runtime.admission.own_kind.is_durable
         # The last voter to stop has every committed write. If voters are not demoted on shutdown, it is the last leader
         # that has every committed write.
         votes = runtime.admission.membership.is_voter(node_id)

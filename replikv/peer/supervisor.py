@@ -30,7 +30,8 @@ from replikv.peer.config import Joining, PeerConfig
 from replikv.peer.driver import Driver
 from replikv.peer.leases.blocks import LeaseHolders
 from replikv.peer.leases.notes import NoteKeeper
-from replikv.peer.membership.admission import (
+from replikv.peer.membership.announcements import Announcements
+from replikv.peer.membership.attributes import (
     BACKUP,
     CATCHING_UP,
     COMMANDS,
@@ -49,7 +50,6 @@ from replikv.peer.membership.admission import (
     ZONE,
     is_permanent_learner,
 )
-from replikv.peer.membership.announcements import Announcements
 from replikv.peer.membership.demotion import demote_self, is_last_copy, reclaim_vote
 from replikv.peer.monitoring.dns_listing import ListingCheck
 from replikv.peer.monitoring.doctor import diagnose
@@ -338,7 +338,7 @@ class Supervisor:
             self.lease_holders.abort()
         leader = self.driver.node.raft.leader
         async with trio.open_nursery() as nursery:
-            if self.config.ephemeral or isinstance(self.storage, VolatileStorage):
+            if not self.runtime.admission.own_kind.is_durable:
                 # Demote this peer while the leases are being released, so that slow lease holders cannot use up the
                 # time allowed for the demotion.
                 successor_deadline = deadline - (1 - SUCCESSOR_SHARE) * limit_s
@@ -445,6 +445,7 @@ class Supervisor:
             try:
                 async with trio.open_nursery() as nursery:
                     await nursery.start(runtime.run)
+                    runtime.driver.leader_contact.start()
                     self.health = HealthTracker(runtime, self.diagnose, self._recovery)
                     runtime.observe = self.health.tick
                     nursery.start_soon(self._catch_up, runtime.driver)
@@ -495,17 +496,17 @@ class Supervisor:
     async def _rejoin(self, rejoin: Rejoin) -> None:
         """Rejoin the cluster as an empty learner, after this peer was removed or lost its data."""
         previous = self.runtime
-        identity = previous.identity
+        identity, kind = previous.identity, previous.admission.own_kind
         self._log.warning("rejoining cluster", reason=rejoin.reason)
         self._disconnect_runtime()
         if self._runtimes_started > 1:
             await trio.sleep(self._settings.election_timeout_s)  # back off, in case the same refusal comes again
         self._runtimes_started += 1
-        if isinstance(self.storage, VolatileStorage):
+        if kind.is_volatile:
             self.storage = VolatileStorage(self._system.new_id, keeps_snapshots=self.storage.keeps_snapshots)
         learner = self.config.joining is not None and self.config.joining.learner
         # A learner stays a learner even if it was restarted without learner=True.
-        if not isinstance(self.storage, VolatileStorage):
+        if not kind.is_volatile:
             as_before = rejoin.outdated or not self.config.addresses
             learner = learner or (as_before and is_permanent_learner(previous.admission.attributes_of(self.node_id)))
         joining = Joining(identity.node_id, identity.address, identity.listen, learner=learner)

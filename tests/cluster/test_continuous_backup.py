@@ -20,7 +20,7 @@ from replikv.machine.envelope import unpack_commands
 from replikv.machine.leases import NUMBERS
 from replikv.machine.replica import Replica
 from replikv.offline.restore import read_backup
-from replikv.peer.membership.admission import STRANDED
+from replikv.peer.membership.attributes import STRANDED
 from replikv.peer.snapshots.backup import back_up
 from replikv.storage.generations import Generation, generations_in
 

@@ -22,7 +22,8 @@ from replikv.machine.cluster_settings import (
 from replikv.machine.envelope import CommandKind, Envelope, unpack_commands
 from replikv.machine.replica import Replica
 from replikv.peer.cluster_settings import ClusterSettingsKeeper, limits_of, versions_in
-from replikv.peer.membership.admission import COMMANDS, LEARNER, MACHINE, VERSION, Admission
+from replikv.peer.membership.admission import Admission
+from replikv.peer.membership.attributes import COMMANDS, LEARNER, MACHINE, VERSION
 from replikv.raft.core import Config
 from replikv.raft.entries import EntryKind
 from replikv.raft.membership import MemberRecord, Membership

@@ -16,7 +16,8 @@ from replikv.machine.digests import FORMAT, INTERVAL, NO_DIGEST, StateDigest
 from replikv.machine.envelope import CommandKind, Envelope
 from replikv.machine.replica import Replica
 from replikv.peer.divergence import POSITIONS_MAX, DivergenceCheck
-from replikv.peer.membership.admission import COMMANDS, VERSION, Admission
+from replikv.peer.membership.admission import Admission
+from replikv.peer.membership.attributes import COMMANDS, VERSION
 from replikv.peer.network.protocol import Digest, FrameKind, MalformedFrameError, decode, encode_digest
 from replikv.raft.membership import MemberRecord, Membership
 from replikv.storage.base import Identity

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from replikv.peer.membership.admission import SILENT, Admission
+from replikv.peer.membership.admission import Admission
+from replikv.peer.membership.attributes import SILENT
 from replikv.raft.entries import Entry, EntryKind
 from replikv.raft.membership import ChangeKind, MemberChange, Membership, MembershipChange
 from replikv.storage.base import Identity

@@ -16,13 +16,12 @@ from replikv.peer.bootstrap.discovery import Discovery
 from replikv.peer.bootstrap.rejoining import Decision, Rejoin, Situation
 from replikv.peer.bootstrap.static import StaticBootstrap
 from replikv.peer.config import PeerConfig
-from replikv.peer.membership.admission import NAME, PARTNER, name_mismatch_reason
+from replikv.peer.membership.admission import name_mismatch_reason
+from replikv.peer.membership.attributes import NAME, PARTNER
 from replikv.peer.membership.voters import removal_after_s
 from replikv.process.logs import get_logger
 from replikv.raft.entries import NO_NODE
 from replikv.raft.messages import Message
-from replikv.raft.roles import Role
-from replikv.storage.memory import VolatileStorage
 from replikv.transport.base import Hello, Transport
 from replikv.transport.refusals import FORGOTTEN, Refused, not_incarnation
 
@@ -50,11 +49,6 @@ class Decisions:
         self._random = randomness
         self._node_id = runtime.identity.node_id
         self._removed_before = runtime.storage.abandoned
-        # When this peer last had a leader, or started waiting for one. None before the first tick.
-        self._led_at: float | None = None
-        # The start and end of the last long gap between two ticks while this peer had a leader. A process pause is one
-        # cause of such a gap.
-        self._gap = -math.inf, -math.inf
         # The time at which this peer's incarnation first appeared in the applied membership. This is minus infinity if
         # it was already there at startup.
         self._bound_at: float | None = None
@@ -67,8 +61,7 @@ class Decisions:
 
     async def wait(self) -> Rejoin:
         """Wait until the peer must rejoin. If it must stop instead, raise the error that stops it."""
-        # Start the leaderless timer here, because a peer with a rolled-back disk receives no other ticks.
-        self.tick()
+        self.record_binding()
         await self._decided.wait()
         if isinstance(self.decision, Rejoin):
             return self.decision
@@ -89,49 +82,12 @@ class Decisions:
 
     # -- observed state ------------------------------------------------------------------------------------------------
 
-    def tick(self) -> None:
-        """Record when this peer last had a leader, and when the membership first recorded its incarnation.
-
-        Called once per heartbeat interval.
-        """
-        settings, now = self._runtime.settings, trio.current_time()
-        if self.has_leader or self._led_at is None:
-            if self._led_at is not None and now > self._led_at + settings.election_timeout_s:
-                self._gap = self._led_at, now
-            self._led_at = now
-        self._record_binding()
-
-    def _record_binding(self) -> None:
+    def record_binding(self) -> None:
+        """Note when the membership first records this peer's incarnation. Called once per heartbeat interval."""
         runtime = self._runtime
         record = None if self._bound_at is not None else runtime.admission.membership.members.get(self._node_id)
         if record is not None and record.incarnation == runtime.identity.incarnation:
             self._bound_at = trio.current_time() if runtime.bootstrap else -math.inf
-
-    @property
-    def has_leader(self) -> bool:
-        """Whether this peer leads, or has heard from its leader recently. Unlike a timer, this ignores any pause."""
-        runtime, raft = self._runtime, self._runtime.driver.node.raft
-        follows = raft.leader != NO_NODE and raft.leader_contact_elapsed < runtime.settings.election_ticks
-        return runtime.running and (follows or raft.role is Role.LEADER)
-
-    @property
-    def leaderless_s(self) -> float:
-        """The time since this runtime last had a leader, or since it started."""
-        if self._led_at is None:
-            return 0.0
-        driver = self._runtime.driver
-        return trio.current_time() - max(self._led_at, driver.leader_found_at, driver.quiescence.last_heartbeat_at)
-
-    def _out_of_touch_s(self) -> float:
-        """Return how long this peer has been out of contact with a leader.
-
-        This is :attr:`leaderless_s` plus any recent process pause. The pause is included because a peer that has just
-        resumed briefly believes that it still has a leader.
-        """
-        began, ended = self._gap
-        now, leaderless_s = trio.current_time(), self.leaderless_s
-        confirmed = now - leaderless_s > ended + LEADERLESS_TIMEOUTS * self._runtime.settings.election_timeout_s
-        return leaderless_s if confirmed else now - began
 
     def _situation(self, *, cause_forgotten: bool = False) -> Situation:
         """Collect the inputs to the rules in ``rejoining.py``.
@@ -139,14 +95,14 @@ class Decisions:
         ``cause_forgotten`` means that the cluster no longer knows why it removed this peer. Only the local clock can
         then show whether the peer was removed for being unreachable.
         """
-        runtime, settings, leaderless_s = self._runtime, self._runtime.settings, self.leaderless_s
-        silent_s = self._out_of_touch_s() if cause_forgotten else leaderless_s
-        volatile = isinstance(runtime.storage, VolatileStorage)
+        runtime, settings = self._runtime, self._runtime.settings
+        contact, kind = runtime.driver.leader_contact, runtime.admission.own_kind
         election_s = LEADERLESS_TIMEOUTS * settings.election_timeout_s
+        silent_s = contact.leaderless_across_pause_s(confirm_s=election_s) if cause_forgotten else contact.leaderless_s
         # If the previous worker was interrupted while rejoining, this run has to finish that, as after a restart.
         continues = self._config.taken_over and not self._removed_before
         return Situation(
-            volatile=volatile,
+            volatile=kind.is_volatile,
             addressed=bool(self._config.addresses),
             replaces=self._config.may_replace,
             expires=settings.member_remove_after_s is not None,
@@ -156,12 +112,12 @@ class Decisions:
             has_origin=bool(runtime.admission.origin),
             alone=runtime.admission.membership.ids == {self._node_id},
             bootstrapping=runtime.driver.bootstrapping,
-            has_known_leader=runtime.driver.has_known_leader or continues,
+            has_known_leader=contact.has_known_leader or continues,
             has_caught_up=self._has_caught_up,
-            unbound=runtime.driver.has_known_leader and self._bound_at is None,
-            leaderless=leaderless_s >= election_s,
+            unbound=contact.has_known_leader and self._bound_at is None,
+            leaderless=contact.leaderless_s >= election_s,
             silent=runtime.admission.removed_for_silence(self._node_id)
-            or silent_s + election_s >= removal_after_s(settings, volatile=volatile or self._config.ephemeral),
+            or silent_s + election_s >= removal_after_s(settings, kind),
         )
 
     # -- events --------------------------------------------------------------------------------------------------------
@@ -181,7 +137,7 @@ class Decisions:
             return
         # A late refusal may also refer to a hello sent before the membership recorded this peer's incarnation. Ignoring
         # it is safe, because a valid refusal is repeated on the next dial.
-        self._record_binding()
+        self.record_binding()
         late = self._bound_at is not None and trio.current_time() < self._bound_at + runtime.settings.connect_timeout_s
         if late and reason.startswith((Refused.INCARNATION, Refused.REMOVED)):
             return
@@ -244,7 +200,7 @@ class Decisions:
             runtime.settings,
             self._config.addresses,
             hello=runtime.admission.hello,
-            wait_needed=runtime.wait_leaderless,
+            wait_needed=runtime.wait_needs_discovery,
             on_hello=self._on_hello,
             randomness=self._random,
         )
@@ -309,6 +265,6 @@ class Decisions:
         self._log.warning("another cluster answers", reason=message)
         while True:
             self._decide(rejoining.decide_on_other_cluster(self._situation(), message))
-            if self.decision is not None or runtime.driver.has_known_leader:
+            if self.decision is not None or runtime.driver.leader_contact.has_known_leader:
                 return
             await trio.sleep(runtime.settings.heartbeat_interval_s)

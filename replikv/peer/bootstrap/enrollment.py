@@ -14,7 +14,7 @@ from replikv.peer.bootstrap.expect import ExpectBootstrap
 from replikv.peer.bootstrap.joining import Joiner
 from replikv.peer.bootstrap.rejoining import Rejoin
 from replikv.peer.config import Joining, PeerConfig
-from replikv.peer.membership.admission import LEARNER, REPLACES
+from replikv.peer.membership.attributes import LEARNER, REPLACES
 from replikv.peer.membership.initial_members import initial_cluster_id
 from replikv.peer.runtime import Runtime
 from replikv.peer.snapshots.references import ReferenceLoader
@@ -81,7 +81,7 @@ class Enrollment:
         self.step = joiner = self._joiner(joining, rejoin, None if rejoin.other_cluster else previous)
         # All in-memory members may be restarting at once. The member that refused this peer would then be about to stop
         # too, leaving no cluster to wait for.
-        may_bootstrap = config.may_replace and previous.unused and not storage.blocking
+        may_bootstrap = config.may_replace and previous.unused and previous.admission.own_kind.is_volatile
         await joiner.join(storage, members, wait_for_cluster=not may_bootstrap or bool(config.expect))
         self.step = None
         return joiner.loaded

@@ -29,7 +29,8 @@ import trio
 
 from replikv.errors import ConfigurationError
 from replikv.peer.bootstrap.joining import REPORT_AFTER_S
-from replikv.peer.membership.admission import BACKUP, EMPTY, EPHEMERAL, INITIAL_MEMBERS, NAME, cluster_id_of
+from replikv.peer.membership.admission import cluster_id_of
+from replikv.peer.membership.attributes import BACKUP, EMPTY, INITIAL_MEMBERS, NAME, kind_of
 from replikv.peer.membership.initial_members import decode_initial_members, initial_cluster_id, initial_membership
 from replikv.process.logs import get_logger
 from replikv.raft.membership import Membership
@@ -207,7 +208,7 @@ class ExpectBootstrap:
         advice is withheld while the silent pods may just be starting, or be left over in a stale DNS response.
         """
         is_stuck = trio.current_time() >= self._since + dns_staleness_max_s(self._settings)
-        if not (is_stuck and self._is_resolved and EPHEMERAL in self._own.attributes):
+        if not (is_stuck and self._is_resolved and kind_of(self._own.attributes).is_ephemeral):
             return ""
         outcome = "from the latest backup"
         if BACKUP not in self._own.attributes:

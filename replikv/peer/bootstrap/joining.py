@@ -21,7 +21,8 @@ import trio
 
 from replikv.errors import AuthenticationError, ConfigurationError, UpgradeRequiredError, WrongClusterError
 from replikv.machine.replica import Replica
-from replikv.peer.membership.admission import (
+from replikv.peer.membership.admission import name_mismatch_reason
+from replikv.peer.membership.attributes import (
     EMPTY,
     LEARNER,
     NAME,
@@ -30,7 +31,6 @@ from replikv.peer.membership.admission import (
     REJOINS,
     REPLACES,
     WORKER_OF,
-    name_mismatch_reason,
 )
 from replikv.peer.membership.changes import MembershipChanges
 from replikv.peer.membership.messages import (

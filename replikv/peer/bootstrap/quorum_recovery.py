@@ -37,7 +37,7 @@ import trio
 from replikv.errors import StorageError
 from replikv.peer.bootstrap.discovery import call_all
 from replikv.peer.bootstrap.expect import dns_staleness_max_s
-from replikv.peer.membership.admission import REJOINS, STRANDED, is_durable, is_permanent_learner
+from replikv.peer.membership.attributes import REJOINS, STRANDED, is_permanent_learner, kind_of
 from replikv.peer.runtime import Runtime
 from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
@@ -107,18 +107,14 @@ class QuorumRecovery:
         self._hello = hello
         self._ephemeral = ephemeral
         self._directory = directory if ephemeral else None
-        # The time without a leader that was carried over from earlier processes, which counts only for this process's
-        # first runtime. ``_saved_s`` is the value that is saved on disk.
-        self._carried: tuple[Runtime, float] | None = None
-        self._saved_s = 0.0
+        # The time without a leader that is saved on disk. None until it is loaded, for this process's first runtime.
+        self._saved_s: float | None = None
         self.obstacle = ""
         """What prevented recovery in the last round, or an empty string if no check has run yet."""
         self._log = get_logger("recovery")
 
     def _leaderless_s(self) -> float:
-        runtime = self._runtime()
-        carries = self._carried is not None and self._carried[0] is runtime and not runtime.driver.has_known_leader
-        return runtime.decisions.leaderless_s + (self._carried[1] if self._carried and carries else 0.0)
+        return self._runtime().driver.leader_contact.leaderless_across_restarts_s
 
     def report(self) -> str:
         """Return the log state to announce in the ``STRANDED`` hello attribute.
@@ -127,17 +123,18 @@ class QuorumRecovery:
         """
         if not (self._ephemeral or (self._runtime().unused and self._runtime().awaits_restore)):
             return ""
-        if self._runtime().decisions.has_leader or self._leaderless_s() < dns_staleness_max_s(self._settings):
+        driver = self._runtime().driver
+        if driver.leader_contact.has_leader or self._leaderless_s() < dns_staleness_max_s(self._settings):
             return ""
-        raft = self._runtime().driver.node.raft
+        raft = driver.node.raft
         last_index, last_term = raft.log.last_entry_id()
         return f"{last_term} {last_index} {raft.log.committed} {raft.term}"
 
     async def wait(self) -> list[StrandedMember]:
         """Wait until this peer should recover the cluster, then return the survivors, most up to date first."""
-        if self._carried is None:
+        if self._saved_s is None:
             self._saved_s = await self._load_timer()
-            self._carried = self._runtime(), self._saved_s
+            self._runtime().driver.leader_contact.carry_over(self._saved_s)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._keep_timer_saved)
             while not (survivors := await self._survey()):  # noqa: ASYNC110  # each round polls the other peers
@@ -167,7 +164,7 @@ class QuorumRecovery:
         absent = runtime.admission.membership.voters - {hello.node_id for hello in (*hellos, own)}
         if silent:
             self.obstacle = f"every address must answer, but {min(silent)}"
-        elif absent and any(is_durable(survivor.hello.attributes) for survivor in survivors):
+        elif absent and any(kind_of(survivor.hello.attributes).is_durable for survivor in survivors):
             self.obstacle = f"{min(absent)} may come back with data: start it, even if it has lost its disk"
         else:
             self.obstacle = _member_obstacle(runtime, members) or _quorum_obstacle(runtime, survivors)
@@ -246,7 +243,9 @@ def _quorum_obstacle(runtime: Runtime, survivors: Sequence[StrandedMember]) -> s
         return f"{newest.node_id} has the newest data, so it is responsible for the recovery"
     membership = membership_at(runtime, max(survivor.commit for survivor in survivors))
     for node_id, record in membership_at(runtime, newest.last_index).members.items():
-        if record.attributes and is_durable(record.attributes):
+        # Unlike in Admission.known_durable_members, a member with only granted attributes counts as durable. When in
+        # doubt, recovery must not run, whereas lease holders must expect that it will.
+        if record.attributes and kind_of(record.attributes).is_durable:
             return f"{node_id} is durable, so its data may come back: start it, or recover manually"
     present = set(filter(runtime.address_book.connected, membership.ids))
     for survivor in survivors:

@@ -32,7 +32,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from replikv.errors import RemovedError, ReplikvError, UpgradeRequiredError, WrongClusterError
-from replikv.peer.membership.admission import EMPTY, NAME
+from replikv.peer.membership.attributes import EMPTY, NAME
 from replikv.transport.base import Hello
 from replikv.transport.refusals import FOR_SILENCE, FORGOTTEN, Refused
 

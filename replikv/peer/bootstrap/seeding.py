@@ -31,13 +31,7 @@ from replikv.machine.opaque import OpaqueMachine
 from replikv.machine.replica import NUMBERS_LEFT_OUT, Replica
 from replikv.peer.bootstrap.expect import dns_staleness_max_s
 from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery, StrandedMember, membership_at
-from replikv.peer.membership.admission import (
-    LEARNER,
-    ORIGIN,
-    RECOVERED,
-    is_permanent_learner,
-    recorded_attributes,
-)
+from replikv.peer.membership.attributes import LEARNER, ORIGIN, RECOVERED, is_permanent_learner, recorded_attributes
 from replikv.peer.monitoring.restores import RestoreMark
 from replikv.peer.runtime import Runtime
 from replikv.peer.snapshots.continuous import ContinuousBackup, RestoredBackup

@@ -30,7 +30,7 @@ from collections.abc import Callable
 
 import trio
 
-from replikv.peer.membership.admission import BACKUP, EMPTY
+from replikv.peer.membership.attributes import BACKUP, EMPTY
 from replikv.raft.membership import Membership
 from replikv.raft.messages import Message, RequestVote
 from replikv.transport.base import Hello

@@ -9,7 +9,8 @@ from typing import Final
 import trio
 
 from replikv.peer.leases.blocks import PEER_CHOSEN_IDS
-from replikv.peer.membership.admission import Admission, is_durable
+from replikv.peer.membership.admission import Admission
+from replikv.peer.membership.attributes import kind_of
 from replikv.process.threads import run_in_thread
 from replikv.storage.lease_notes import LeaseNotes
 
@@ -79,6 +80,6 @@ class NoteKeeper:
             # Lease notes written by an earlier release do not record which cluster they belong to. Trust them only on a
             # durable host, which stays in the same cluster across an upgrade. Pods that ran an earlier release did not
             # stay in the same cluster.
-            durable = is_durable(admission.attributes_of(self._host_id))
+            durable = kind_of(admission.attributes_of(self._host_id)).is_durable
             await run_in_thread(partial(notes.claim, origin, trust_unnamed=durable), limiter=self._limiter)
             self._claimed = origin

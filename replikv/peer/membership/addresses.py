@@ -67,7 +67,7 @@ class AddressBook:
         self.dialed: set[str] = set()
         """The nodes that this peer is connected to or is trying to connect to."""
         self._leader = ""
-        self._leaderless = False
+        self._dials_all = False
         # Maps node ids to the hellos of nodes that became members at a log index that this peer has not applied yet.
         self._newer: dict[str, Hello] = {}
         # Maps each removed member to the number of ticks left until its link is closed. The delay gives the member time
@@ -169,7 +169,7 @@ class AddressBook:
     def tick(self, ticks: int, leader: str, silent_ticks: int) -> None:
         """Update the connections. Called once per tick.
 
-        ``leader`` is the last known leader, and ``silent_ticks`` is the number of ticks since it was last heard from.
+        ``leader`` is the last known leader, and ``silent_ticks`` is :attr:`LeaderContact.silent_ticks`.
         """
         self._ticks = ticks
         for node_id in list(self._leaving):
@@ -178,9 +178,9 @@ class AddressBook:
                 del self._leaving[node_id]
                 self._disconnect(node_id)
         self._drop_known_newer()
-        leaderless = silent_ticks >= LEADERLESS_TIMEOUTS * self._settings.election_ticks
-        if (leader, leaderless) != (self._leader, self._leaderless):
-            self._leader, self._leaderless = leader, leaderless
+        dials_all = silent_ticks >= LEADERLESS_TIMEOUTS * self._settings.election_ticks
+        if (leader, dials_all) != (self._leader, self._dials_all):
+            self._leader, self._dials_all = leader, dials_all
             self._dial_needed()
         if ticks % self._settings.election_ticks == 0:
             self._forward_addresses()
@@ -234,11 +234,11 @@ class AddressBook:
     def _update_dial_rates(self) -> None:
         learners = self._admission.membership.learners
         for node_id in sorted(self.dialed):
-            rarely = node_id in learners and node_id != self._leader and not self._leaderless
+            rarely = node_id in learners and node_id != self._leader and not self._dials_all
             self._transport.dial_rarely(node_id, rarely)
 
     def _needed(self, node_id: str) -> bool:
-        return self._leaderless or needs_connection(
+        return self._dials_all or needs_connection(
             self._admission.membership, self._identity.node_id, node_id, self._leader
         )
 

@@ -20,6 +20,34 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final, NamedTuple
 
+from replikv.peer.membership.attributes import (
+    ANNOUNCEMENT_PREFIX,
+    COMMANDS,
+    EMPTY,
+    EPHEMERAL,
+    GRANTED,
+    INITIAL_MEMBERS,
+    LEARNER,
+    LEASE,
+    LEAVING,
+    MACHINE,
+    NAME,
+    ORIGIN,
+    PARTNER,
+    RECOVERED,
+    RECOVERS,
+    REJOINS,
+    RUN,
+    SILENT,
+    STRANDED,
+    VERSION,
+    ZONE,
+    MemberKind,
+    has_reported,
+    is_permanent_learner,
+    kind_of,
+    recorded_attributes,
+)
 from replikv.peer.membership.initial_members import encode_initial_members
 from replikv.raft.entries import Entry
 from replikv.raft.membership import ChangeKind, MemberChange, MemberRecord, Membership, MembershipChange
@@ -27,116 +55,9 @@ from replikv.storage.base import Identity
 from replikv.transport.base import Hello
 from replikv.transport.refusals import FOR_SILENCE, FORGOTTEN, Refused, not_incarnation
 
-__all__ = [
-    "ANNOUNCEMENT_PREFIX",
-    "BACKUP",
-    "CATCHING_UP",
-    "COMMANDS",
-    "EMPTY",
-    "EPHEMERAL",
-    "GRANTED",
-    "INITIAL_MEMBERS",
-    "LEARNER",
-    "LEASE",
-    "MACHINE",
-    "NAME",
-    "ORIGIN",
-    "PARTNER",
-    "PREVIOUS_INCARNATION",
-    "RECOVERED",
-    "RECOVERS",
-    "REJOINS",
-    "REPLACES",
-    "RUN",
-    "SILENT",
-    "SPREADS",
-    "STORAGE",
-    "STRANDED",
-    "VERSION",
-    "VOLATILE",
-    "ZONE",
-    "Admission",
-    "cluster_id_of",
-    "is_durable",
-    "is_in_memory",
-    "is_permanent_learner",
-    "name_mismatch_reason",
-    "recorded_attributes",
-]
-
-
-LEARNER: Final = "learner"
-"""The attribute that blocks promotion. The member is a permanent learner unless the value starts with ``LEAVING``."""
-LEAVING: Final = "leaving:"
-"""The prefix of the ``LEARNER`` value for a member that is shutting down. The member's ``RUN`` attribute follows the
-prefix, so that the marker can be dropped when the member's next process connects."""
-RUN: Final = "run"
-"""The attribute that distinguishes successive processes using one ephemeral directory. Not stored in the membership."""
-EPHEMERAL: Final = "ephemeral"
-"""The attribute that marks a member as ephemeral: it is lost for good when its host goes away, even with a disk."""
-RECOVERS: Final = "recovers"
-"""The attribute that holds how many seconds a member waits without a leader before taking part in quorum recovery."""
-STRANDED: Final = "stranded"
-"""The attribute that holds the log position of a member that is ready for quorum recovery. Sent in hellos only."""
-RECOVERED: Final = "recovered"
-"""The attribute that marks a quorum recovery survivor. It holds the index where the log restarted and the Unix time."""
-BACKUP: Final = "backup"
-"""The attribute that marks a member as having a backup location."""
-CATCHING_UP: Final = "catching-up"
-"""The attribute that indicates that a peer may still be missing acknowledged writes. The peer's workers poll this
-attribute. Sent in hellos only."""
-STORAGE: Final = "storage"
-"""The attribute that holds a member's storage type: ``VOLATILE`` for memory, and absent for a disk."""
-VOLATILE: Final = "memory"
-ZONE: Final = "zone"
-"""The attribute that holds a member's zone (``settings.zone``)."""
-SPREADS: Final = "spreads"
-"""The attribute that accompanies ``ZONE`` if the member knows that the leader may withhold its vote to spread the votes
-over zones. Absent in earlier releases, whose learners are not ready while there is a vacancy among the voters."""
-LEASE: Final = "lease"
-"""The attribute that holds a member's vote lease, which is how long it refuses to vote after responding to a leader.
-Present only if ``settings.lease_reads`` is on. The value includes both the election timeout in ticks and the tick
-length, because the actual duration may be one tick shorter than the timeout."""
-ANNOUNCEMENT_PREFIX: Final = "says:"
-"""The name prefix of attributes that a member adds at run time (see ``announcements.py``)."""
-VERSION: Final = "version"
-"""The attribute that holds a member's replikv version."""
-COMMANDS: Final = "commands"
-"""The attribute that holds the highest replikv command version that a member supports, in decimal."""
-MACHINE: Final = "machine"
-"""The attribute that holds a member's StateMachine version in decimal. Absent if the member has no StateMachine."""
-EMPTY: Final = "empty"
-"""The attribute that marks a peer that has never voted and has no log. It is not stored in the membership, because it
-stops being true at the first election."""
-REPLACES: Final = "replaces"
-"""The attribute that lets a joining peer replace a member that has the same node id and lost its disk. Not stored in
-the membership."""
-REJOINS: Final = "rejoins"
-"""The attribute that marks a rejoining peer that still responds under its previous incarnation. Sent in hellos only.
-Its value is the index and term of the last entry that the peer knows to be committed, or a placeholder."""
-PREVIOUS_INCARNATION: Final = "former"
-"""The attribute that holds a rejoining peer's previous incarnation. The join request is then valid only in a cluster
-whose membership records that incarnation. Not stored in the membership."""
-NAME: Final = "cluster"
-"""The attribute that holds ``settings.cluster_name``, if set. Restarting without a name keeps the recorded name."""
-ORIGIN: Final = "origin"
-"""The attribute that holds the cluster's origin. Empty until the peer learns it, and absent in earlier releases."""
-PARTNER: Final = "partner"
-"""The attribute that each voter in a two-voter cluster uses to report the other voter's incarnation (see
-``disk_rollback.py``). Sent in hellos only."""
-INITIAL_MEMBERS: Final = "founders"
-"""The attribute that lists the initial members for ``expect=`` (see ``initial_members.py``). Sent in hellos only."""
-WORKER_OF: Final = "worker-of"
-"""The attribute with which a joining worker asks the peer with this node id for a snapshot by reference (see
-``snapshots/references.py``). Sent only in the hello of that call."""
-SILENT: Final = "silent"
-"""The attribute that is set on a removal if the leader removed the member for being unreachable."""
-UNRECORDED: Final = frozenset(
-    {CATCHING_UP, EMPTY, PREVIOUS_INCARNATION, INITIAL_MEMBERS, PARTNER, REJOINS, REPLACES, RUN, STRANDED}
-)
-"""The attributes that are never stored in the membership."""
-GRANTED: Final = frozenset({LEARNER, RECOVERED})
-"""The attributes that are set by the cluster rather than by the member."""
+__all__ = ["Admission", "cluster_id_of", "name_mismatch_reason"]
+# Only for the compatibility check: the tests of 0.3.0 import these attribute names from this module.
+__all__ += ["COMMANDS", "EPHEMERAL", "MACHINE", "STRANDED", "VERSION", "ZONE"]
 
 REMOVED_MAX: Final = 1024
 """The number of removals whose cause is remembered. A member that was removed longer ago has to infer the cause from
@@ -180,26 +101,6 @@ def _recovery_in(membership: Membership) -> RecoveryMark:
     return max((RecoveryMark(int(match[1]), int(match[2])) for match in matches if match), default=RecoveryMark())
 
 
-def is_in_memory(attributes: Mapping[str, str]) -> bool:
-    """Return whether a member with these attributes has no data directory."""
-    return attributes.get(STORAGE) == VOLATILE
-
-
-def is_durable(attributes: Mapping[str, str]) -> bool:
-    """Return whether a member with these attributes is expected to come back with its data after it stops."""
-    return EPHEMERAL not in attributes and not is_in_memory(attributes)
-
-
-def is_permanent_learner(attributes: Mapping[str, str]) -> bool:
-    """Return whether a member with these attributes remains a learner across restarts."""
-    return not attributes.get(LEARNER, LEAVING).startswith(LEAVING)
-
-
-def recorded_attributes(attributes: Mapping[str, str]) -> dict[str, str]:
-    """Return the subset of the attributes that is stored in the membership."""
-    return {name: value for name, value in attributes.items() if name not in UNRECORDED}
-
-
 class Admission:
     """Builds this peer's hello, and admits or refuses other peers based on theirs."""
 
@@ -217,8 +118,8 @@ class Admission:
         self._identity = identity
         self._attributes = dict(attributes or {})
         self._membership = membership
-        self.is_ephemeral = EPHEMERAL in self._attributes
-        """Whether this peer is ephemeral. The membership may not have recorded that yet."""
+        self.own_kind = kind_of(self._attributes)
+        """This peer's kind, which the membership may not have recorded yet."""
         self.origin = _origin_in(membership)
         """The cluster's origin, an id that is unique to this cluster. Empty until this peer learns it."""
         self.recovery = _recovery_in(membership)
@@ -421,21 +322,26 @@ class Admission:
         record = self.membership.members.get(node_id)
         return record is not None and LEARNER not in record.attributes and LEARNER not in claimed
 
-    def counts_as_ephemeral(self, record: MemberRecord) -> bool:
-        """Return whether a member should be treated as ephemeral.
+    def presumed_kind(self, record: MemberRecord) -> MemberKind:
+        """Return the kind that a leader assumes when it replaces or removes a member.
 
-        Two kinds of members do not report being ephemeral even if they are: pods on earlier releases, which keep their
-        data in memory, and initial members that were deleted before they first connected. An ephemeral peer assumes
-        that they are.
+        This differs from :func:`kind_of` for members that do not report being ephemeral even if they are: pods on
+        earlier releases, which keep their data in memory, and initial members that were deleted before they first
+        connected. An ephemeral peer assumes that they are.
         """
-        unheard = bool(record.incarnation) and not record.attributes
-        return EPHEMERAL in record.attributes or (self.is_ephemeral and (unheard or is_in_memory(record.attributes)))
+        kind = kind_of(record.attributes)
+        if not self.own_kind.is_ephemeral:
+            return kind
+        if record.incarnation and not record.attributes:
+            return MemberKind.EPHEMERAL
+        return MemberKind.VOLATILE_EPHEMERAL if kind.is_volatile else kind
 
-    def durable_members(self) -> list[str]:
-        """Return the members known to be durable. An initial member that has never connected has no attributes yet."""
-        members = self.membership.members.items()
+    def known_durable_members(self) -> list[str]:
+        """Return the members that have reported being durable, which excludes those that have never connected."""
         return [
-            name for name, record in members if record.attributes.keys() - GRANTED and is_durable(record.attributes)
+            node_id
+            for node_id, record in self.membership.members.items()
+            if has_reported(record.attributes) and kind_of(record.attributes).is_durable
         ]
 
     def recovers_after_s(self) -> float:
@@ -443,7 +349,7 @@ class Admission:
         texts = {record.attributes.get(RECOVERS) for record in self.membership.members.values()}
         texts.add(self._attributes.get(RECOVERS))
         times_s = [float(text) for text in texts if text and re.fullmatch(r"[0-9]+\.[0-9]+", text)]
-        return min(times_s) if times_s and not self.durable_members() else math.inf
+        return min(times_s) if times_s and not self.known_durable_members() else math.inf
 
     def known_incarnation(self, node_id: str) -> str:
         """Return the node's incarnation as recorded in the log or, failing that, in its last hello.
@@ -540,7 +446,7 @@ class Admission:
 
     def _non_member_reason(self, hello: Hello) -> str:
         fact = f"{hello.node_id!r} is not a member of this cluster as of entry {self.applied_index}"
-        volatile = is_in_memory(hello.attributes)
+        volatile = kind_of(hello.attributes).is_volatile
         # If the reason for the removal is no longer known, a newly started in-memory peer is allowed to join, because
         # it cannot tell how long it was away. A member that was dropped by quorum recovery is allowed to join too.
         # The index alone does not identify a new peer, because it is also 0 for the initial members of ``expect=``.
@@ -615,7 +521,7 @@ class Admission:
         """
         for node_id in self.membership.voters - {self._identity.node_id}:
             attributes = self.attributes_of(node_id)
-            if attributes.keys() - GRANTED and ORIGIN not in attributes:
+            if has_reported(attributes) and ORIGIN not in attributes:
                 return ""
         bound = [(each.bound_index, each.incarnation) for each in self.membership.members.values() if each.incarnation]
         _, oldest = min(bound, default=(0, self._identity.incarnation))

@@ -16,7 +16,7 @@ from typing import Final
 import trio
 
 from replikv.peer.cluster_settings import versions_in
-from replikv.peer.membership.admission import ANNOUNCEMENT_PREFIX
+from replikv.peer.membership.attributes import ANNOUNCEMENT_PREFIX
 from replikv.peer.runtime import Runtime
 
 __all__ = ["BACKUP_FAILED", "Announcements", "announced_with", "backup_failures"]

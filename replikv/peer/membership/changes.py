@@ -25,16 +25,16 @@ from replikv.errors import (
     with_cli_message,
 )
 from replikv.peer.driver import Driver
-from replikv.peer.membership.admission import (
+from replikv.peer.membership.admission import name_mismatch_reason
+from replikv.peer.membership.attributes import (
     LEARNER,
     NAME,
     ORIGIN,
     PREVIOUS_INCARNATION,
     REPLACES,
     SILENT,
-    is_durable,
     is_permanent_learner,
-    name_mismatch_reason,
+    kind_of,
     recorded_attributes,
 )
 from replikv.peer.membership.messages import (
@@ -260,7 +260,7 @@ class MembershipChanges:
             return Denied(Denial.VERSION, reason)
         record = driver.node.raft.tracker.membership.members.get(request.node_id)
         if record is not None and self._is_known(record, request):
-            if is_durable(record.attributes):
+            if kind_of(record.attributes).is_durable:
                 return self._accepted()
             # Since its first request, a worker may have begun to serve a copy of any committed state.
             return Accepted(max(1, driver.node.raft.log.committed), self._identity.cluster_id)
@@ -341,7 +341,7 @@ class MembershipChanges:
             return None
         if node_id == own.node_id or self._transport.is_connected(node_id):
             return f"{Refused.NODE_ID}: another process runs as {node_id!r} in this cluster: give each its own node id"
-        if not is_durable(record.attributes) or REPLACES in request.attributes:
+        if not kind_of(record.attributes).is_durable or REPLACES in request.attributes:
             # The member's state is lost. The change removes the old incarnation's vote, and the new incarnation, which
             # has never voted, becomes a learner.
             return None
@@ -448,9 +448,9 @@ class MembershipChanges:
             if record.address == request.address
             and node_id not in (request.node_id, self._identity.node_id)
             and (
-                admission.counts_as_ephemeral(record)
-                if admission.is_ephemeral
-                else not is_durable(record.attributes) and is_permanent_learner(record.attributes)
+                admission.presumed_kind(record).is_ephemeral
+                if admission.own_kind.is_ephemeral
+                else not kind_of(record.attributes).is_durable and is_permanent_learner(record.attributes)
             )
         ]
 

@@ -26,12 +26,7 @@ from typing import Final
 
 import trio
 
-from replikv.peer.membership.admission import (
-    LEARNER,
-    RECOVERED,
-    is_permanent_learner,
-    recorded_attributes,
-)
+from replikv.peer.membership.attributes import LEARNER, RECOVERED, is_permanent_learner, recorded_attributes
 from replikv.peer.membership.messages import Accepted, ChangeRequest
 from replikv.peer.membership.zones import is_spare
 from replikv.peer.runtime import Runtime

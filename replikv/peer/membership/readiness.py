@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from replikv.errors import AuthenticationError, ConfigurationError
-from replikv.peer.membership.admission import CATCHING_UP, is_permanent_learner
+from replikv.peer.membership.attributes import CATCHING_UP, is_permanent_learner
 from replikv.peer.membership.zones import is_spare
 from replikv.raft.membership import Membership
 from replikv.settings import Settings

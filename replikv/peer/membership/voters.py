@@ -48,7 +48,8 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from replikv.peer.membership.admission import SILENT, SPREADS, ZONE, Admission, is_durable
+from replikv.peer.membership.admission import Admission
+from replikv.peer.membership.attributes import SILENT, SPREADS, ZONE, MemberKind
 from replikv.peer.membership.zones import Zone, is_spread, zone_key
 from replikv.process.logs import get_logger
 from replikv.raft.errors import ProposalDroppedError
@@ -96,16 +97,21 @@ class MemberState:
     caught_up: bool = True
     """Whether the member has every entry that the leader had one election timeout ago."""
     volatile: bool = False
-    """Whether the member's data is lost when it stops, because it is ephemeral or has no disk."""
+    """Whether the member keeps its data in memory. This and ``ephemeral`` make up its presumed :attr:`kind`."""
     ephemeral: bool = False
     """Whether silence from this member is more likely to mean a deleted pod than a restart."""
     gone: bool = False
     """Whether the member has been silent long enough to be removed."""
 
+    @property
+    def kind(self) -> MemberKind:
+        """See :meth:`Admission.presumed_kind`."""
+        return MemberKind((self.volatile, self.ephemeral))
 
-def removal_after_s(settings: Settings, *, volatile: bool) -> float:
+
+def removal_after_s(settings: Settings, kind: MemberKind) -> float:
     """Return how long a member must be silent before it is removed, or infinity if it is never removed."""
-    after_s = settings.memory_member_remove_after_s if volatile else settings.member_remove_after_s
+    after_s = settings.member_remove_after_s if kind.is_durable else settings.memory_member_remove_after_s
     return max(after_s or math.inf, REMOVAL_TIMEOUTS * settings.election_timeout_s)
 
 
@@ -116,7 +122,9 @@ def plan_removals(states: Sequence[MemberState], *, alive_within_s: float) -> tu
     if not _is_majority(alive, voters):
         return ()
     gone = [state for state in states if state.gone and state.node_id not in alive]
-    spare = sorted(each.node_id for each in gone if each.voter and (each.volatile or len(voters) > VOTERS_MIN))
+    spare = sorted(
+        each.node_id for each in gone if each.voter and (not each.kind.is_durable or len(voters) > VOTERS_MIN)
+    )
     chosen = [*spare[:1], *sorted(each.node_id for each in gone if not each.voter)][:REMOVALS_MAX]
     return tuple(MemberChange(ChangeKind.REMOVE, node_id, attributes={SILENT: "yes"}) for node_id in chosen)
 
@@ -376,6 +384,7 @@ class VoterManager:
             silent_ticks = self._ticks - max(self.last_contact.get(node_id, 0), self._since)
             if not silent_learners and not own and progress.is_learner and silent_ticks > settings.election_ticks:
                 continue
+            kind = self._admission.presumed_kind(record)
             states.append(
                 MemberState(
                     node_id=node_id,
@@ -384,7 +393,8 @@ class VoterManager:
                     zone=record.attributes.get(ZONE, ""),
                     expects_vote=ZONE in record.attributes and SPREADS not in record.attributes,
                     promotable=self._admission.is_promotable(node_id),
-                    ephemeral=self._admission.counts_as_ephemeral(record),
+                    volatile=kind.is_volatile,
+                    ephemeral=kind.is_ephemeral,
                     silent_s=0.0 if own else silent_ticks * settings.heartbeat_interval_s,
                     caught_up=progress.match >= enough and (own or progress.state is ProgressState.REPLICATE),
                 )
@@ -476,9 +486,8 @@ class VoterManager:
             hello = self._admission.hello_of(node_id)
             if hello is None or hello.incarnation != record.incarnation:
                 silent_s -= joining_s
-            volatile = state.ephemeral or not is_durable(record.attributes)
-            gone = silent_s >= removal_after_s(settings, volatile=volatile)
-            states.append(dataclasses.replace(state, volatile=volatile, gone=True) if gone else state)
+            gone = silent_s >= removal_after_s(settings, self._admission.presumed_kind(record))
+            states.append(dataclasses.replace(state, gone=True) if gone else state)
         changes = plan_removals(states, alive_within_s=settings.election_timeout_s)
         if not changes:
             return None

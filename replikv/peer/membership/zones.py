@@ -10,7 +10,7 @@ import collections
 from collections.abc import Collection, Iterable
 from typing import Final
 
-from replikv.peer.membership.admission import LEARNER, ZONE
+from replikv.peer.membership.attributes import LEARNER, ZONE
 from replikv.raft.membership import Membership
 
 __all__ = ["CROWDED_S", "Zone", "crowded_zone_finding", "is_spare", "is_spread", "zone_key"]

@@ -72,7 +72,7 @@ class ListingCheck:
         runtime = self._runtime()
         own, admission = runtime.identity.node_id, runtime.admission
         # A permanent learner never votes, and a cluster with durable members is not expected to bootstrap again.
-        if not admission.is_promotable(own) or admission.durable_members():
+        if not admission.is_promotable(own) or admission.known_durable_members():
             return True
         if runtime.identity.address in await self._transport.resolve(self._name):
             return True

@@ -239,8 +239,8 @@ def _unreachable_members(seen: Observations) -> Iterator[str]:
         if not contact.connected and contact.silent_s >= ANSWER_TIMEOUTS * seen.election_timeout_s
     ]
     # Do not report learners without durable data, because the leader removes them automatically.
-    unreachable -= {contact.node_id for contact in learners if contact.volatile}
-    gone = [contact.node_id for contact in learners if not contact.volatile and contact.away_s >= seen.restart_s]
+    unreachable -= {contact.node_id for contact in learners if not contact.kind.is_durable}
+    gone = [contact.node_id for contact in learners if contact.kind.is_durable and contact.away_s >= seen.restart_s]
     if len(gone) > NAMED_MAX:
         unreachable.difference_update(gone)
         yield (
@@ -262,7 +262,7 @@ def _unreachable_members(seen: Observations) -> Iterator[str]:
                 f" {contact.silent_s:.1f} s ago): check the address of {node_id}{_at(contact.address)}, and any"
                 " firewalls in between"
             )
-        elif contact.ephemeral:
+        elif contact.kind.is_ephemeral:
             yield (
                 f"{us} cannot reach {node_id}{_at(contact.address)}: if its pod was deleted, start another one to take"
                 " over its vote; otherwise check the network between them"
@@ -592,7 +592,7 @@ def _quorum_remedy(seen: Observations, missing: Collection[str]) -> str:
             f" recovers automatically after {seen.recovers_after_s:g} s without a leader{waits}"
         )
     save = "save the data with 'replikv backup --local FILE' before you stop the survivors"
-    if any(_contacts(seen)[node_id].ephemeral for node_id in missing):
+    if any(_contacts(seen)[node_id].kind.is_ephemeral for node_id in missing):
         return f"if those pods still exist, {network}; if they are gone, this cluster cannot recover on its own: {save}"
     if set(missing) <= _without_disk(seen):
         lost = "their disks are lost, and without a majority no peer can join: bring the disks back, or"

@@ -1,4 +1,4 @@
-"""Tracks a peer's health over time for ``doctor()``: how long it has been leaderless, lagging or disconnected."""
+"""Tracks a peer's health over time for ``doctor()``: how long it has been stalled, lagging or disconnected."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from dataclasses import dataclass
 import trio
 
 from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery
-from replikv.peer.membership.admission import EPHEMERAL, is_durable, is_in_memory
 from replikv.peer.membership.announcements import backup_failures
+from replikv.peer.membership.attributes import kind_of
 from replikv.peer.membership.zones import CROWDED_S, crowded_zone_finding
 from replikv.peer.monitoring.dns_listing import unlisted_members
 from replikv.peer.monitoring.doctor import ELECTION_TIMEOUTS, RECENT_S, RECOVERY_NOTICE
@@ -59,8 +59,6 @@ class HealthTracker:
         self._searched: Membership | None = None
         self._doctor = doctor
         now = trio.current_time()
-        self._leader = ""
-        self._leader_since = now
         self._settled_at = now
         self._applied_at = now
         # Maps each follower to its match index and a timestamp. The timestamp is refreshed whenever the index advances,
@@ -73,16 +71,14 @@ class HealthTracker:
         self._jump = Peak()
         self._offset_s = wall_offset_s()
         # The time at which the leader was lost. None until a warning about the loss has been logged.
-        self._leaderless_since: float | None = None
+        self._logged_loss_at: float | None = None
         self._log = get_logger("peer", node=runtime.identity.node_id)
         self._record_recovery(now)
 
     @property
     def leader_for_s(self) -> float:
         """How long the current leader has been known, or how long there has been no leader."""
-        runtime = self._runtime
-        known = runtime.driver.node.raft.leader == self._leader  # false if the leader changed since the last tick
-        return trio.current_time() - self._leader_since if known else 0.0
+        return self._runtime.driver.leader_contact.named_for_s
 
     def tick(self) -> None:
         """Take a sample. Called about once per heartbeat interval."""
@@ -93,11 +89,7 @@ class HealthTracker:
         offset_s = wall_offset_s()
         self._jump.record(offset_s - self._offset_s, now)
         self._offset_s = offset_s
-        if raft.leader != self._leader:
-            self._leader, self._leader_since = raft.leader, now
-            # Learners are slow to notice that the leader is gone, so backdate the loss to the last contact.
-            if not raft.leader and raft.id in raft.membership.learners:
-                self._leader_since -= raft.leader_contact_elapsed * runtime.settings.heartbeat_interval_s
+        driver.leader_contact.sample_named_leader()
         self._log_leader(now)
         self._record_recovery(now)
         self._check_links(raft.tracker.membership.ids, now)
@@ -120,14 +112,15 @@ class HealthTracker:
 
         Log again once there is a leader.
         """
-        since = self._leaderless_since
+        driver, since = self._runtime.driver, self._logged_loss_at
+        leader, contact = driver.node.raft.leader, driver.leader_contact
         grace_s = ELECTION_TIMEOUTS * self._runtime.settings.election_timeout_s
-        if not self._leader and since is None and now - self._leader_since >= grace_s:
-            self._leaderless_since = self._leader_since
+        if not leader and since is None and contact.named_for_s >= grace_s:
+            self._logged_loss_at = contact.named_since
             self._log.warning("waiting for a leader", reason="; ".join(self._doctor()))
-        elif self._leader and since is not None:
-            self._leaderless_since = None
-            self._log.warning("leader found", leader=self._leader, waited_s=round(now - since, 1))
+        elif leader and since is not None:
+            self._logged_loss_at = None
+            self._log.warning("leader found", leader=leader, waited_s=round(now - since, 1))
 
     def _record_recovery(self, now: float) -> None:
         index, unix_time = self._runtime.admission.recovery
@@ -193,7 +186,7 @@ class HealthTracker:
         return Observations(
             node_id=own,
             address=runtime.identity.address,
-            has_directory=not is_in_memory(runtime.admission.hello().attributes),
+            has_directory=not runtime.admission.own_kind.is_volatile,
             recovers_after_s=runtime.admission.recovers_after_s(),
             recovery_obstacle="" if self._recovery is None else self._recovery.obstacle,
             recovered_ago_s=now - self._recovered[1],
@@ -268,8 +261,7 @@ class HealthTracker:
             silent_s=min(silent_s, link_s) if connected else silent_s,
             connected=connected,
             away_s=0.0 if connected else link_s,
-            volatile=not is_durable(attributes),
-            ephemeral=EPHEMERAL in attributes,
+            kind=kind_of(attributes),
         )
 
     def _followers(self, last_index: int, now: float) -> list[FollowerLag]:

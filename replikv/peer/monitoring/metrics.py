@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from replikv.peer.driver import Driver
-from replikv.peer.membership.admission import ZONE
+from replikv.peer.membership.attributes import ZONE
 from replikv.peer.monitoring.histograms import Histogram
 from replikv.peer.monitoring.unavailability import unreachable_voters
 from replikv.raft.roles import Role

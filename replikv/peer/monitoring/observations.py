@@ -6,6 +6,7 @@ import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
+from replikv.peer.membership.attributes import MemberKind
 from replikv.transport.refusals import Rejection
 
 __all__ = ["Contact", "Divergence", "FollowerLag", "Observations", "SnapshotSending"]
@@ -23,10 +24,7 @@ class Contact:
     """Whether the outgoing connection to the member is up."""
     away_s: float = math.inf
     """The time since the connection was lost."""
-    volatile: bool = False
-    """Whether the member's data is lost when it stops, in which case the leader removes it if it stays silent."""
-    ephemeral: bool = False
-    """Whether the member is a pod that is replaced rather than restarted."""
+    kind: MemberKind = MemberKind.DURABLE
     address: str = ""
 
 

@@ -6,7 +6,7 @@ import re
 from datetime import timedelta
 from typing import NamedTuple, Self
 
-from replikv.peer.membership.admission import RECOVERED
+from replikv.peer.membership.attributes import RECOVERED
 from replikv.raft.membership import Membership
 
 __all__ = ["RestoreMark"]

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from replikv.peer.driver import Driver
-from replikv.peer.membership.admission import ZONE
+from replikv.peer.membership.attributes import ZONE
 from replikv.peer.monitoring.unavailability import unreachable_voters
 from replikv.peer.snapshots.continuous import ContinuousBackup
 from replikv.raft.roles import Role

@@ -45,7 +45,7 @@ def _obstacle(driver: Driver) -> str:
         return f"no leader yet: {why}"
     if missing:
         return f"{raft.leader} is the leader, as far as {node_id} knows; {absent}"
-    if raft.leader != node_id and raft.leader_contact_elapsed >= driver.settings.election_ticks:
+    if driver.leader_contact.is_silent:
         return f"{raft.leader} is the leader and is connected, but sends nothing: its process may be stalled"
     return ""
 

@@ -10,7 +10,7 @@ import trio
 from replikv.errors import ClusterClosedError, ConfigurationError, UnavailableError
 from replikv.peer.bootstrap.cloned_directory import deny_copy, is_copy
 from replikv.peer.bootstrap.joining import serve_joiner
-from replikv.peer.membership.admission import CATCHING_UP, EMPTY, REJOINS, WORKER_OF
+from replikv.peer.membership.attributes import CATCHING_UP, EMPTY, REJOINS, WORKER_OF
 from replikv.peer.membership.messages import is_request
 from replikv.peer.monitoring.full_disks import DISK_FULL
 from replikv.peer.network.protocol import MalformedFrameError, SnapshotHeader, decode

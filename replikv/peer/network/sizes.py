@@ -20,7 +20,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from replikv.errors import ValueTooLargeError
-from replikv.peer.membership.admission import GRANTED, Admission
+from replikv.peer.membership.admission import Admission
+from replikv.peer.membership.attributes import has_reported
 from replikv.settings import Settings
 
 __all__ = [
@@ -101,7 +102,7 @@ class SizeLimits:
         self._smallest, self.accepted_bytes_max = self._node_id, entry_bytes_max(self._settings)
         for node_id in self._admission.membership.members:
             attributes = self._admission.attributes_of(node_id)
-            if node_id == self._node_id or not attributes.keys() - GRANTED:
+            if node_id == self._node_id or not has_reported(attributes):
                 continue  # a member that has never sent attributes could be running any release
             accepted = _number_in(attributes, ENTRY, SMALLEST_ENTRY_BYTES) or LEGACY_ENTRY_BYTES
             if accepted < self.accepted_bytes_max:

@@ -10,7 +10,8 @@ import copy
 import dataclasses
 import sys
 
-from replikv.peer.membership.admission import EMPTY, ORIGIN, Admission
+from replikv.peer.membership.admission import Admission
+from replikv.peer.membership.attributes import EMPTY, ORIGIN
 from replikv.raft.entries import EntryKind
 from replikv.raft.membership import MembershipChange
 from replikv.raft.stable import MemoryStorage

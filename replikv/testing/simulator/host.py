@@ -20,7 +20,7 @@ from replikv.errors import (
     UpgradeRequiredError,
     WrongClusterError,
 )
-from replikv.peer.membership.admission import is_permanent_learner
+from replikv.peer.membership.attributes import is_permanent_learner
 from replikv.raft.roles import Role
 from replikv.settings import Settings
 from replikv.store.leases import Lease

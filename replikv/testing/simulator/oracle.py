@@ -20,13 +20,14 @@ from replikv.machine.envelope import HEADER, HEADER_BYTES, CommandKind, ResultSt
 from replikv.machine.keyspace import Changes
 from replikv.machine.record import RECORD_HEADER
 from replikv.peer.driver import Driver
-from replikv.peer.membership.admission import SILENT
+from replikv.peer.membership.attributes import SILENT
 from replikv.raft.entries import Entry, EntryKind, SnapshotMetadata
 from replikv.raft.membership import ChangeKind, Membership, MembershipChange
 from replikv.raft.messages import AppendEntriesResponse, Message, RequestVote, RequestVoteResponse, TimeoutNow
 from replikv.raft.roles import Role
 from replikv.raft.stable import MemoryStorage
 from replikv.storage.base import Storage
+from replikv.storage.memory import VolatileStorage
 from replikv.testing import linearizability
 from replikv.testing.simulator.admission_probes import changes_after, check_refusals
 from replikv.testing.simulator.disks import Mount
@@ -58,8 +59,9 @@ class ObservedNode:
         self.raft = driver.node.raft
         self.replica = driver.replica
         self.image = storage.image
-        self.volume = mount.volume if storage.blocking else None
-        self.durable = mount.volume.durable if storage.blocking else storage.image
+        volatile = isinstance(storage, VolatileStorage)  # the ground truth, independent of what the peer reports
+        self.volume = None if volatile else mount.volume
+        self.durable = storage.image if volatile else mount.volume.durable
         self.node_id = driver.node_id
         self.cluster_id = storage.identity.cluster_id
         self.incarnation = storage.identity.incarnation

@@ -18,7 +18,7 @@ from replikv.machine.base import StateMachine
 from replikv.machine.cluster_settings import Versions
 from replikv.machine.replica import Replica
 from replikv.peer.driver import Driver
-from replikv.peer.membership.admission import is_permanent_learner
+from replikv.peer.membership.attributes import is_permanent_learner
 from replikv.peer.system import SYSTEM, System
 from replikv.process.threads import SIMULATED_WAIT
 from replikv.raft.node import RawNode

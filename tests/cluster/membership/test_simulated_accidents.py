@@ -13,7 +13,7 @@ from support.simulated import can_write, machines, start
 from support.tiers import slow
 
 from replikv import UnavailableError
-from replikv.peer.membership.admission import STRANDED
+from replikv.peer.membership.attributes import STRANDED
 from replikv.raft.messages import RequestVote
 from replikv.testing.simulator.drills.cluster import DrillCluster, runtime_of
 from replikv.testing.simulator.network import between

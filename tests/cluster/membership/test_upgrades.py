@@ -20,7 +20,7 @@ from replikv import (
 )
 from replikv.machine.cluster_settings import DEFAULT_VERSION
 from replikv.machine.envelope import CommandKind
-from replikv.peer.membership.admission import COMMANDS
+from replikv.peer.membership.attributes import COMMANDS
 
 SMALL = Settings(snapshot_log_entries=20, trailing_entries=5)
 

@@ -3,7 +3,7 @@
 import pytest
 
 from replikv.peer.bootstrap.static import StaticBootstrap
-from replikv.peer.membership.admission import EMPTY
+from replikv.peer.membership.attributes import EMPTY
 from replikv.raft.membership import Membership
 from replikv.raft.messages import Heartbeat, RequestVote
 from replikv.transport.base import Hello

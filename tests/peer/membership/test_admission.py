@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from replikv.peer.config import PeerConfig
-from replikv.peer.membership.admission import LEARNER, LEASE, OTHERS_MAX, Admission, cluster_id_of
+from replikv.peer.membership.admission import OTHERS_MAX, Admission, cluster_id_of
+from replikv.peer.membership.attributes import LEARNER, LEASE
 from replikv.peer.peer import Peer
 from replikv.peer.supervisor import Supervisor
 from replikv.raft.entries import Entry, EntryKind, SnapshotMetadata

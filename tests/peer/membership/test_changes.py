@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from replikv.peer.membership.admission import LEARNER
+from replikv.peer.membership.attributes import LEARNER
 from replikv.peer.membership.changes import fulfilled, validation_error, with_final_attributes
 from replikv.raft.membership import ChangeKind, MemberChange, MemberRecord, Membership
 

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from replikv.peer.membership.admission import EPHEMERAL, LEARNER, ZONE, Admission
+from replikv.peer.membership.admission import Admission
+from replikv.peer.membership.attributes import EPHEMERAL, LEARNER, ZONE
 from replikv.peer.membership.voters import VoterManager
 from replikv.raft.core import Config
 from replikv.raft.entries import EntryKind

@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from replikv import Settings
-from replikv.peer.membership.admission import LEARNER, ZONE
+from replikv.peer.membership.attributes import LEARNER, ZONE
 from replikv.peer.membership.readiness import unready_reason
 from replikv.peer.membership.voters import MemberState, plan_role_changes
 from replikv.peer.membership.zones import crowded_zone_finding

@@ -77,7 +77,7 @@ def run_on_after_a_removal(patch: Patch) -> None:
 @bug()
 def remove_members_with_disks_unasked(patch: Patch) -> None:
     """Bug: a disk-backed member is removed for being unresponsive, even though the settings do not allow this."""
-    patch.set(voters, "removal_after_s", lambda settings, volatile: 2 * settings.election_timeout_s)
+    patch.set(voters, "removal_after_s", lambda settings, kind: 2 * settings.election_timeout_s)
 
 
 @bug()

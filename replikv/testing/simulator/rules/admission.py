@@ -9,13 +9,7 @@ from collections.abc import Sequence
 from replikv.peer.bootstrap.expect import VIEW, ExpectBootstrap, dns_staleness_max_s
 from replikv.peer.bootstrap.joining import Joiner
 from replikv.peer.driver import Driver
-from replikv.peer.membership.admission import (
-    EMPTY,
-    ORIGIN,
-    PARTNER,
-    REJOINS,
-    STRANDED,
-)
+from replikv.peer.membership.attributes import EMPTY, ORIGIN, PARTNER, REJOINS, STRANDED
 from replikv.peer.network.connections import Connections
 from replikv.peer.runtime import Runtime
 from replikv.raft.membership import ChangeKind, Membership

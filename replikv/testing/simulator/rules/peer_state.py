@@ -12,7 +12,7 @@ import math
 
 from replikv.peer.bootstrap.expect import dns_staleness_max_s
 from replikv.peer.membership import demotion, readiness
-from replikv.peer.membership.admission import (
+from replikv.peer.membership.attributes import (
     BACKUP,
     EPHEMERAL,
     LEARNER,
@@ -178,8 +178,8 @@ class PeerStateChecks(Checks):
         leaderless_s = min(running_s, oracle.leaderless_s(node))
         unsettled_s = min(running_s, self._world.now - oracle.settled_at[node.incarnation])
         exact = not (self._options.drift or self._options.clock_jumps or process.stalled_until)
-        volatile = node.volume is None or host_of(process).ephemeral
-        removal_s = (settings.memory_member_remove_after_s if volatile else settings.member_remove_after_s) or math.inf
+        durable = node.volume is not None and not host_of(process).ephemeral
+        removal_s = (settings.member_remove_after_s if durable else settings.memory_member_remove_after_s) or math.inf
         wrong = {
             "unused": situation.unused != (node.raft.term == node.raft.log.last_index() == 0),
             "has_origin": situation.has_origin != bool(runtime.admission.origin),

@@ -8,7 +8,7 @@ from replikv.machine.envelope import unpack_commands
 from replikv.machine.replica import Replica
 from replikv.peer.bootstrap import seeding
 from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery, StrandedMember
-from replikv.peer.membership.admission import LEARNER, ORIGIN, RECOVERED, is_permanent_learner
+from replikv.peer.membership.attributes import LEARNER, ORIGIN, RECOVERED, is_permanent_learner
 from replikv.peer.runtime import Runtime
 from replikv.peer.snapshots.continuous import ContinuousBackup
 from replikv.raft.entries import EntryKind

@@ -6,10 +6,7 @@ import collections
 import math
 from typing import Final
 
-from replikv.peer.membership.admission import (
-    LEARNER,
-    SILENT,
-)
+from replikv.peer.membership.attributes import LEARNER, SILENT
 from replikv.peer.membership.changes import MembershipChanges
 from replikv.peer.membership.messages import ChangeRequest
 from replikv.peer.membership.voters import VoterManager
