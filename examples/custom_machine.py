@@ -67,6 +67,8 @@ class NewBank(Bank):
         if self.active < 2 or b">" not in command:
             return super().apply(position, command)
         source, _, target, amount = command.decode().split()
+        if source == target:
+            raise ValueError("a transfer needs two different accounts")
         paid, got = self.new_balance(source, -int(amount)), self.new_balance(target, int(amount))
         self.accounts |= {source: paid, target: got}
         return b""

@@ -15,7 +15,7 @@ import sys
 import tempfile
 import time
 
-from replikv.blocking import Cluster, Put, stop_on_signal
+from replikv.blocking import ABSENT, Cluster, Put, stop_on_signal
 from replikv.blocking.recipes import Queue
 
 MEMBERS = {"a": "127.0.0.1:7001", "b": "127.0.0.1:7002", "c": "127.0.0.1:7003"}
@@ -29,7 +29,7 @@ def run_process(name: str, directory: str) -> None:
     with stop_on_signal(), Cluster(name, members=MEMBERS, join=True, data_dir=directory) as cluster:
         # A dead process's job is redelivered after 3 s. The default is 30 s.
         queue = Queue(cluster.store, "thumbnails", visibility_s=3, max_deliveries=3)
-        if name == "a" and cluster.store.setdefault("enqueued-by", os.getpid()) == os.getpid():
+        if name == "a" and cluster.store.compare_and_set("enqueued", ABSENT, True):  # not again after a restart
             queue.put_many(PICTURES)
         while True:
             try:

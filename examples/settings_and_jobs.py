@@ -28,8 +28,8 @@ schedule = Schedule(cluster)
 
 
 @cluster.on_change("settings/discount")
-def show_discount(discount: int) -> None:  # called in every process
-    print(f"the discount is {discount}%", flush=True)
+def show_discount() -> None:  # called in every process
+    print(f"the discount is {settings.discount}%", flush=True)
 
 
 @schedule.every(seconds=1)

@@ -2,7 +2,7 @@
 
 import trio
 
-from replikv import ABSENT, Compare, Put, Store
+from replikv import ABSENT, Store
 
 
 class SimpleLock:
@@ -14,10 +14,8 @@ class SimpleLock:
         self.ttl_s = ttl_s  # a dead process's lock is released after this long
 
     async def __aenter__(self) -> None:
-        lease = await self.store.grant_lease(self.ttl_s)
-        while not await self.store.txn([Compare.value(self.key, "==", ABSENT)], [Put(self.key, "held", lease=lease)]):
+        while not await self.store.compare_and_set(self.key, ABSENT, "held", ttl_s=self.ttl_s):  # noqa: ASYNC110
             await trio.sleep(0.5)
-            await self.store.keep_alive(lease)
 
     async def __aexit__(self, *error: object) -> None:
         await self.store.delete(self.key)

@@ -58,6 +58,7 @@ def test_the_job_in_the_settings_example_sees_a_change_from_the_cli(tmp_path):
     place = {"cwd": tmp_path, "env": environment(tmp_path), "text": True}
     with subprocess.Popen([sys.executable, EXAMPLES / "settings_and_jobs.py"], stdout=subprocess.PIPE, **place) as app:
         try:
+            assert "the discount is 0%\n" == next(line for line in app.stdout if "discount" in line)
             assert any("tea costs 100" in line for line in app.stdout)
             subprocess.run([sys.executable, "-m", "replikv", "put", "settings/discount", "15"], check=True, **place)
             assert any("tea costs 85" in line for line in app.stdout)
