@@ -191,7 +191,11 @@ class Credentials:
 
 
 def _is_harmless_row(row: dict[Any, Any]) -> bool:
-    """Return whether a dict has only numbers and texts, with no suspicious name, no JSON and no login."""
+    """Return whether a dict has only numbers and texts, with no suspicious name, no JSON and no login.
+
+    Masking has to copy each row, so it cannot examine a table in bulk. For one row, :func:`_suspects` costs more than
+    it saves, and it ignores the passwords in URLs.
+    """
     for item in row.values():
         if type(item) not in _NO_TEXT and (type(item) is not str or "{" in item or "[" in item or "@" in item):
             return False

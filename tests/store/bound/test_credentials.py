@@ -3,6 +3,7 @@
 import dataclasses
 import datetime
 import json
+import re
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -14,6 +15,7 @@ from pydantic import BaseModel, Field, SecretStr
 
 from replikv import NOT_SECRET, Cluster, SchemaError
 from replikv.control.operations import Operations
+from replikv.store.bound.credentials import _CREDENTIAL, _STEM
 from replikv.store.bound.secrets import HIDDEN
 
 
@@ -222,3 +224,13 @@ async def test_a_listing_examines_the_secrets_only_once(cluster, peer):
         await peer.settings()
         counts.append(len(calls))
     assert 0 < counts[0] == counts[-1] < len(texts)
+
+
+def test_the_prefilter_passes_every_name_of_a_credential():
+    """The names are built from the pattern itself, so a word that is added to it is covered too."""
+    words = re.findall("[a-z]+", _CREDENTIAL.pattern)
+    parts = {"", *words, *(word[:-1] for word in words)}
+    names = {first + gap + second for first in parts for gap in ("", "_") for second in parts}
+    credentials = set(filter(_CREDENTIAL.search, names))
+    assert {"key", "passphrase", "api"} <= credentials
+    assert set() == {name for name in credentials if not _STEM.search(name)}
