@@ -12,7 +12,7 @@ from typing import Final
 import trio
 
 from replikv.peer.driver import Driver
-from replikv.peer.membership.admission import CATCHING_UP
+from replikv.peer.membership.attributes import CATCHING_UP
 
 __all__ = ["DISK_FULL", "full_voters", "report_full_disk"]
 
