@@ -333,8 +333,8 @@ class Store(LocalReads[replikv.Store, Any]):
                 the key's current lease (or lack of one) unchanged. ``KEEP`` raises LeaseExpiredError if the key does
                 not exist, so that an expired key cannot come back without a lease.
             ttl_s: Delete the key after this many seconds, not counting time during which the cluster has no leader. The
-                key gets a lease of its own, which ends when the key is deleted or rewritten, unless you have used the
-                lease's ID. At most ``settings.leases_max`` keys can have a TTL. Cannot be combined with ``lease``.
+                key gets a lease of its own, which is never renewed. At most ``settings.leases_max`` keys can have a
+                TTL. Cannot be combined with ``lease``.
             timeout_s: The maximum number of seconds to wait before raising TimeoutError. If the call times out or is
                 interrupted, it may still take effect.
         """

@@ -68,7 +68,7 @@ class KeyValueMachine(StateMachine):
 
     def __init__(self, cluster_settings: ReplicatedSettings | None = None) -> None:
         self.keyspace = Keyspace()
-        self.keyspace.attachments.on_empty = self._reclaim
+        self.keyspace.attachments.on_empty = self._vacate
         self.leases = Leases()
         self.cluster_settings = cluster_settings or ReplicatedSettings()
         """The cluster-wide versions and limits. This object is shared with the replica, which updates it."""
@@ -169,19 +169,22 @@ class KeyValueMachine(StateMachine):
         """Like :meth:`_commit` for one key. If ``ttl_ms`` is not 0, the key gets a new key lease instead."""
         if not ttl_ms:
             return self._commit(((key, value, lease),))
-        key_leases, limit = self.leases.key_leases, self.cluster_settings.limits.leases
-        if len(key_leases) >= limit and not key_leases.get(self._lease_of(key)):
+        key_leases, spare, limit = self.leases.key_leases, self.leases.spare, self.cluster_settings.limits.leases
+        if len(key_leases) - len(spare) >= limit and not key_leases.get(self._lease_of(key)):
             raise CommandRejectedError(f"{limit} keys have a TTL already", ResultStatus.OVER_LIMIT)
         self._check_limits(((key, value, 0),))
-        return self.keyspace.put(key, value, self.leases.grant_for_key(ttl_ms))
+        revision = self.keyspace.put(key, value, self.leases.grant_for_key(ttl_ms))
+        if len(key_leases) > limit and spare:
+            self.leases.end(spare[0])
+        return revision
 
     def _lease_of(self, key: str) -> int:
         record = self.keyspace.get(key)
         return 0 if record is None else lease_of(record)
 
-    def _reclaim(self, lease: int) -> None:
+    def _vacate(self, lease: int) -> None:
         if self.leases.key_leases.get(lease):
-            self.leases.end(lease)
+            self.leases.spare.add(lease)
 
     def _check_limits(self, writes: Collection[KeyWrite]) -> None:
         """Raise CommandRejectedError if the writes would grow the state past a limit.
@@ -402,7 +405,7 @@ class KeyValueMachine(StateMachine):
         previous.sequence += 1
         previous.value_cache.clear()
         keyspace.value_cache = previous.value_cache
-        keyspace.attachments.on_empty = self._reclaim
+        keyspace.attachments.on_empty = self._vacate
         self.keyspace = keyspace
         previous.sequence += 1
         previous.twin = keyspace.twin = None

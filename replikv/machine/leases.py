@@ -15,7 +15,8 @@ Rules:
    an id assigned by the cluster does not collide with a chosen one. Restores skip numbers, and about a hundred of them
    exhaust the range. Numbers then continue above it, where a collision takes a chosen id equal to the next number.
 6. A *key lease* is granted by a write with a TTL, and its id is its number. It is *reclaimable* until the application
-   uses that id. A reclaimable lease has exactly one key, and is removed when the key is deleted or gets another lease.
+   uses that id. A reclaimable lease has at most one key, and is *spare* without it. A spare lease lasts for its TTL,
+   because the application may have read its id, unless a new key lease needs its place in the quota.
 7. The lease clock and the recorded deadlines are only stored here, for the next leader (``lease_commands.py``).
 
 The tables are dicts of integers, which Python's garbage collector does not traverse.
@@ -27,6 +28,8 @@ import itertools
 import struct
 from collections.abc import Iterator
 from typing import Final
+
+from sortedcontainers import SortedSet
 
 from replikv.errors import InternalError
 from replikv.machine.chunks import pack_chunks
@@ -81,6 +84,8 @@ class Leases:
         """Maps serial numbers to caller-chosen lease ids. This is the inverse of ``numbers``."""
         self.key_leases: dict[int, bool] = {}
         """Maps the id of each key lease to whether it is reclaimable."""
+        self.spare: SortedSet[int] = SortedSet()
+        """The reclaimable leases without a key, oldest first. This index is rebuilt when a snapshot is restored."""
         self.clock_ms = 0
         """The lease clock: the time that leaders have measured, as of the last checkpoint."""
         self.deadlines_ms: dict[int, int] = {}
@@ -134,6 +139,7 @@ class Leases:
         """Record that the application has used a lease's id, so the lease has to last for its whole TTL."""
         if lease in self.key_leases:
             self.key_leases[lease] = False
+            self.spare.discard(lease)
 
     def skip(self, numbers: int) -> None:
         """Skip lease numbers for a new log, and erase the deadlines of leases whose renewal may have been lost."""
@@ -149,7 +155,8 @@ class Leases:
         """Remove a lease whose keys have all been deleted."""
         del self.table[lease]
         self.ending.discard(lease)
-        self.key_leases.pop(lease, None)
+        if self.key_leases.pop(lease, None):
+            self.spare.discard(lease)
         self.deadlines_ms.pop(self.number_of(lease), None)
         number = self.numbers.pop(lease, None)
         if number is not None:

@@ -537,6 +537,7 @@ class Restorer:
             raise InternalError(
                 f"the snapshot has keys attached to leases that are missing from it: {sorted(unknown)[:8]}"
             )
+        leases.spare.update(filter(leases.key_leases.get, leases.key_leases.keys() - keyspace.attachments.leases()))
         custom = OpaqueMachine()
         custom.restore(self._custom)
         state = Replica(custom)

@@ -208,8 +208,8 @@ class Store(LocalReads):
                 the key's current lease (or lack of one) unchanged. ``KEEP`` raises LeaseExpiredError if the key does
                 not exist, so that an expired key cannot come back without a lease.
             ttl_s: Delete the key after this many seconds, not counting time during which the cluster has no leader. The
-                key gets a lease of its own, which ends when the key is deleted or rewritten, unless you have used the
-                lease's ID. At most ``settings.leases_max`` keys can have a TTL. Cannot be combined with ``lease``.
+                key gets a lease of its own, which is never renewed. At most ``settings.leases_max`` keys can have a
+                TTL. Cannot be combined with ``lease``.
         """
         if ttl_s is not None:
             _check_no_lease(lease)  # takes precedence over an invalid key or value

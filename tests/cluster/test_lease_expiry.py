@@ -183,7 +183,8 @@ async def test_a_steady_state_costs_one_small_entry_a_minute_and_nothing_without
         assert len(written[0].data) < 2000
         assert [42, 42, 42] == [len(entry.data) for entry in written[1:]]
         assert (revision, []) == (cluster.store.revision, changes)
-        await cluster.store.delete_prefix("key/")
+        for lease in cluster.store.leases():
+            await cluster.store.revoke_lease(lease)
         before = entries(cluster)
         await trio.sleep(200)
         assert before == entries(cluster)

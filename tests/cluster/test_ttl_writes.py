@@ -145,8 +145,8 @@ async def test_a_write_with_a_ttl_to_a_live_setting_is_validated(autojump_clock,
         lambda store: store.transact(lambda tx: tx.delete("key")),
     ],
 )
-async def test_a_lease_is_reclaimed_with_its_key(autojump_clock, tmp_path, release):
-    async with running("a", disks=tmp_path) as peers:
+async def test_a_lease_without_its_key_is_reclaimed_at_the_limit(autojump_clock, tmp_path, release):
+    async with running("a", disks=tmp_path, leases_max=1) as peers:
         await peers["a"].store.put("key", 1, ttl_s=60)
         await peers["a"].snapshot()
         await peers.shutdown("a")
@@ -158,7 +158,40 @@ async def test_a_lease_is_reclaimed_with_its_key(autojump_clock, tmp_path, relea
         async with store.watch() as changes:
             await release(store)
             assert "expire" != (await anext(changes)).kind
+        await store.put("key", 3, ttl_s=60)
         assert lease not in store.leases()
+
+
+async def test_a_renamed_key_can_keep_its_ttl(autojump_clock):
+    async with follower(leases_max=3) as cluster:
+        store = cluster.store
+        for beat in range(10):
+            await store.put("old", beat, ttl_s=2)
+        lease = store.entry("old").lease
+        await store.txn([], [Put("old", 9, lease)])  # encoded like lease=KEEP
+        value = await store.pop("old")
+        await store.put("heartbeat", 0, ttl_s=2)
+        await store.put("new", value, lease=lease)
+        for beat in range(10):
+            await store.put("heartbeat", beat, ttl_s=2)
+        assert (9, 3, []) == (store["new"], len(store.leases()), cluster.doctor())
+        await trio.sleep(2.5)
+        assert (0, []) == (len(store), store.leases())
+
+
+async def test_the_oldest_unused_lease_is_reclaimed_first_after_a_restart(autojump_clock, tmp_path):
+    async with running("a", disks=tmp_path, leases_max=4) as peers:
+        for key in "abcd":
+            await peers["a"].store.put(key, 1, ttl_s=60)
+        a, b, c, d = peers["a"].store.leases()
+        await peers["a"].store.keep_alive(b)
+        for key in "dcb":
+            await peers["a"].store.delete(key)
+        await peers["a"].snapshot()
+        await peers.shutdown("a")
+        store = (await peers.restart("a")).store
+        await store.put("e", 1, ttl_s=60)
+        assert {c} == {a, b, c, d} - set(store.leases())
 
 
 @pytest.mark.parametrize(
@@ -172,13 +205,15 @@ async def test_a_lease_is_reclaimed_with_its_key(autojump_clock, tmp_path, relea
     ],
 )
 async def test_a_lease_whose_id_was_used_lasts_for_its_ttl(autojump_clock, use):
-    async with running("a") as peers:
+    async with running("a", leases_max=1) as peers:
         store = peers["a"].store
         await store.put("other", 1)
         await store.put("key", 1, ttl_s=2)
         lease = store.entry("key").lease
         await use(store, lease)
         await store.delete_prefix("")
+        with pytest.raises(QuotaExceededError):
+            await store.put("new", 1, ttl_s=2)
         await store.put("later", 1, lease=lease)
         await trio.sleep(2.5)
         assert (0, []) == (len(store), store.leases())

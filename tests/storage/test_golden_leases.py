@@ -18,7 +18,7 @@ from replikv.machine.replica import Replica
 GOLDEN = Path(__file__).with_name("golden") / "leases-3"
 ONE, TWO = b"\x01", b"\x02"
 GRANTED, CHOSEN = 1, 77
-CHOSEN_NUMBER, PUT, SHARED, RENEWED, COMPARED, RECLAIMED, REPLACED = NUMBERS[:7]
+CHOSEN_NUMBER, PUT, SHARED, RENEWED, COMPARED, SPARE, REPLACED = NUMBERS[:7]
 
 
 def on_map(payload):
@@ -45,9 +45,7 @@ LOG = [
     with_ttl(80_000, commands.encode_replace(b"replaced", TWO, 5)),
     on_map(commands.encode_put(b"sharing", TWO, SHARED)),
     on_cluster(
-        encode_checkpoint(
-            1000, {CHOSEN_NUMBER: 20_001, PUT: 30_002, SHARED: 40_003, RENEWED: 50_004, RECLAIMED: 70_005}
-        )
+        encode_checkpoint(1000, {CHOSEN_NUMBER: 20_001, PUT: 30_002, SHARED: 40_003, RENEWED: 50_004, SPARE: 70_005})
     ),
     on_cluster(encode_renew([GRANTED, RENEWED])),
     on_cluster(encode_checkpoint(2500, {})),
@@ -83,13 +81,14 @@ def test_leases_are_loaded_with_their_kinds_and_deadlines(name, load):
     replica = load(golden(name))
     leases = replica.map.leases
     key_ttls_ms = {PUT: 30_000, SHARED: 40_000, RENEWED: 50_000, COMPARED: 60_000, REPLACED: 80_000}
+    key_ttls_ms[SPARE] = 70_000
     assert {GRANTED: 10_000, CHOSEN: 20_000} | key_ttls_ms == leases.table
     assert {CHOSEN: CHOSEN_NUMBER} == leases.numbers
-    assert {PUT: True, SHARED: False, RENEWED: False, COMPARED: True, REPLACED: True} == leases.key_leases
+    assert {PUT: True, SHARED: False, RENEWED: False, COMPARED: True, SPARE: True, REPLACED: True} == leases.key_leases
     assert 2500 == leases.clock_ms
-    assert {CHOSEN_NUMBER: 20_001, PUT: 30_002, SHARED: 40_003} == leases.deadlines_ms
+    assert {CHOSEN_NUMBER: 20_001, PUT: 30_002, SHARED: 40_003, SPARE: 70_005} == leases.deadlines_ms
     assert replay(LOG).digest() == replica.digest()
 
-    # Deleting the keys reclaims only the key leases whose IDs were never used.
+    # Deleting the keys frees only the key leases whose IDs were never used.
     replica.apply(on_map(commands.encode_delete_prefix(b"", 100)))
-    assert {GRANTED, CHOSEN, SHARED, RENEWED} == set(leases.table)
+    assert {GRANTED, CHOSEN, SHARED, RENEWED} == set(leases.table) - set(leases.spare)

@@ -213,7 +213,7 @@ class HealthTracker:
             state_bytes_max=driver.replica.cluster_settings.limits.state_bytes,
             keys=len(driver.replica.keyspace),
             keys_max=driver.replica.cluster_settings.limits.keys,
-            key_leases=len(leases.key_leases),
+            key_leases=len(leases.key_leases) - len(leases.spare),
             other_leases=len(leases) - len(leases.key_leases),
             leases_max=driver.replica.cluster_settings.limits.leases,
             refused_by={

@@ -143,8 +143,12 @@ class ExpiryInvariants:
     def _check_key_leases(self, driver: Driver) -> None:
         leases = driver.replica.map.leases
         for lease in leases.key_leases:
-            if lease not in self.used and not driver.replica.keyspace.attachments.count(lease):
-                violated("leases end", f"key lease {lease} has no key, and no client has used its id")
+            has_key = driver.replica.keyspace.attachments.count(lease)
+            if lease in leases.spare:
+                if has_key or self.used.get(lease):
+                    violated("leases last", f"key lease {lease} is in use, but can be reclaimed")
+            elif not has_key and lease not in self.used:
+                violated("leases end", f"key lease {lease} has no key and an unused id, but cannot be reclaimed")
         for lease, was_renewed in self.used.items():
             if was_renewed and lease not in leases.table:
                 self._lease_invariants.ended(lease, by_leader=True)

@@ -211,6 +211,8 @@ class Options:
     # -- leases, sessions, limits, versions, history -------------------------------------------------------------------
     holders: int = _one_of([0, 1, 1, 3], default=2)
     """The number of clients that hold leases and locks."""
+    leases_max: int = Settings().leases_max
+    """With a low limit, writes with a TTL reclaim the leases of rewritten keys."""
     ttl_writers: int = 0
     """The number of clients that write keys with a TTL. Half of the seeds without a focus have one."""
     users: int = _one_of([0, 0, 2, 3], default=0)
@@ -325,6 +327,7 @@ class Options:
             backup_interval_s=1.0,
             backup_bytes_per_s=self.backup_bytes_per_s,
             voters_max=self.voters_max,
+            leases_max=self.leases_max,
             memory_member_remove_after_s=self.remove_after_s or 45.0,
             member_remove_after_s=None if self.disposable else self.remove_after_s or None,
             command_bytes_max=2048,

@@ -39,7 +39,7 @@ class SnapshotInvariants:
             self._clock_ms = max(self._clock_ms, leases.clock_ms)
             restored = Replica(OpaqueMachine())
             restored.restore(replica.snapshot())
-            for name in ("table", "ending", "numbers", "key_leases", "clock_ms", "deadlines_ms"):
+            for name in ("table", "ending", "numbers", "key_leases", "spare", "clock_ms", "deadlines_ms"):
                 before, after = getattr(leases, name), getattr(restored.map.leases, name)
                 if before != after:
                     violated("equal snapshots", f"restoring a snapshot changed Leases.{name} from {before} to {after}")

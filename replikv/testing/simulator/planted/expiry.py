@@ -45,7 +45,7 @@ def count_a_clock_jump_against_leases(original: Original, self: LeaseServer, now
 
 
 @bug(_WRITERS, seeds=10)
-@replaces(KeyValueMachine, "_reclaim")
+@replaces(KeyValueMachine, "_vacate")
 def reclaim_a_renewed_key_lease(_: Original, self: KeyValueMachine, lease: int) -> None:
     """Bug: a key lease is removed with its key even though the application has renewed it."""
     if lease in self.leases.key_leases:
@@ -104,8 +104,8 @@ def lose_recorded_deadlines_in_a_snapshot(original: Original, self: Leases) -> o
 
 @bug(_WRITERS, seeds=10)
 def keep_the_lease_of_a_rewritten_key(patch: Patch) -> None:
-    """Bug: every write with a TTL leaves its lease behind until it expires."""
-    patch.set(KeyValueMachine, "_reclaim", lambda *_: None)
+    """Bug: the lease of a rewritten key counts against the quota until it expires."""
+    patch.set(KeyValueMachine, "_vacate", lambda *_: None)
 
 
 @bug(_WRITERS, seeds=10)
