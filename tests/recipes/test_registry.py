@@ -13,7 +13,6 @@ import trio.testing
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.clusters import id_of, peer_of, running
-from support.tiers import examples
 
 from replikv import (
     Cluster,
@@ -564,7 +563,7 @@ STEPS = st.one_of(
 )
 
 
-@settings(max_examples=examples(60))
+@settings(max_examples=60)
 @given(steps=st.lists(STEPS, max_size=25))
 def test_picks_are_fair_among_healthy_endpoints(steps: list[tuple[str, Any]]) -> None:
     """Each is picked equally often. If all have failed, the one that failed longest ago is picked."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import settings
 
 
 def slow(*values: object, id: str | None = None) -> object:  # noqa: A002  # named as in pytest.param
@@ -14,8 +13,3 @@ def slow(*values: object, id: str | None = None) -> object:  # noqa: A002  # nam
 def long(*values: object, id: str | None = None) -> object:  # noqa: A002  # named as in pytest.param
     """A case of ``parametrize`` that runs in the long tier."""
     return pytest.param(*values, id=id, marks=pytest.mark.long)
-
-
-def examples(count: int) -> int:
-    """``max_examples`` of a property test: ``count`` in the second tier, and a share of it in the first."""
-    return max(2, count * settings().max_examples // 100)
