@@ -193,7 +193,7 @@ class Site:
             settings=Settings(
                 request_timeout_s=REQUEST_TIMEOUT_S,
                 shutdown_timeout_s=200 if self.state == "shutting_down" else 2,
-                shorten_switch_interval=False,  # as the manual advises for hundreds of threads
+                shorten_switch_interval=False,  # on a busy host, hundreds of simultaneous calls can stall the peer
             ),
         )
 
