@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from random import Random
 from typing import Any, Final
@@ -18,7 +18,7 @@ from replikv.storage.base import Identity, Storage, StorageFullError
 from replikv.storage.disk import DiskStorage
 from replikv.storage.filesystem import File
 from replikv.storage.frames import Tail
-from replikv.storage.lease_notes import LeaseNotes
+from replikv.storage.lease_notes import PRUNE_THRESHOLD, LeaseNotes
 from replikv.storage.locations import BackupLocation
 from replikv.storage.replay import scan_log
 from replikv.testing.simulated_disk import PowerCut, SimulatedDisk
@@ -58,7 +58,7 @@ class Volume:
         self.outdated_incarnation = ""
         """The incarnation of the peer that detected a rollback of this disk and marked the disk as outdated."""
         self.hangs_since = self.hangs_until = 0.0
-        self.leases: dict[tuple[Path, str], dict[int, None]] = {}
+        self.leases: dict[tuple[Path, str], dict[int, int]] = {}
 
     def hang(self, now: float, seconds: float) -> None:
         """Make all disk operations block for ``seconds``."""
@@ -271,30 +271,28 @@ class SimulatedLeaseNotes(LeaseNotes):
     def __init__(self, mount: Mount, directory: Path, incarnation: str) -> None:
         self._run = mount.process
         self._all, self._directory, self.incarnation = mount.volume.leases, directory, incarnation
-        self._noted = self._all.setdefault((directory, incarnation), {})
-        self.previous = tuple(self._noted)
+        self._slots = self._all.setdefault((directory, incarnation), {})
+        self.previous = tuple(self._slots)
         self._spare = set()
+        self._prune_at = 2 * len(self.previous) + PRUNE_THRESHOLD
 
     def pass_to(self, incarnation: str) -> None:
         """See :meth:`LeaseNotes.pass_to`."""
         if not self._run.exited:
             self._all.pop((self._directory, self.incarnation), None)
-            self._all[self._directory, incarnation], self.incarnation = self._noted, incarnation
+            self._all[self._directory, incarnation], self.incarnation = self._slots, incarnation
 
     def claim(self, origin: str, *, trust_unnamed: bool) -> None:
         """Do nothing, because a simulated volume belongs to only one cluster. See :meth:`LeaseNotes.claim`."""
 
-    def add(self, lease: int, granted: Collection[int], ahead: int = 0) -> None:
-        """See :meth:`LeaseNotes.add`."""
-        if not self._run.exited and not self.take(lease):
-            spare = [each for each in range(lease + 1, lease + 1 + ahead) if each not in granted]
-            self._noted.update(dict.fromkeys([lease, *spare]))
-            self._spare.update(spare)
+    def _record(self, leases: list[int]) -> None:
+        if not self._run.exited:
+            self._slots.update(dict.fromkeys(leases, 0))
 
     def discard(self, lease: int) -> None:
         """See :meth:`LeaseNotes.discard`."""
         if not self._run.exited:
-            self._noted.pop(lease, None)
+            self._slots.pop(lease, None)
 
     def _write(self) -> None:
         pass
