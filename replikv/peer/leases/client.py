@@ -8,6 +8,7 @@ Otherwise, requests would never succeed against a leader that responds more slow
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -114,10 +115,12 @@ class LeaseClient:
     def tick(self, now_ticks: int, timeout_ticks: int) -> None:
         """Resend requests that are older than ``timeout_ticks``, and discard batches that are much older."""
         for number, sent in list(self._sent.items()):
-            if sent.ticks >= now_ticks - timeout_ticks:
+            # Ticks start again when the peer rejoins, so a batch that seems to be from the future is the oldest of all.
+            age_ticks = now_ticks - sent.ticks if sent.ticks <= now_ticks else math.inf
+            if age_ticks <= timeout_ticks:
                 return
             self._retry(sent)
-            if sent.ticks < now_ticks - DISCARD_AFTER_TIMEOUTS * timeout_ticks:
+            if age_ticks > DISCARD_AFTER_TIMEOUTS * timeout_ticks:
                 del self._sent[number]
 
     def _retry(self, sent: SentBatch) -> None:

@@ -145,3 +145,21 @@ async def test_frames_are_bounded(lease_client: LeaseClient, askers: Askers) -> 
     await askers.ask(*range(1, REQUESTS_PER_FRAME + 2))
     assert [REQUESTS_PER_FRAME, 1] == [len(take(lease_client).items), len(take(lease_client).items)]
     lease_client.fail_all(unavailable)
+
+
+async def test_a_request_from_before_a_rejoin_does_not_prevent_retries(nursery):
+    """The client survives a rejoin, but the ticks start again from 0."""
+    client = LeaseClient(0)
+    nursery.start_soon(lambda: client.request(7, renew=True, deadline=float("inf")))
+    await trio.testing.wait_all_tasks_blocked()
+    client.take(1_000_000, 0.0)
+    client.retry_all()
+    lost = client.take(0, 1.0)
+
+    client.tick(11, 10)
+
+    again = client.take(11, 2.1)
+    assert lost.items == again.items
+    client.handle_responses(LeaseResponses(again.number, ((7, 5000, 5000),)))
+    client.tick(100, 10)
+    assert client.idle
