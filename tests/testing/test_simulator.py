@@ -19,6 +19,7 @@ from pathlib import Path
 
 import pytest
 
+from replikv import __version__
 from replikv.peer.supervisor import Supervisor
 from replikv.testing.__main__ import command_of, main
 from replikv.testing.linearizability import Operation, check, read_history
@@ -38,8 +39,19 @@ from replikv.testing.watch_validation.__main__ import main as validate_files
 
 SEEDS = range(1, 3)
 """Few, since .ci/run simulates 128 larger clusters."""
-FIRST_LONG_SEED = int(os.environ.get("FIRST_SEED", "300001"))
+MAJOR, MINOR, PATCH = map(int, re.findall(r"\d+", __version__)[:3])
+FIRST_RELEASE_SEED = 10_000_000 * MAJOR + 100_000 * MINOR + 2000 * PATCH + 1
+"""Each version gets its own seeds, because a range whose failures have been fixed says little about other seeds."""
+FIRST_LONG_SEED = int(os.environ.get("FIRST_SEED", FIRST_RELEASE_SEED))
 LONG_SEEDS = range(FIRST_LONG_SEED, FIRST_LONG_SEED + 2000)
+REGRESSION_SEEDS = [
+    300761,  # with the next seed: a peer that was removed as it joined or restarted stopped instead of rejoining
+    300889,
+    301621,  # a pod could not take the address of an initial member that had never connected
+    301911,  # a leader told two successors to campaign, and they split the vote
+    400446,  # after a rejoin, lost lease renewals were not retried
+]
+"""Seeds that led to fixes. A change in timing sends a seed down another path, so each fix also has its own test."""
 SHORT = {"chaos_s": "3", "clients": "3", "think_s": "0.2", "disaster": "none", "late_starts": "0"}
 
 ENOUGH = {
@@ -94,6 +106,20 @@ def test_all_invariants_hold() -> None:
     for seed in SEEDS:
         report = run(Options.draw(seed).with_values(SHORT))
         assert report.failure is None, described(report)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", REGRESSION_SEEDS)
+def test_a_seed_that_led_to_a_fix_passes(seed):
+    report = run(Options.draw(seed))
+
+    assert report.failure is None, described(report)
+
+
+def test_the_manual_reports_the_seeds_of_this_version():
+    page = (Path(__file__).parents[2] / "docs" / "reliability.md").read_text("utf-8")
+
+    assert f"--seeds {FIRST_RELEASE_SEED}..{FIRST_RELEASE_SEED + 1999}" in page
 
 
 def test_drills_pass_in_a_sweep_that_asks_for_workers() -> None:
