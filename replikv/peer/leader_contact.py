@@ -78,9 +78,11 @@ class LeaderContact:
         """Update :attr:`named_since`. Called with each health sample."""
         raft = self._raft
         if raft.leader != self._named:
+            was_leader = self._named == raft.id
             self._named, self.named_since = raft.leader, trio.current_time()
-            # Learners are slow to notice that the leader is gone, so backdate the loss to the last contact.
-            if raft.leader == NO_NODE and raft.id in raft.membership.learners:
+            # Learners are slow to notice that the leader is gone, so backdate the loss to the last contact. For a
+            # leader that was just demoted, that contact was before its own term.
+            if raft.leader == NO_NODE and raft.id in raft.membership.learners and not was_leader:
                 self.named_since -= self.silent_ticks * self._settings.heartbeat_interval_s
 
     # -- in ticks ------------------------------------------------------------------------------------------------------

@@ -3,6 +3,9 @@
 import pytest
 import trio
 from support.clusters import peer_of, running
+from support.polling import until
+
+from replikv.peer.membership.demotion import demote_self
 
 
 def contact_of(cluster):
@@ -53,3 +56,20 @@ async def test_a_stopped_leader_has_no_leader(autojump_clock):
         await trio.sleep(5)
         assert not contact.has_leader
         assert contact.leaderless_s >= 5
+
+
+async def test_a_demoted_leader_does_not_count_its_own_term_as_leaderless(autojump_clock, nursery):
+    async with running() as peers:
+        leader = await peers.leader()
+        await trio.sleep(30)
+        runtime = peer_of(leader).supervisor.runtime
+        peers.network.set_faults(delay_s=(0.01, 0.01))
+        nursery.start_soon(demote_self, runtime, 0.0, trio.current_time() + 5)
+        while runtime.identity.node_id not in runtime.admission.membership.learners:
+            await runtime.driver.membership_changed.wait()
+        peers.network.isolate(runtime.identity.node_id)
+
+        await until(lambda: leader.status().leader is None)
+        await trio.sleep(1)
+
+        assert pytest.approx(1, abs=0.5) == contact_of(leader).named_for_s
