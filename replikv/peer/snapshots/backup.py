@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Awaitable, Callable, Generator, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from datetime import UTC, datetime
 from typing import Any
 
@@ -62,13 +62,10 @@ def capture_backup(
         machine=replica.has_custom_state,
     )
     # There is no checkpoint between building the metadata and taking this snapshot, so both describe the same state.
-    with contextlib.closing(_closable(replica.snapshot(history=history))) as chunks:
-        yield backup, chunks
-
-
-def _closable(chunks: Iterator[bytes]) -> Generator[bytes, None, None]:
-    """Wrap the chunks in a generator that can be closed explicitly.
-
-    Closing it unpins the revision being backed up, even if a traceback still holds a reference to the generator.
-    """
-    yield from chunks
+    held = [replica.snapshot(history=history)]
+    try:
+        yield backup, iter(lambda: next(held[0], None), None)
+    finally:
+        # Unpin the revision, even if a traceback still refers to the iterator. Closing a generator is not enough,
+        # because on Python 3.12 it may keep its local variables.
+        held.clear()
