@@ -19,9 +19,11 @@ import json
 import os
 import secrets
 import stat
+import sys
+import time
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, Literal
+from typing import BinaryIO, Final, Literal
 
 __all__ = ["CHALLENGE_BYTES", "FIELD_BYTES", "HOST", "LoopbackAddress", "random_field"]
 
@@ -43,6 +45,15 @@ def random_field() -> bytes:
     return secrets.token_hex(32).encode()
 
 
+def _open(path: Path) -> BinaryIO:
+    """Open a file for reading. Windows refuses to until the peer has finished renaming it into place."""
+    for _ in range(10 if sys.platform == "win32" else 0):
+        with contextlib.suppress(PermissionError):
+            return path.open("rb")
+        time.sleep(0.02)
+    return path.open("rb")
+
+
 @dataclass(frozen=True, slots=True)
 class LoopbackAddress:
     """The contents of an address file."""
@@ -60,7 +71,7 @@ class LoopbackAddress:
         """Read the address file at ``path``. Return None if there is a Unix socket instead. Raises OSError."""
         if not stat.S_ISREG(path.stat().st_mode):
             return None
-        with path.open("rb") as file, contextlib.suppress(ValueError, RecursionError):
+        with _open(path) as file, contextlib.suppress(ValueError, RecursionError):
             match json.loads(file.read(FILE_BYTES_MAX)):
                 case {"replikv-control-address": 1, "port": int(port), "token": str(token), "path": str(original)}:
                     # A copy of a running peer's directory must not lead to that peer.
