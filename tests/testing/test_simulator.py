@@ -153,7 +153,7 @@ def test_all_invariants_hold_for_many_seeds() -> None:
             counts += report.counts
             if report.failure is not None:
                 broken.append(described(report))
-                print(broken[-1], flush=True)  # noqa: T201  # the sweep takes half an hour
+                print(broken[-1], flush=True)  # noqa: T201  # without waiting for the rest of the sweep
 
     assert [] == broken
     assert {} == {name: counts[name] for name, enough in ENOUGH.items() if counts[name] < enough}
