@@ -140,6 +140,8 @@ def _seeded_chance(request: pytest.FixtureRequest) -> None:
     Otherwise a rare series of split votes fails a test that expects a leader in time. ``--replikv-seed`` tries others.
     """
     if "autojump_clock" in request.fixturenames:
+        if any("autojump_clock" in marker.args for marker in request.node.iter_markers("usefixtures")):
+            pytest.fail("make autojump_clock an argument of the test; otherwise pytest-trio uses the real clock")
         source = random.Random(request.config.getoption("--replikv-seed", None) or 0)
         token = SYSTEM.set(System(random=lambda: random.Random(source.getrandbits(64))))
         request.addfinalizer(lambda: SYSTEM.reset(token))  # noqa: PT021  # only for these tests

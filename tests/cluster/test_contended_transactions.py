@@ -8,8 +8,6 @@ from support.clusters import id_of, running
 
 from replikv import Cluster, ClusterClosedError, OutcomeUnknownError, UnavailableError
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
-
 
 def add(tx, key="n"):
     tx.put(key, tx.get(key, 0) + 1)
@@ -40,7 +38,7 @@ async def delayed_peers(**settings):
 
 @pytest.mark.parametrize("function", [add, take_first])
 @pytest.mark.parametrize("tasks", [15, pytest.param(150, marks=pytest.mark.slow)])
-async def test_the_cost_of_a_transaction_is_independent_of_the_number_of_tasks(function, tasks):
+async def test_the_cost_of_a_transaction_is_independent_of_the_number_of_tasks(function, tasks, autojump_clock):
     async with delayed_peers() as peers:
         leader, runs, results = await peers.leader(), [], []
         await leader.store.update({f"items/{n}": n + 1 for n in range(tasks)})
@@ -77,7 +75,7 @@ def create_once_and_add(tx, number):
 
 
 @pytest.mark.parametrize("function", [add_to_own_key, create_once, create_once_and_add])
-async def test_retries_that_do_not_conflict_with_each_other_run_concurrently(function):
+async def test_retries_that_do_not_conflict_with_each_other_run_concurrently(function, autojump_clock):
     async with delayed_peers() as peers, trio.open_nursery() as nursery:
         store = (await peers.leader()).store
         nursery.start_soon(store.put, "n", 1)
@@ -86,7 +84,7 @@ async def test_retries_that_do_not_conflict_with_each_other_run_concurrently(fun
             await concurrently(30, lambda number: store.transact(function, number))
 
 
-async def test_only_a_conflicting_transaction_waits_behind_a_queue():
+async def test_only_a_conflicting_transaction_waits_behind_a_queue(autojump_clock):
     async with delayed_peers() as peers, trio.open_nursery() as nursery:
         store = (await peers.leader()).store
         nursery.start_soon(concurrently, 20, lambda _: store.transact(add))
@@ -97,7 +95,7 @@ async def test_only_a_conflicting_transaction_waits_behind_a_queue():
         assert 21 == await store.transact(add)
 
 
-async def test_cancelled_and_failed_transactions_pass_on_their_turn():
+async def test_cancelled_and_failed_transactions_pass_on_their_turn(autojump_clock):
     async with delayed_peers() as peers:
         store, results = (await peers.leader()).store, []
 
@@ -117,7 +115,7 @@ async def test_cancelled_and_failed_transactions_pass_on_their_turn():
 
 
 @pytest.mark.slow
-async def test_waiting_for_a_turn_counts_towards_the_request_timeout():
+async def test_waiting_for_a_turn_counts_towards_the_request_timeout(autojump_clock):
     async with delayed_peers(request_timeout_s=3.0) as peers:
         leader, errors = await peers.leader(), []
 
@@ -135,7 +133,7 @@ async def test_waiting_for_a_turn_counts_towards_the_request_timeout():
         peers.network.heal()
 
 
-async def test_closing_the_cluster_fails_the_waiting_transactions():
+async def test_closing_the_cluster_fails_the_waiting_transactions(autojump_clock):
     is_queued = trio.Event()
 
     async def call(_):

@@ -15,8 +15,7 @@ from support.interrupting import at_each_line
 from replikv import Cluster, aio, blocking
 
 
-@pytest.mark.usefixtures("autojump_clock")
-async def test_a_subscription_is_cancelled_at_each_line_of_a_delivery() -> None:
+async def test_a_subscription_is_cancelled_at_each_line_of_a_delivery(autojump_clock) -> None:
     """The ``__del__`` of an application's object may do that. The peer continues, and the watch is closed."""
     async with Cluster("a") as cluster:
 
@@ -38,8 +37,7 @@ async def test_a_subscription_is_cancelled_at_each_line_of_a_delivery() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("autojump_clock")
-async def test_a_peer_is_asked_at_each_line_of_its_work() -> None:
+async def test_a_peer_is_asked_at_each_line_of_its_work(autojump_clock) -> None:
     """A handler of SIGUSR1 may print the status."""
     async with Cluster("a") as cluster:
         seen: set[str] = set()

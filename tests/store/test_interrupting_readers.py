@@ -13,10 +13,8 @@ from replikv import Cluster, Delete, Put, Settings
 from replikv.machine.history import keyspace_chunks
 from replikv.machine.keyspace import Keyspace
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
 
-
-async def test_iterators_are_dropped_and_made_during_a_compaction() -> None:
+async def test_iterators_are_dropped_and_made_during_a_compaction(autojump_clock) -> None:
     """The others keep their revision, and it is freed after the last one."""
     keyspace = Keyspace()
     keyspace.put("key", b"1")
@@ -36,7 +34,7 @@ async def test_iterators_are_dropped_and_made_during_a_compaction() -> None:
     assert 2 == keyspace.physical_floor
 
 
-async def test_a_key_is_changed_during_a_read_of_its_past() -> None:
+async def test_a_key_is_changed_during_a_read_of_its_past(autojump_clock) -> None:
     """Another thread may run during each collection. The reader holds nothing that the change needs."""
     keyspace = Keyspace()
 
@@ -53,7 +51,7 @@ async def test_a_key_is_changed_during_a_read_of_its_past() -> None:
     assert 0 == keyspace.sequence % 2
 
 
-async def test_dropping_an_iterator_runs_no_python_code() -> None:
+async def test_dropping_an_iterator_runs_no_python_code(autojump_clock) -> None:
     """A signal handler could run in that code, and Python would ignore its KeyboardInterrupt."""
     async with Cluster("a") as cluster:
         await cluster.store.update({"a": 1, "b": 2})
@@ -65,7 +63,7 @@ async def test_dropping_an_iterator_runs_no_python_code() -> None:
         assert ([], {}) == (lines, peer_of(cluster).replica.keyspace._breakable_pins)
 
 
-async def test_each_read_sees_one_revision_at_each_line_of_a_change() -> None:
+async def test_each_read_sees_one_revision_at_each_line_of_a_change(autojump_clock) -> None:
     """Puts, deletes, transactions and compactions are interrupted."""
     async with Cluster("a", settings=Settings(history_revisions=2)) as cluster:
         store = cluster.store
@@ -98,7 +96,7 @@ async def test_each_read_sees_one_revision_at_each_line_of_a_change() -> None:
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-async def test_an_iterator_continues_during_a_change(reverse: bool) -> None:
+async def test_an_iterator_continues_during_a_change(reverse: bool, autojump_clock) -> None:
     """It repeats no key and skips none."""
     async with Cluster("a") as cluster:
         store = cluster.store
@@ -112,7 +110,7 @@ async def test_an_iterator_continues_during_a_change(reverse: bool) -> None:
         assert sorted(state.items(), reverse=reverse) == found
 
 
-async def test_reads_see_one_map_while_a_snapshot_replaces_it() -> None:
+async def test_reads_see_one_map_while_a_snapshot_replaces_it(autojump_clock) -> None:
     """The values that were read lately change at the same step as the others."""
     async with Cluster("a") as cluster:
         store, machine = cluster.store, peer_of(cluster).replica.map
