@@ -135,12 +135,12 @@ class MemberKind(enum.Enum):
     @property
     def is_volatile(self) -> bool:
         """Whether the member keeps its data in memory."""
-        return self._value_[0]
+        return self.value[0]
 
     @property
     def is_ephemeral(self) -> bool:
         """Whether silence from the member is more likely to mean a deleted pod than a restart."""
-        return self._value_[1]
+        return self.value[1]
 
     @property
     def is_durable(self) -> bool:
