@@ -1,6 +1,6 @@
 """Benchmark replikv on this host, alongside other systems if they are installed.
 
-If no benchmark is named, all benchmarks marked with * are run. This takes about 20 minutes, or a few with --quick.
+If no benchmark is named, all benchmarks marked with * are run.
 """
 
 from __future__ import annotations
@@ -216,7 +216,7 @@ def _parse() -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("benchmarks", nargs="*", choices=[[], *BENCHMARKS], metavar="BENCHMARK", help="see below")
-    parser.add_argument("--quick", action="store_true", help="get rough results in a few minutes")
+    parser.add_argument("--quick", action="store_true", help="get rough results sooner")
     parser.add_argument(
         "--json", nargs="?", const="-", metavar="FILE", help="write the results as JSON to FILE or stdout"
     )
