@@ -11,13 +11,12 @@ import os
 import re
 import socket
 import sys
-import time
 from pathlib import Path
 from typing import Final
 
 import trio
 
-from replikv.control.loopback import FIELD_BYTES, HOST, LoopbackAddress, random_field
+from replikv.control.loopback import FIELD_BYTES, HOST, LoopbackAddress, random_field, retry_while_in_use
 from replikv.control.private_file import write_private_file
 from replikv.control.protocol import short_path, unix_socket
 from replikv.process.logs import get_logger
@@ -50,7 +49,7 @@ def listen(path: Path, backlog: int) -> tuple[socket.socket, LoopbackAddress | N
             temporary.unlink(missing_ok=True)
             write_private_file(temporary, address.encode(path))
             get_logger("control").info("control socket uses TCP", port=address.port, reason=exc.strerror or str(exc))
-        _replace(temporary, path)
+        retry_while_in_use(lambda: temporary.replace(path))  # a client or a virus scanner may be reading either file
         undo.pop_all()
     return listener, address
 
@@ -72,16 +71,6 @@ def listen_unix(path: Path, backlog: int) -> socket.socket:
         path.unlink(missing_ok=True)
         raise
     return listener
-
-
-def _replace(source: Path, target: Path) -> None:
-    """Rename a file. Windows refuses to while a client or a virus scanner is reading either one."""
-    for _ in range(10):
-        with contextlib.suppress(PermissionError):
-            source.replace(target)
-            return
-        time.sleep(0.02)
-    source.replace(target)
 
 
 class Handshakes:

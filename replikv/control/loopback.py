@@ -21,11 +21,14 @@ import secrets
 import stat
 import sys
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import BinaryIO, Final, Literal
+from typing import Final, Literal, TypeVar
 
-__all__ = ["CHALLENGE_BYTES", "FIELD_BYTES", "HOST", "LoopbackAddress", "random_field"]
+__all__ = ["CHALLENGE_BYTES", "FIELD_BYTES", "HOST", "LoopbackAddress", "random_field", "retry_while_in_use"]
+
+T = TypeVar("T")
 
 HOST: Final = "127.0.0.1"
 
@@ -45,13 +48,13 @@ def random_field() -> bytes:
     return secrets.token_hex(32).encode()
 
 
-def _open(path: Path) -> BinaryIO:
-    """Open a file for reading. Windows refuses to until the peer has finished renaming it into place."""
-    for _ in range(10 if sys.platform == "win32" else 0):
+def retry_while_in_use(operation: Callable[[], T]) -> T:
+    """Briefly retry a file operation. On Windows, renaming a file and reading it exclude each other."""
+    for _ in range(10):
         with contextlib.suppress(PermissionError):
-            return path.open("rb")
+            return operation()
         time.sleep(0.02)
-    return path.open("rb")
+    return operation()
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +74,8 @@ class LoopbackAddress:
         """Read the address file at ``path``. Return None if there is a Unix socket instead. Raises OSError."""
         if not stat.S_ISREG(path.stat().st_mode):
             return None
-        with _open(path) as file, contextlib.suppress(ValueError, RecursionError):
+        file = retry_while_in_use(lambda: path.open("rb")) if sys.platform == "win32" else path.open("rb")
+        with file, contextlib.suppress(ValueError, RecursionError):
             match json.loads(file.read(FILE_BYTES_MAX)):
                 case {"replikv-control-address": 1, "port": int(port), "token": str(token), "path": str(original)}:
                     # A copy of a running peer's directory must not lead to that peer.
