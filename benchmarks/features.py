@@ -92,18 +92,17 @@ class Cost(NamedTuple):
 
 def measure_features(directory: Path, *, rounds: int) -> Section:
     """Return a table with the cost of each feature, first on the leader and then on a follower."""
-    left_out = list(PARTS)
     secured = ["secret", "TLS"] if shutil.which("openssl") else ["secret"]
     notes = []
     if "TLS" in secured:
         make_certificate(directory)
     else:
         notes.append("TLS was not measured because the openssl command is not installed.")
-    taken = _measure(directory, left_out, secured, rounds)
+    taken = _measure(directory, secured, rounds)
     rows: list[list[Cell]] = []
     for role, connections in (("leader", 2), ("follower", 1)):
         total = statistics.median(taken[role])
-        for feature in left_out:
+        for feature in PARTS:
             cost = Cost.of(taken["all features"], taken[feature])
             rows.append([feature, role, *_cells(total, total - cost.median, cost)])
         for feature in secured:
@@ -122,7 +121,7 @@ def _cells(with_feature: float, without: float, cost: Cost) -> list[Cell]:
     return [with_feature, without, cost.cell(), cost.scaled(100 / with_feature).cell()]
 
 
-def _measure(directory: Path, left_out: Sequence[str], secured: Sequence[str], rounds: int) -> dict[str, list[float]]:
+def _measure(directory: Path, secured: Sequence[str], rounds: int) -> dict[str, list[float]]:
     """Return samples of the CPU time per put, in µs.
 
     The leader and one follower each have a list of samples. So does each replica variant and each pair of transports
@@ -134,7 +133,7 @@ def _measure(directory: Path, left_out: Sequence[str], secured: Sequence[str], r
         system.roles()["leader"].call("fill")
         replicas = {
             name: stack.enter_context(Child(f"replica, {name}", _serve_replica, name))
-            for name in ("all features", *left_out)
+            for name in ("all features", *PARTS)
         }
         for replica in replicas.values():
             replica.call("apply", HISTORY)  # fill the history before measuring
