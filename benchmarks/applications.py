@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.children import Pipe
-from benchmarks.member import Member, free_addresses
+from benchmarks.member import Member
 from benchmarks.others import etcd_command
 from replikv import RemovedError
 from replikv.blocking import Cluster
@@ -127,8 +127,9 @@ class _BesideEtcd(Application):
         while True:
             with contextlib.suppress(OSError, http.client.HTTPException):
                 self._connection.request("POST", f"/v3/{path}", json.dumps(request))
-                if "header" in (answer := json.load(self._connection.getresponse())):
-                    return answer
+                response = self._connection.getresponse()
+                if response.status == http.client.OK:  # an error's body is not always JSON
+                    return json.load(response)
             self._connection.close()
             time.sleep(0.001)
 
@@ -155,12 +156,16 @@ class _BesideEtcd(Application):
         threading.Thread(target=read, daemon=True).start()
 
 
-def serve_beside_etcd(pipe: Pipe, name: str, members: Mapping[str, str], directory: Path) -> None:
-    """Run a child process that starts an etcd member and acts as its client."""
-    address = free_addresses([name])[name]
-    member = Member(name, directory, addresses=members, client_addresses={name: address})
+def serve_beside_etcd(
+    pipe: Pipe, name: str, members: Mapping[str, str], directory: Path, *, client_addresses: Mapping[str, str]
+) -> None:
+    """Run a child process that starts an etcd member and acts as its client.
+
+    The parent chooses every address, because a child could pick a port that another member is about to bind.
+    """
+    member = Member(name, directory, addresses=members, client_addresses=client_addresses)
     with subprocess.Popen(etcd_command(member), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as server:
         try:
-            _BesideEtcd(server.pid, address).serve(pipe)
+            _BesideEtcd(server.pid, member.client_address).serve(pipe)
         finally:
             server.kill()

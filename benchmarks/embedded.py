@@ -14,7 +14,7 @@ from typing import Self
 
 from benchmarks.applications import serve_beside_etcd, serve_with_peer
 from benchmarks.children import Child, ChildFailedError
-from benchmarks.member import free_addresses
+from benchmarks.member import NAMES, free_addresses
 from benchmarks.results import Cell, Section, percentile
 
 __all__ = ["measure_embedded", "measure_failover"]
@@ -27,7 +27,7 @@ class Processes(contextlib.ExitStack):
         super().__init__()
         self._directory = directory
         self._serve = serve
-        self.members = free_addresses("abc")
+        self.members = free_addresses(NAMES)
         self.children: dict[str, Child] = {}
 
     def __enter__(self) -> Self:
@@ -49,7 +49,10 @@ class Processes(contextlib.ExitStack):
 
 
 def _systems() -> dict[str, Callable[..., None]]:
-    return {"replikv": serve_with_peer} | ({"etcd": serve_beside_etcd} if shutil.which("etcd") else {})
+    systems: dict[str, Callable[..., None]] = {"replikv": serve_with_peer}
+    if shutil.which("etcd"):
+        systems["etcd"] = functools.partial(serve_beside_etcd, client_addresses=free_addresses(NAMES))
+    return systems
 
 
 def _puts(child: Child, seconds: float, pause_s: float = 0.0) -> list[float]:
