@@ -5,8 +5,11 @@ previous process must have exited by then, because the new process was able to l
 ``grant_lease`` are not recorded, because the application keeps their ids and may want them to outlive the process.
 
 The file is never synced, since killing a process does not lose data that it has already written. If the file is lost,
-the leases simply expire, which is slower but safe. A process that chooses its own lease ids records the next few in
-advance, so most locks need no I/O. The id of a lease that was never granted is as harmless as that of a revoked one.
+the leases simply expire, which is slower but safe.
+
+Invariant: an id is recorded only for a block that holds it. Revoking any other lease would delete keys that are meant
+to outlive the process. Format 1 does not guarantee this for ids that a peer chose, because 0.4.0 records those in
+advance and also uses them for keys with a TTL. Such records are therefore ignored.
 
 The records must not be used while the process that wrote them is alive. The file therefore starts with a hash of the
 lock file's device and inode and the host's boot id. A running process keeps the lock file open and locked, so its inode
@@ -31,7 +34,7 @@ from typing import Final
 
 from replikv.storage.ownership import write_file
 
-__all__ = ["NAME", "LeaseNotes"]
+__all__ = ["NAME", "LeaseNotes", "NoteFiles"]
 
 NAME: Final = "leases"
 ORIGIN_NAME: Final = "origin"
@@ -40,26 +43,61 @@ PRUNE_THRESHOLD: Final = 64
 longer exists."""
 _FINGERPRINT_BYTES: Final = 16
 _LEASE: Final = struct.Struct(">Q")
+_FORMAT_2: Final = _LEASE.pack(0)
+"""Follows the hash in format 2. Earlier releases skip it as an unused slot, and drop it before they record anything."""
+_HEADER_BYTES: Final = _FINGERPRINT_BYTES + len(_FORMAT_2)
+_FIRST_CHOSEN_ID: Final = 1 << 52
+"""The lowest id that the writers of format 1 choose themselves."""
+
+
+class NoteFiles:
+    """The system calls that :class:`LeaseNotes` makes, which the simulator replaces. Each may raise OSError."""
+
+    def read(self, path: Path) -> bytes:
+        """Return a file's content."""
+        return path.read_bytes()
+
+    def write(self, path: Path, data: bytes) -> None:
+        """Create a file, or replace its content."""
+        write_file(path, data)
+
+    def write_at(self, path: Path, offset: int, data: bytes) -> None:
+        """Overwrite or extend part of an existing file."""
+        with path.open("r+b") as file:
+            file.seek(offset)
+            file.write(data)
+
+    def remove(self, path: Path) -> None:
+        """Delete a file."""
+        path.unlink()
+
+    def identify(self, path: Path) -> str:
+        """Return a string that changes if the file is replaced or copied, or the host reboots."""
+        try:
+            boot = Path("/proc/sys/kernel/random/boot_id").read_text("utf-8")
+        except OSError:
+            boot = socket.gethostname()  # no boot id, but the host name reveals a directory copied to another host
+        status = path.stat()
+        return f"{boot.strip()} {status.st_dev} {status.st_ino}"
 
 
 class LeaseNotes:
     """The leases recorded by this process and by its predecessor. Use this only while the directory is locked.
 
-    All methods except ``take`` and ``discard`` do blocking I/O, so they are called in a thread, one at a time. They
+    All methods except ``discard`` do blocking I/O, so they are called in a thread, one at a time. They
     never raise OSError. Records that cannot be written are skipped.
     """
 
-    def __init__(self, directory: Path, incarnation: str) -> None:
+    def __init__(self, directory: Path, incarnation: str, files: NoteFiles | None = None) -> None:
+        self._files = files or NoteFiles()
         self._path = directory / NAME
         self.incarnation = incarnation
-        self._fingerprint = _fingerprint(directory / "lock", incarnation)
+        self._fingerprint = self._compute_fingerprint()
         self.previous = self._read()
         """The leases that earlier processes held when they exited. These leases may still exist."""
         # _slots maps each lease to its slot in the file, and _free lists the slots that can be reused.
         self._slots = {lease: slot for slot, lease in enumerate(self.previous)}
         self._free: list[int] = []
-        # The ids that were recorded in advance, and that no block holds yet.
-        self._spare: set[int] = set()
         self._prune_at = 2 * len(self.previous) + PRUNE_THRESHOLD
         self._write()
 
@@ -71,7 +109,7 @@ class LeaseNotes:
         """
         path = self._path.with_name(ORIGIN_NAME)
         try:
-            if origin and path.read_bytes() == origin.encode():
+            if origin and self._files.read(path) == origin.encode():
                 return
             keep = False
         except OSError:
@@ -82,56 +120,27 @@ class LeaseNotes:
             self.previous = ()
             self._write()
         with contextlib.suppress(OSError):
-            write_file(path, origin.encode())
+            self._files.write(path, origin.encode())
 
     def pass_to(self, incarnation: str) -> None:
         """Keep the lease records valid after the peer rejoins its cluster with a new incarnation id."""
         self.incarnation = incarnation
         with contextlib.suppress(OSError):
-            self._fingerprint = _fingerprint(self._path.with_name("lock"), incarnation)
+            self._fingerprint = self._compute_fingerprint()
         self._write()
 
-    def add(self, lease: int, granted: Collection[int], ahead: int = 0) -> None:
-        """Record a lease that an ``async with`` block now holds, and the next ``ahead`` ids for :meth:`take`.
+    def add(self, lease: int, granted: Collection[int]) -> None:
+        """Record a lease that an ``async with`` block now holds.
 
         ``granted`` contains all of the cluster's leases, and those that this process is about to be granted.
         """
-        if self.take(lease):
-            return
-        if ahead or len(self._slots) >= self._prune_at:
-            self._discard_spare()
         if len(self._slots) >= self._prune_at:
             for noted in [noted for noted in list(self._slots) if noted not in granted]:
                 self.discard(noted)
             self._prune_at = 2 * len(self._slots) + PRUNE_THRESHOLD
-        following = range(lease + 1, lease + 1 + ahead)
-        spare = [each for each in following if each not in self._slots and each not in granted]
-        self._record([lease, *spare])
-        self._spare.update(spare)
-
-    def take(self, lease: int) -> bool:
-        """Return whether a block's new lease was recorded in advance, without blocking. If not, call :meth:`add`."""
+        slot = self._slots[lease] = self._free.pop() if self._free else next(self._new_slots)
         try:
-            self._spare.remove(lease)  # atomic, because another thread may be discarding the spare ids
-        except KeyError:
-            return False
-        return True
-
-    def _discard_spare(self) -> None:
-        for lease in filter(self.take, self._spare.copy()):
-            self.discard(lease)
-
-    def _record(self, leases: list[int]) -> None:
-        records = {}
-        for lease in leases:
-            slot = self._slots[lease] = self._free.pop() if self._free else next(self._new_slots)
-            records[slot] = _LEASE.pack(lease)
-        try:
-            with self._path.open("r+b") as file:
-                for slot in sorted(records):
-                    if slot - 1 not in records:  # adjacent records share a system call
-                        file.seek(_FINGERPRINT_BYTES + slot * _LEASE.size)
-                    file.write(records[slot])
+            self._files.write_at(self._path, _HEADER_BYTES + slot * _LEASE.size, _LEASE.pack(lease))
         except FileNotFoundError:
             self._write()
         except OSError:
@@ -152,20 +161,21 @@ class LeaseNotes:
         ``running`` contains the leases whose ``async with`` blocks are still running. Their records are dropped,
         because the process may keep running without the peer.
         """
-        self._discard_spare()
         for lease in running:
             self.discard(lease)
         self._write()
 
     def _read(self) -> tuple[int, ...]:
         try:
-            data = self._path.read_bytes()
+            data = self._files.read(self._path)
         except OSError:
             return ()
         if data[:_FINGERPRINT_BYTES] != self._fingerprint:
             return ()
         whole = len(data) - len(data) % _LEASE.size
         leases = (lease for (lease,) in _LEASE.iter_unpack(data[_FINGERPRINT_BYTES:whole]) if lease)
+        if not data.startswith(_FORMAT_2, _FINGERPRINT_BYTES):
+            leases = (lease for lease in leases if lease < _FIRST_CHOSEN_ID)
         return tuple(dict.fromkeys(leases))
 
     def _write(self) -> None:
@@ -175,17 +185,10 @@ class LeaseNotes:
         self._free, self._new_slots = [], itertools.count(len(leases))
         with contextlib.suppress(OSError):
             if leases:
-                write_file(self._path, self._fingerprint + b"".join(map(_LEASE.pack, leases)))
+                self._files.write(self._path, self._fingerprint + _FORMAT_2 + b"".join(map(_LEASE.pack, leases)))
             else:
-                self._path.unlink()
+                self._files.remove(self._path)
 
-
-def _fingerprint(lock: Path, incarnation: str) -> bytes:
-    """Return a hash that changes if the lock file is replaced, the host reboots, or the directory is reinitialized."""
-    try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text("utf-8")
-    except OSError:
-        boot = socket.gethostname()  # no boot id, but the host name reveals a directory copied to another host
-    status = lock.stat()
-    facts = f"{boot.strip()} {status.st_dev} {status.st_ino} {incarnation}"
-    return hashlib.blake2b(facts.encode(), digest_size=_FINGERPRINT_BYTES).digest()
+    def _compute_fingerprint(self) -> bytes:
+        facts = f"{self._files.identify(self._path.with_name('lock'))} {self.incarnation}"
+        return hashlib.blake2b(facts.encode(), digest_size=_FINGERPRINT_BYTES).digest()

@@ -17,8 +17,8 @@ __all__ = ["choose_lease_id", "granted", "not_granted", "propose_behind"]
 def choose_lease_id(replicator: Replicator) -> int:
     """Return an ID for a new lease, or 0 if the lease has to be granted in a round of its own.
 
-    That is the case while the command version has no chosen IDs, and while the lease could not be recorded in advance
-    for revocation after a crash.
+    That is the case while the command version has no chosen IDs, and while the lease could not be recorded before its
+    grant, for revocation after a crash.
     """
     replicator.check_open()
     replica = replicator.replica

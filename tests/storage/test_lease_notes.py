@@ -5,13 +5,18 @@ from __future__ import annotations
 import random
 import shutil
 import struct
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
-from support.costs import counting_calls
+from support.releases import check_out
 
 from replikv import Cluster
+from replikv.peer.leases.blocks import PEER_CHOSEN_IDS
 from replikv.storage.lease_notes import NAME, PRUNE_THRESHOLD, LeaseNotes
+
+CHOSEN = PEER_CHOSEN_IDS.start
 
 
 @pytest.fixture
@@ -102,21 +107,37 @@ def test_notes_pass_to_the_next_incarnation(directory: Path) -> None:
     assert (7, 8) == LeaseNotes(directory, "after").previous
 
 
-def test_ids_recorded_in_advance_survive_a_crash_and_exclude_other_leases(directory):
+def test_format_2_has_an_empty_slot_before_the_leases(directory):
     notes = LeaseNotes(directory, "one")
-    notes.add(10, {12}, ahead=3)
+    notes.add(7, ())
+    notes.add(CHOSEN, ())
 
-    assert [True, False, False, False] == [notes.take(lease) for lease in (11, 11, 12, 14)]
-    assert {10, 11, 13} == set(LeaseNotes(directory, "one").previous)
+    assert "0000000000000000 0000000000000007 0010000000000000" == (directory / NAME).read_bytes()[16:].hex(" ", 8)
+    assert (7, CHOSEN) == LeaseNotes(directory, "one").previous
 
 
-def test_unused_ids_are_dropped_at_shutdown(directory):
-    notes = LeaseNotes(directory, "one")
-    notes.add(10, (), ahead=3)
-    notes.take(11)
-    notes.close(running=[10])
+def use_released_notes(source, directory, statement):
+    """Run a statement with a release's notes. The hash covers an inode, so a golden file cannot stand in for this."""
+    program = f"""if True:
+        import pathlib, sys
+        from replikv.storage.lease_notes import LeaseNotes
+        assert pathlib.Path(sys.modules["replikv"].__path__[0]).samefile("replikv")
+        notes = LeaseNotes(pathlib.Path(sys.argv[1]), "one")
+        {statement}
+    """
+    subprocess.run([sys.executable, "-c", program, directory], cwd=source, check=True)
 
-    assert (11,) == LeaseNotes(directory, "one").previous
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("commit", "arguments"), [("792d0ce", "()"), ("9509c7b", "(), 31")])
+def test_chosen_ids_in_format_1_are_ignored_even_after_a_rollback(directory, tmp_path, commit, arguments):
+    released = check_out(commit, tmp_path / "released")
+    LeaseNotes(directory, "one").add(CHOSEN, ())
+    statement = f"assert ({CHOSEN},) == notes.previous; notes.add(7, ()); notes.add({CHOSEN + 100}, {arguments})"
+    use_released_notes(released, directory, statement)
+
+    for _ in range(2):  # the first start converts the file
+        assert (7,) == LeaseNotes(directory, "one").previous
 
 
 def test_every_held_lease_is_in_a_file_of_bounded_size(directory):
@@ -125,9 +146,9 @@ def test_every_held_lease_is_in_a_file_of_bounded_size(directory):
     for chosen in range(10_000, 11_500):
         if rng.random() < 0.2:
             continue
-        lease, ahead = (chosen, 7) if rng.random() < 0.7 else (chosen - 9_000, 0)
+        lease = chosen if rng.random() < 0.7 else chosen - 9_000
         held.append(lease)
-        notes.add(lease, held, ahead)
+        notes.add(lease, held)
         recorded = [each for (each,) in struct.iter_unpack(">Q", (directory / NAME).read_bytes()[16:])]
         assert set(held) <= set(recorded)
         assert len(recorded) < 2 * PRUNE_THRESHOLD
@@ -137,12 +158,10 @@ def test_every_held_lease_is_in_a_file_of_bounded_size(directory):
                 notes.discard(ended)
 
 
-async def test_most_locks_are_recorded_without_a_thread(tmp_path):
+async def test_only_the_leases_of_blocks_are_recorded(tmp_path):
     async with Cluster("a", data_dir=tmp_path) as cluster:
-        await cluster.store.put("ready", True)
-        with counting_calls() as calls:
-            for _ in range(40):
-                async with cluster.lock("x") as held:
-                    assert held.lease.id.to_bytes(8) in (tmp_path / NAME).read_bytes()
-
-    assert calls["run_in_thread"] < 40  # each use counts several times, once for every resumption
+        await cluster.store.put("session", True, ttl_s=60)
+        await cluster.store.grant_lease(60)
+        for _ in range(3):
+            async with cluster.lock("x") as held:
+                assert held.lease.id.to_bytes(8) == (tmp_path / NAME).read_bytes()[24:]

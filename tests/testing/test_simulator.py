@@ -20,6 +20,7 @@ from pathlib import Path
 import pytest
 
 from replikv import __version__
+from replikv.machine.cluster_settings import KNOWN_VERSION
 from replikv.peer.supervisor import Supervisor
 from replikv.testing.__main__ import command_of, main
 from replikv.testing.linearizability import Operation, check, read_history
@@ -140,6 +141,19 @@ def test_leases_keep_their_age_through_the_expiry_drill() -> None:
         "leases that kept their age in a crash",
         "leases that kept their age in a handover",
     } <= report.counts.keys()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", range(1, KNOWN_VERSION))
+def test_a_cluster_stays_on_an_older_command_version(version):
+    counts = collections.Counter()
+    for seed in (1, 2):
+        report = run(Options.draw(seed).with_values({"focus": "older members", "old_version": str(version)}))
+        assert report.failure is None, described(report)
+        counts += report.counts
+
+    assert f"TTL writes at command version {version}" == max(name for name in counts if name.startswith("TTL writes"))
+    assert {"kills", "locks taken", "items acknowledged", "restarts that revoked orphaned leases"} <= counts.keys()
 
 
 @pytest.mark.long

@@ -4,21 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import Final
 
 import trio
 
-from replikv.peer.leases.blocks import PEER_CHOSEN_IDS
 from replikv.peer.membership.admission import Admission
 from replikv.peer.membership.attributes import kind_of
 from replikv.process.threads import run_in_thread
 from replikv.storage.lease_notes import LeaseNotes
 
 __all__ = ["NoteKeeper"]
-
-RECORDED_AHEAD: Final = 31
-"""How many of this peer's next lease IDs are recorded along with one that it chose. Switching to a thread for each
-lease would add a tenth to the time of a lock."""
 
 
 class NoteKeeper:
@@ -52,9 +46,7 @@ class NoteKeeper:
         """See :meth:`LeaseNotes.add`."""
         if self._notes is not None:
             await self.claim()
-            if not self._notes.take(lease):
-                ahead = RECORDED_AHEAD if lease in PEER_CHOSEN_IDS else 0
-                await run_in_thread(self._notes.add, lease, granted, ahead, limiter=self._limiter)
+            await run_in_thread(self._notes.add, lease, granted, limiter=self._limiter)
 
     @trio.lowlevel.enable_ki_protection
     async def pass_to(self, incarnation: str) -> None:

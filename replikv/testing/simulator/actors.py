@@ -13,18 +13,20 @@ __all__ = ["Actor"]
 class Actor(abc.ABC):
     """A workload that runs as a task in a randomly chosen process.
 
-    Whenever the task finishes or its process exits, the workload starts again in a newly chosen process.
+    Whenever the task finishes or its process exits, the workload starts again in a newly chosen process. A
+    ``guest`` is not scheduled, because another actor calls its :meth:`work`.
     """
 
     stops_with_faults = False
 
-    def __init__(self, site: Site, name: str) -> None:
+    def __init__(self, site: Site, name: str, *, guest: bool = False) -> None:
         self.site = site
         self.world = site.world
         self.oracle = site.oracle
         self.name = name
         self.random = self.world.random(name)
-        self._schedule_next()
+        if not guest:
+            self._schedule_next()
 
     @abc.abstractmethod
     async def work(self, process: Process) -> None:

@@ -320,7 +320,7 @@ class Chaos:
         for one in self.site.hosts if self.random.random() < 0.1 else [host]:
             if not one.processes or not self._can_kill(one):
                 continue
-            if self.random.random() < 0.6:
+            if self.random.random() < self.world.options.power_cuts:
                 one.cut_power()
             else:
                 self.world.counts["kills"] += 1
@@ -339,7 +339,7 @@ class Chaos:
         self._deployer.deploy(host)
 
     def _upgrade(self, host: Host) -> None:
-        if host.old:
+        if host.old and not self.world.options.stays_old:
             self.world.counts["programs upgraded"] += 1
             host.old = False
             host.kill()
@@ -356,9 +356,8 @@ class Chaos:
         seconds = 0.0 if self.world.faults_ended else self._draw_duration_s()
         process.stalled_until = self.world.now + seconds
         options = self.world.options
-        if options.lease_reads and not (
-            options.holders or options.users or options.jobs or host.workers or options.disposable
-        ):
+        holds_leases = options.holders or options.users or options.applications or options.jobs
+        if options.lease_reads and not (holds_leases or host.workers or options.disposable):
             # Simulate suspending the host. Runs with ordinary leases skip this, as their holders cannot detect it.
             self.world.counts["hosts suspended"] += 1
             host.offset_s -= seconds * host.rate

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from random import Random
@@ -18,7 +19,7 @@ from replikv.storage.base import Identity, Storage, StorageFullError
 from replikv.storage.disk import DiskStorage
 from replikv.storage.filesystem import File
 from replikv.storage.frames import Tail
-from replikv.storage.lease_notes import PRUNE_THRESHOLD, LeaseNotes
+from replikv.storage.lease_notes import NoteFiles
 from replikv.storage.locations import BackupLocation
 from replikv.storage.replay import scan_log
 from replikv.testing.simulated_disk import PowerCut, SimulatedDisk
@@ -31,7 +32,7 @@ __all__ = [
     "CheckedStorage",
     "Mount",
     "SimulatedBackupLocation",
-    "SimulatedLeaseNotes",
+    "SimulatedNoteFiles",
     "SimulatedPersister",
     "Volume",
 ]
@@ -58,7 +59,10 @@ class Volume:
         self.outdated_incarnation = ""
         """The incarnation of the peer that detected a rollback of this disk and marked the disk as outdated."""
         self.hangs_since = self.hangs_until = 0.0
-        self.leases: dict[tuple[Path, str], dict[int, int]] = {}
+        self.note_files: dict[Path, bytes] = {}
+        """The files of the lease notes, which bypass the storage's file system."""
+        self.generation = 0
+        """Increases with each reboot and each copy. It stands in for the boot id and the inode numbers."""
 
     def hang(self, now: float, seconds: float) -> None:
         """Make all disk operations block for ``seconds``."""
@@ -74,6 +78,7 @@ class Volume:
         """Return a point-in-time copy of the disk."""
         copied = Volume(self.disk.copy(random))
         copied.incarnations = self.incarnations
+        copied.note_files, copied.generation = dict(self.note_files), self.generation + 1
         copied.disk.capacity_bytes = None
         copied.disk.crash()
         return copied
@@ -265,37 +270,38 @@ class SimulatedPersister(Persister):
         self._released(len(released))
 
 
-class SimulatedLeaseNotes(LeaseNotes):
-    """An in-memory record of the leases that a process holds. It survives restarts, but not a power failure."""
+class SimulatedNoteFiles(NoteFiles):
+    """In-memory files for the real lease notes. Writes fail while the disk is short of space."""
 
-    def __init__(self, mount: Mount, directory: Path, incarnation: str) -> None:
-        self._run = mount.process
-        self._all, self._directory, self.incarnation = mount.volume.leases, directory, incarnation
-        self._slots = self._all.setdefault((directory, incarnation), {})
-        self.previous = tuple(self._slots)
-        self._spare = set()
-        self._prune_at = 2 * len(self.previous) + PRUNE_THRESHOLD
+    def __init__(self, mount: Mount) -> None:
+        self._process, self._volume = mount.process, mount.volume
 
-    def pass_to(self, incarnation: str) -> None:
-        """See :meth:`LeaseNotes.pass_to`."""
-        if not self._run.exited:
-            self._all.pop((self._directory, self.incarnation), None)
-            self._all[self._directory, incarnation], self.incarnation = self._slots, incarnation
+    def read(self, path: Path) -> bytes:
+        """See :meth:`NoteFiles.read`."""
+        if path not in self._volume.note_files:
+            raise FileNotFoundError(path)
+        return self._volume.note_files[path]
 
-    def claim(self, origin: str, *, trust_unnamed: bool) -> None:
-        """Do nothing, because a simulated volume belongs to only one cluster. See :meth:`LeaseNotes.claim`."""
+    def write(self, path: Path, data: bytes) -> None:
+        """See :meth:`NoteFiles.write`."""
+        if self._volume.disk.capacity_bytes is not None:
+            raise OSError(errno.ENOSPC, "the disk is full")
+        if not self._process.exited:
+            self._volume.note_files[path] = data
 
-    def _record(self, leases: list[int]) -> None:
-        if not self._run.exited:
-            self._slots.update(dict.fromkeys(leases, 0))
+    def write_at(self, path: Path, offset: int, data: bytes) -> None:
+        """See :meth:`NoteFiles.write_at`."""
+        old = self.read(path).ljust(offset, b"\0")
+        self.write(path, old[:offset] + data + old[offset + len(data) :])
 
-    def discard(self, lease: int) -> None:
-        """See :meth:`LeaseNotes.discard`."""
-        if not self._run.exited:
-            self._slots.pop(lease, None)
+    def remove(self, path: Path) -> None:
+        """See :meth:`NoteFiles.remove`."""
+        if not self._process.exited:
+            self._volume.note_files.pop(path, None)
 
-    def _write(self) -> None:
-        pass
+    def identify(self, path: Path) -> str:
+        """See :meth:`NoteFiles.identify`."""
+        return f"{self._volume.generation} {path}"
 
 
 def _difference(image: MemoryStorage, expected: MemoryStorage, snapshot_index: int) -> str | None:

@@ -160,9 +160,9 @@ class ExpiryInvariants:
                 continue
             lease, before = lease_of(record), lease_of(previous) if previous else 0
             if not is_live(record):
-                if key != DELETED_KEY:
+                if lease or key != DELETED_KEY:  # only a revocation leaves a lease in the tombstone
                     self._world.counts["keys expired"] += 1
-                    self._lease_invariants.ended(before, by_leader=True)
+                    self._lease_invariants.key_expired(key, before)
             elif (write := self.writes.get(decode_value(value_of(record)))) is None:
                 if lease != before:
                     violated("leases end", f"incrementing the existing key {key!r} changed its lease")

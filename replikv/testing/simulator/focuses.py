@@ -9,6 +9,8 @@ from __future__ import annotations
 from random import Random
 from typing import Any, Final
 
+from replikv.machine.cluster_settings import KNOWN_VERSION
+
 __all__ = ["FOCUSES", "focus_of"]
 
 _LIGHT: Final[dict[str, Any]] = {
@@ -269,6 +271,25 @@ FOCUSES: Final = {
             "moved+relisted",
         ),
     ),
+    "older members": Focus(
+        _FAST,
+        noise=0.15,
+        peers=3,
+        old_peers=True,
+        old_version=tuple(range(1, KNOWN_VERSION)),
+        stays_old=True,
+        bulk_snapshot_keys=2,
+        applications=3,
+        workers=(0, 0, 2),
+        lease_ttl_s=(0.8, 1.5),
+        chaos_s=12.0,
+        crashes=0.5,
+        power_cuts=0.1,
+        stops=0.1,
+        stalls=(0.0, 0.2),
+        depositions=(0.0, 0.1),
+        changes=0.0,  # removing the old members would end the wait for them
+    ),
     "drills": Focus(
         _FAST,
         noise=0.0,
@@ -301,9 +322,11 @@ FOCUSES: Final = {
 
 _DOUBLED: Final = ("bootstrap", "deploy", "recovery", "identity", "jobs")
 """The focuses (option presets) that are used twice as often as usual, because they have the most variants."""
-_MIXED: Final = (*list(FOCUSES)[:-1], *_DOUBLED)
+_MIXED: Final = (*list(FOCUSES)[:-2], *_DOUBLED)
+_INSERTED: Final = {**{position: ["none"] for position in range(0, 18, 3)}, 18: ["older members"]}
+"""Maps positions in ``_MIXED`` to the focuses that follow them."""
 _CYCLE: Final = [
-    *(name for position, focus in enumerate(_MIXED) for name in (focus, *["none"] * (position % 3 == 0))),
+    *(name for position, focus in enumerate(_MIXED) for name in (focus, *_INSERTED.get(position, ()))),
     *["drills"] * 4,
 ]
 

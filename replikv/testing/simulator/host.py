@@ -171,7 +171,7 @@ class Host(BaseHost):
         self.old = (
             options.old_peers
             and not (self.joins or options.in_memory)
-            and self.random.random() < _OLD_VERSION_PROBABILITY
+            and (self.random.random() < _OLD_VERSION_PROBABILITY or (options.stays_old and number == 1))
         )
         self.starts = 0
         self.listed: set[str] = set()
@@ -237,6 +237,7 @@ class Host(BaseHost):
         process = self.processes[slot] = Process(self, name, self.volume, site.oracle, core=core, old=self.old)
         arguments = process.arguments = self.arguments()
         self.listed = {*arguments.get("members", {}).values(), *arguments.get("join", ())}
+        lacks_machine = self.old and not options.stays_old
         process.cluster = Cluster(
             self.node_id,
             **arguments,
@@ -245,7 +246,7 @@ class Host(BaseHost):
             backup=SimulatedBackupLocation(Mount(site.backups, process)) if options.backup else None,  # type: ignore[arg-type]
             workers=bool(self.workers),
             transport=SimulatedTransport(site.network, process),
-            machine=None if site.machine_factory is None or self.old else site.machine_factory.make(),
+            machine=None if site.machine_factory is None or lacks_machine else site.machine_factory.make(),
             settings=_randomize_limits(self.settings, random) if options.own_limits else self.settings,
         )
         site.jobs.declare(process)
@@ -342,7 +343,7 @@ class Host(BaseHost):
         self.on = False
         self.kill()
         self.volume.disk.crash()
-        self.volume.leases.clear()
+        self.volume.generation += 1
 
     def cut_power_soon(self) -> None:
         """Cut the power during an upcoming disk operation, favoring those that write a frame or finish a snapshot."""

@@ -110,6 +110,11 @@ class LeaseInvariants:
         if (held := self._held_leases.pop(lease, None)) is not None:
             self.record_holder(held)
 
+    def key_expired(self, key: str, lease: int) -> None:
+        """Check a key with a TTL that is gone although no client deleted it, regardless of who revoked its lease."""
+        self._check_lasted(lease, self.world.now, f"lost the key {key!r}")
+        self.ended(lease, by_leader=True)
+
     def forget_holder(self, lease: int) -> None:
         """Stop checking a lease's holder, because another client is about to revoke the lease."""
         self._held_leases.pop(lease, None)

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from random import Random
 from typing import Any, Final
 
+from replikv.machine.cluster_settings import KNOWN_VERSION
 from replikv.settings import Settings
 from replikv.testing.simulator.focuses import FOCUSES, focus_of
 
@@ -176,6 +177,8 @@ class Options:
     # -- processes and clocks ------------------------------------------------------------------------------------------
     crashes: float = _maybe(0.02, 0.2)
     """The rate of process kills, and of power failures between disk operations."""
+    power_cuts: float = 0.6
+    """The probability that a crash is a power failure. After a kill, the next process finds the lease notes."""
     cuts_in_writes: float = _maybe(0.02, 0.2)
     """The rate of power failures in the middle of a disk operation."""
     moves: float = _one_of([0.0, 0.0, 0.3, 1.0], default=0.0)
@@ -217,6 +220,8 @@ class Options:
     """The number of clients that write keys with a TTL. Half of the seeds without a focus have one."""
     users: int = _one_of([0, 0, 2, 3], default=0)
     """The number of clients that use the recipes."""
+    applications: int = 0
+    """The number of clients that use the recipes and write keys with a TTL in one process, until that process exits."""
     jobs: int = _one_of([0, 0, 0, 0, 1], default=0)
     """The number of scheduled jobs that every process declares."""
     manual_runs: bool = _drawn(lambda _: False, False)
@@ -237,6 +242,10 @@ class Options:
     """Whether peers are configured with different limits, in which case the leader's limits apply."""
     old_peers: bool = _sometimes(0.25)
     """Whether some peers start out on an earlier release that does not support the newest commands."""
+    old_version: int = 0
+    """The highest command version that those peers support. The seeds use each version but the newest."""
+    stays_old: bool = False
+    """Whether those peers, which then include the first host, are left on the earlier release for the whole run."""
     history_bytes_max: int = _one_of([64 << 20, 64 << 20, 3000, 20_000], default=64 << 20)
     history_age_s: float = _one_of([86_400.0, 86_400.0, 1.0, 5.0], default=86_400.0)
     bulk_snapshot_keys: int = 100_000
@@ -262,6 +271,7 @@ class Options:
         if Random(f"snapshots of {seed}").random() < 1 / 3:  # noqa: S311  # as above
             drawn = dataclasses.replace(drawn, bulk_snapshot_keys=2)
         drawn = dataclasses.replace(drawn, zones=Random(f"zones of {seed}").choice((*[0] * 12, 3, 3, 4)))  # noqa: S311
+        drawn = dataclasses.replace(drawn, old_version=Random(f"versions of {seed}").randrange(KNOWN_VERSION))  # noqa: S311
         if focus != "none":
             without = {name: type(getattr(drawn, name))(0) for name in _DISTURBANCES}
             drawn = dataclasses.replace(drawn, **FOCUSES[focus].draw(seed, random, without))
@@ -411,7 +421,7 @@ class Options:
         if self.chaos_s > 2:
             yield replace(self, chaos_s=round(self.chaos_s / 2, 2))
             yield replace(self, chaos_s=round(self.chaos_s * 0.8, 2))
-        actors = ("clients", "watchers", "holders", "ttl_writers")
+        actors = ("clients", "watchers", "holders", "ttl_writers", "applications")
         for name in (*actors, "spares", "users", "jobs", "workers", "drills", "keys", "zones"):
             least = int(name in ("clients", "keys"))
             value = getattr(self, name)
@@ -423,7 +433,7 @@ class Options:
             yield replace(self, peers=self.peers - 1)
 
 
-_PEERS_MAX: Final = 7
+_MAXIMA: Final = {"peers": 7, "old_version": KNOWN_VERSION - 1}
 _SLOW_TRANSFERS: Final[dict[str, Any]] = {
     "snapshot_sends_max": 1,
     "snapshot_send_bytes_per_s": 20_000,
@@ -432,11 +442,12 @@ _SLOW_TRANSFERS: Final[dict[str, Any]] = {
 }
 _PROBABILITIES: Final = (
     *("reads", "give_up", "settle", "compactions", "late", "loss", "duplication"),
-    *("drift", "moves", "late_starts", "busy", "ambushes"),
+    *("drift", "moves", "late_starts", "busy", "ambushes", "power_cuts"),
 )
 """The options that must be between 0 and 1. All other float options are rates or durations."""
 _MAY_BE_ZERO: Final = frozenset(
     {"spares", "zones", "clients", "watchers", "holders", "ttl_writers", "users", "jobs", "workers", "drills"}
+    | {"applications", "old_version"}
 )
 _BOOLEANS: Final = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 
@@ -455,7 +466,7 @@ def _parse_value(name: str, text: str, kind: type) -> str | bool | int | float:
     except ValueError:
         raise ValueError(f"{name} must be a {'whole ' * (kind is int)}number, not {text!r}") from None
     least = int(kind is int and name not in _MAY_BE_ZERO)
-    most = _PEERS_MAX if name == "peers" else 1 if name in _PROBABILITIES else math.inf
+    most = 1 if name in _PROBABILITIES else _MAXIMA.get(name, math.inf)
     if not least <= value <= most or math.isinf(value):
         bounds = f"between {least} and {most}" if most < math.inf else f"{least} or more"
         raise ValueError(f"{name} must be {bounds}, not {text}")

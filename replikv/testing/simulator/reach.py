@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from replikv.machine.cluster_settings import KNOWN_VERSION
+
 __all__ = ["COUNTED_EVENTS", "RULES"]
 
 COUNTED_EVENTS: Final = {
@@ -23,6 +25,7 @@ COUNTED_EVENTS: Final = {
     "restoring backup": "backups restored",
     "cannot restore the backup": "bootstraps delayed by the backup location",
     "another cluster uses the backup location": "backup locations shared with another cluster",
+    "leases of the former process revoked": "restarts that revoked orphaned leases",
     "copy refused": "cloned directories refused",
 }
 """Maps peer log events to the counters that they increment."""
@@ -58,6 +61,7 @@ RULES: Final = frozenset(
         *("outages survived: crashed", "outages survived: hung", "outages survived: partitioned"),
         *("followers quiesced", "read leases extended", "hosts suspended", "leases expired"),
         *("keys expired", "leases renewed late"),
+        *(f"TTL writes at command version {version}" for version in range(1, KNOWN_VERSION)),
         *("leases that kept their age in a handover", "leases that kept their age in a crash"),
         *("returns: continues", "returns: rejoins", "returns: RemovedError", "returns: WrongClusterError"),
         "members that returned after their removal was forgotten",

@@ -50,8 +50,8 @@ class RecipeUser(Actor):
 
     stops_with_faults = True
 
-    def __init__(self, site: Site, name: str, ledger: QueueLedger) -> None:
-        super().__init__(site, name)
+    def __init__(self, site: Site, name: str, ledger: QueueLedger, *, guest: bool = False) -> None:
+        super().__init__(site, name, guest=guest)
         self._ledger = ledger
         self._ttl_s = self.world.options.lease_ttl_s
 

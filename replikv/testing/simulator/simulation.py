@@ -28,6 +28,7 @@ from replikv.process.logs import Logger
 from replikv.recipes.jobs import attempts, job
 from replikv.storage import backups, generations
 from replikv.testing.linearizability import Operation, check, check_revisions
+from replikv.testing.simulator.applications import Application
 from replikv.testing.simulator.base_process import BaseProcess, deterministic_trio
 from replikv.testing.simulator.chaos import Chaos
 from replikv.testing.simulator.clients import Client
@@ -125,6 +126,8 @@ class Simulation(World):
             TtlWriter(site, f"t{number + 1}")
         for number in range(options.users):
             RecipeUser(site, f"u{number + 1}", self._ledger)
+        for number in range(options.applications):
+            Application(site, f"a{number + 1}", self._ledger)
 
     def whole_history(self) -> list[Operation]:
         """Return all client operations, including those that are still pending."""
@@ -248,7 +251,7 @@ class Simulation(World):
         healthy_since: tuple[int, float] = (-1, 0.0)
         # The longest TTL plus a margin. The margin lets recipe clients (such as lock holders) finish, and lets the
         # leader detect and commit the expiry.
-        ttl_max_s = max(1.5 * options.lease_ttl_s, MEDIUM_TTL_S if options.ttl_writers else 0.0)
+        ttl_max_s = max(1.5 * options.lease_ttl_s, MEDIUM_TTL_S if options.ttl_writers or options.applications else 0.0)
         lease_bound_s = ttl_max_s + 2 * self.site.settings.election_timeout_s + 4.0
         suspects: set[int] | None = None  # the leases that looked abandoned in the previous check
         self.advance(min(_QUIET_S, options.calm_s))

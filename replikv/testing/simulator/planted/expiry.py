@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 from typing import Final
 
 from replikv.machine.keyvalue import KeyValueMachine
 from replikv.machine.leases import Leases, LeasesRestorer
 from replikv.peer.driver import Driver
 from replikv.peer.leases import checkpoints
+from replikv.peer.leases.blocks import PEER_CHOSEN_IDS
 from replikv.peer.leases.checkpoints import Checkpoints
 from replikv.peer.leases.server import LeaseServer
 from replikv.peer.runtime import Runtime
+from replikv.storage.lease_notes import LeaseNotes
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, replaces
 
@@ -50,6 +53,15 @@ def reclaim_a_renewed_key_lease(_: Original, self: KeyValueMachine, lease: int) 
     """Bug: a key lease is removed with its key even though the application has renewed it."""
     if lease in self.leases.key_leases:
         self.leases.end(lease)
+
+
+@bug(focus="older members", old_version=2, seeds=10)
+@replaces(LeaseNotes, "add")
+def record_lease_ids_in_advance(original: Original, self: LeaseNotes, lease: int, granted: Collection[int]) -> None:
+    """Bug: the notes include a process's next lease IDs, so a restart deletes the keys with a TTL that got them."""
+    for each in range(lease, lease + (32 if lease in PEER_CHOSEN_IDS else 1)):
+        if each not in self._slots:
+            original(self, each, granted)
 
 
 # -- too late ----------------------------------------------------------------------------------------------------------
