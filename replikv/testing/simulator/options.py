@@ -290,7 +290,7 @@ class Options:
         drift = self.drift
         if self.lease_reads:
             drift = round(drift * 0.04 / 0.3, 4)
-        elif (self.holders or self.jobs) and drift > SAFE_DRIFT_MAX and chance < _SAFE_DRIFT_SHARE:
+        elif (self.holders or self.applications or self.jobs) and drift > SAFE_DRIFT_MAX and chance < _SAFE_DRIFT_SHARE:
             drift = round(drift * SAFE_DRIFT_MAX / 0.3, 4)
         return dataclasses.replace(self, drift=drift, clock_jumps=0.0 if self.lease_reads else self.clock_jumps)
 
