@@ -1,13 +1,10 @@
 """Real processes of the current package and of each release since 0.2.0 share a backup location."""
 
-import json
-import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
-from harness import PROGRAMS_DIR
+from harness.release_process import CURRENT, ReleaseProcess
 from harness.serving import separate_hosts
 from support.polling import wait_until
 from support.releases import check_out, releases_since
@@ -17,8 +14,6 @@ from replikv.offline.locations import list_backups, restore_to_location
 from replikv.offline.restore import read_backup
 
 pytestmark = pytest.mark.slow
-
-CURRENT = Path(replikv.__file__).parents[1]
 
 
 @pytest.fixture
@@ -40,35 +35,21 @@ def start(tmp_path, location):
         cwd = tmp_path / (directory or str(len(processes)))
         cwd.mkdir(exist_ok=True)
         settings = {"backup_interval_s": 0.2, "cluster_name": "shop"}
-        process = subprocess.Popen(
-            [sys.executable, PROGRAMS_DIR / "backed_up.py", json.dumps(settings)],
-            cwd=cwd,
-            env=os.environ | {"PYTHONPATH": str(source), "REPLIKV_BACKUP": str(location)} | variables,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-        processes.append(process)
-        return process
+        variables["REPLIKV_BACKUP"] = str(location)
+        processes.append(ReleaseProcess("backed_up.py", source, cwd=cwd, variables=variables, **settings))
+        return processes[-1]
 
     yield start
     for process in processes:
-        with process:
-            process.kill()
+        process.kill()
 
 
-def reply(process):
-    return json.loads(process.stdout.readline())
+def initial_map(process):
+    return process.greeting()["result"]
 
 
 def call(process, *command):
-    print(json.dumps(command), file=process.stdin, flush=True)
-    return reply(process)
-
-
-def stop(process):
-    process.stdin.close()
-    assert 0 == process.wait()
+    return process.request(command=command)["result"]
 
 
 def newest(location):
@@ -83,28 +64,27 @@ def test_each_release_restores_what_the_other_wrote(start, released, location):
     expected = {}
     for number, source in enumerate((released, CURRENT, released, CURRENT)):
         process = start(source)
-        assert expected == reply(process)
+        assert expected == initial_map(process)
         expected[f"key{number}"] = "value"
         call(process, "put", f"key{number}", "value")
-        stop(process)
+        process.stop()
     restore_to_location(list_backups(location)[0], location)
-    assert {"key0": "value"} == reply(start(released))
+    assert {"key0": "value"} == initial_map(start(released))
 
 
 def test_backups_continue_throughout_a_rolling_upgrade(start, released, location):
     hosts = separate_hosts("abc")
     processes = {node: start(released, node, **hosts[node]) for node in hosts}
-    assert [{}] * 3 == [reply(process) for process in processes.values()]
+    assert [{}] * 3 == [initial_map(process) for process in processes.values()]
     for node in hosts:
-        stop(processes[node])
+        processes[node].stop()
         processes[node] = start(CURRENT, node, **hosts[node])
-        reply(processes[node])
         call(processes[node], "put", node, "upgraded")
         wait_until(lambda node=node: node in newest(location))
         assert [[0, []]] * 3 == [call(process, "health") for process in processes.values()]
     for process in processes.values():
         process.kill()
-    assert dict.fromkeys("abc", "upgraded") == reply(start(CURRENT))
+    assert dict.fromkeys("abc", "upgraded") == initial_map(start(CURRENT))
 
 
 CLOSES_AT_EXIT = """

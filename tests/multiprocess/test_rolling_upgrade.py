@@ -4,79 +4,41 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import json
-import os
-import subprocess
-import sys
-import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
 import pytest
-from harness import PROGRAMS_DIR
-from support.polling import wait_until
+from harness.release_process import CURRENT, ReleaseProcess
 from support.ports import ports_in_a_row
 from support.releases import check_out, releases_since
 from support.tiers import long
 
-import replikv
 from replikv.demo.ports import free_ports
 
 RELEASES_WITHOUT_ORIGINS = ("2ebc7ca", "ff5da4e")
-CURRENT = Path(replikv.__file__).parents[1]
 
 
-class Process:
-    """Runs ``upgraded.py`` with the package in ``source``."""
-
-    def __init__(self, source: Path, name: str, **arguments: object) -> None:
-        self.source = source
-        self.puts: list[str] = []
-        self.counted: list[int] = []
-        self.facts: dict[str, Any] = {}
-        self.child = subprocess.Popen(
-            [sys.executable, PROGRAMS_DIR / "upgraded.py", name, json.dumps(arguments)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            env={**os.environ, "PYTHONPATH": str(source)},
-        )
-        self._reader = threading.Thread(target=self._read)
-        self._reader.start()
-
-    def _read(self) -> None:
-        for line in self.child.stdout:
-            facts = json.loads(line) if line.startswith(b"{") else {}
-            self.facts.update(facts)
-            if "put" in facts:
-                self.puts.append(facts["put"])
-            if "counted" in facts:
-                self.counted.append(facts["counted"])
-
-    def wait(self, condition: Callable[[Process], object]) -> None:
-        wait_until(lambda: condition(self) or self.child.poll() is not None)
-        assert self.child.poll() is None
-
-    def read_keys(self) -> set[str]:
-        os.write(self.child.stdin.fileno(), b"\n")
-        self.wait(lambda _: "keys" in self.facts)
-        return set(self.facts.pop("keys"))
-
-    def stop(self) -> None:
-        self.child.stdin.close()
-        assert 0 == self.child.wait()
-
-    def close(self) -> None:
-        with self.child:
-            self.child.kill()
-            self._reader.join()
+def wait_for_more(kind: str, count: int, processes: Iterable[ReleaseProcess]) -> None:
+    """Wait until each process has reported ``count`` more events of this kind."""
+    for process, target in [(process, len(process.events(kind)) + count) for process in processes]:
+        process.wait(lambda each, target=target: len(each.events(kind)) >= target)
 
 
-def wait_puts(processes: Iterable[Process]) -> None:
-    """Wait until each process has completed 20 more puts."""
-    for process, count in [(process, len(process.puts)) for process in processes]:
-        process.wait(lambda each, count=count: len(each.puts) >= count + 20)
-        assert Path(process.facts["package"]).is_relative_to(process.source)
+def wait_puts(processes: Iterable[ReleaseProcess]) -> None:
+    wait_for_more("put", 20, processes)
+
+
+def last_put(process: ReleaseProcess) -> dict[str, Any]:
+    return process.events("put")[-1]
+
+
+def acknowledged_keys(processes: Iterable[ReleaseProcess]) -> set[str]:
+    return {put["key"] for process in processes for put in process.events("put")}
+
+
+def read_keys(process: ReleaseProcess) -> set[str]:
+    return set(process.request()["keys"])
 
 
 @pytest.mark.slow
@@ -86,17 +48,17 @@ def test_two_clusters_from_one_manifest_are_upgraded(tmp_path: Path, commit: str
     released = check_out(commit, tmp_path / "released")
     ports = iter(free_ports(6))
     members = {name: {node: f"127.0.0.1:{next(ports)}" for node in "abc"} for name in ("production", "staging")}
-    now: dict[tuple[str, str], Process] = {}
-    ever: dict[str, list[Process]] = {name: [] for name in members}
+    now: dict[tuple[str, str], ReleaseProcess] = {}
+    ever: dict[str, list[ReleaseProcess]] = {name: [] for name in members}
 
     def start(source: Path, name: str, node: str) -> None:
-        process = Process(source, name, node_id=node, members=members[name], data_dir=str(tmp_path / name / node))
-        now[name, node] = stack.enter_context(contextlib.closing(process))
-        ever[name].append(process)
+        arguments = {"name": name, "node_id": node, "members": members[name], "data_dir": tmp_path / name / node}
+        now[name, node] = stack.enter_context(ReleaseProcess("upgraded.py", source, **arguments))
+        ever[name].append(now[name, node])
 
     with contextlib.ExitStack() as stack:
         for source, nodes in ((released, "abc"), (CURRENT, "a"), (CURRENT, "b"), (CURRENT, "c")):
-            assert not any(process.facts["origin"] for process in now.values())
+            assert not any(last_put(process)["origin"] for process in now.values())
             places = [(name, node) for name in members for node in nodes]
             for place in places:
                 if place in now:
@@ -104,19 +66,19 @@ def test_two_clusters_from_one_manifest_are_upgraded(tmp_path: Path, commit: str
                 start(source, *place)
             wait_puts(now[place] for place in places)
         for process in now.values():
-            process.wait(lambda each: each.facts["origin"])
-        origins = {(name, process.facts["origin"]) for (name, _), process in now.items()}
+            process.wait(lambda each: last_put(each)["origin"])
+        origins = {(name, last_put(process)["origin"]) for (name, _), process in now.items()}
         assert 2 == len(origins) == len({origin for _, origin in origins})
 
         for name in members:
             now.pop((name, "b")).stop()
         members["production"]["b"] = members["staging"]["b"]
         start(CURRENT, "production", "b")
-        now["staging", "a"].wait(lambda each: "bootstrapped with the same arguments" in str(each.facts["doctor"]))
+        now["staging", "a"].wait(lambda each: "bootstrapped with the same arguments" in str(last_put(each)["doctor"]))
         wait_puts(now.values())
         for (name, _), process in now.items():
-            acknowledged = {key for each in ever[name] for key in list(each.puts)}
-            keys = process.read_keys()
+            acknowledged = acknowledged_keys(ever[name])
+            keys = read_keys(process)
             assert acknowledged <= keys
             assert {name} == {key.partition("/")[0] for key in keys}
 
@@ -137,22 +99,23 @@ def test_a_mixed_cluster_survives_the_kill_of_each_member(tmp_path: Path, commit
     """One of them leads when it is killed. Only the upgraded peers campaign when its connections close."""
     released = check_out(commit, tmp_path / "released")
     members = {node: f"127.0.0.1:{port}" for node, port in zip("abc", free_ports(3), strict=True)}
-    ever: list[Process] = []
+    ever: list[ReleaseProcess] = []
 
-    def start(node: str) -> Process:
+    def start(node: str) -> ReleaseProcess:
         source = CURRENT if node in upgraded else released
-        ever.append(Process(source, "mixed", node_id=node, members=members, data_dir=str(tmp_path / node)))
-        return stack.enter_context(contextlib.closing(ever[-1]))
+        arguments = {"name": "mixed", "node_id": node, "members": members, "data_dir": tmp_path / node}
+        ever.append(ReleaseProcess("upgraded.py", source, **arguments))
+        return stack.enter_context(ever[-1])
 
     with contextlib.ExitStack() as stack:
         now = {node: start(node) for node in members}
         for node in "cba":
             wait_puts(now.values())
-            now.pop(node).close()
+            now.pop(node).kill()
             wait_puts(now.values())
             now[node] = start(node)
         wait_puts([now["a"]])
-        assert {key for each in ever for key in list(each.puts)} <= now["a"].read_keys()
+        assert acknowledged_keys(ever) <= read_keys(now["a"])
 
 
 @pytest.mark.slow
@@ -165,7 +128,9 @@ def test_hosts_with_workers_are_upgraded_and_rolled_back(tmp_path, commit):
 
     def start(source, node):
         arguments = {"node_id": node, "members": members, "data_dir": str(tmp_path / node), "workers": True}
-        return [stack.enter_context(contextlib.closing(Process(source, "workers", **arguments))) for _ in range(2)]
+        return [
+            stack.enter_context(ReleaseProcess("upgraded.py", source, name="workers", **arguments)) for _ in range(2)
+        ]
 
     with contextlib.ExitStack() as stack:
         for source, nodes in [(released, "abc"), *itertools.product((CURRENT, released), "abc")]:
@@ -176,8 +141,7 @@ def test_hosts_with_workers_are_upgraded_and_rolled_back(tmp_path, commit):
                 ever += now[node]
             running = list(itertools.chain(*now.values()))
             wait_puts(running)
-            for process, count in [(process, len(process.counted)) for process in running]:
-                process.wait(lambda each, count=count: len(each.counted) >= count + 3)
-        counted = [number for process in ever for number in list(process.counted)]
+            wait_for_more("counted", 3, running)
+        counted = [event["number"] for process in ever for event in process.events("counted")]
         assert len(counted) == len(set(counted))
-        assert {key for process in ever for key in list(process.puts)} <= running[0].read_keys()
+        assert acknowledged_keys(ever) <= read_keys(running[0])

@@ -21,6 +21,7 @@ from typing import Any
 import pytest
 from harness import PROGRAMS_DIR
 from harness.pods import TIMEOUT_S, deployment_in
+from programs.reporting import ANSWER
 from support.polling import wait_until
 
 from replikv.demo.ports import HOST, free_ports
@@ -197,14 +198,14 @@ class Program:
         assert self._has_replied(TIMEOUT_S)
         line = self.process.stdout.readline()
         assert line, "the program has exited"
-        return json.loads(line)
+        return json.loads(line.decode().removeprefix(ANSWER))["result"]
 
     def started(self) -> dict[str, str]:
         """Wait for ``start()`` to return, and return the map as of that moment."""
         return self._reply()
 
     def call(self, *command: object) -> Any:
-        os.write(self.process.stdin.fileno(), json.dumps(command).encode() + b"\n")
+        os.write(self.process.stdin.fileno(), json.dumps({"command": command}).encode() + b"\n")
         return self._reply()
 
     def blocked(self, reason: str) -> str:

@@ -1,7 +1,7 @@
 """A program that uses ``Cluster.from_env()`` and never closes it. It exits at the end of its input.
 
-It prints a line once the cluster has started. Then each line of input is a JSON list with the name of a command and its
-arguments, and gets a line of JSON in reply. The argument is a JSON object of settings.
+It answers once the cluster has started, and then once for each request, whose ``command`` lists the name of a function
+and its arguments. The program's argument is a JSON object of settings.
 """
 
 from __future__ import annotations
@@ -13,6 +13,9 @@ import random
 import sys
 import warnings
 
+from reporting import tell
+
+import replikv
 from replikv import Settings
 from replikv.blocking import Cluster
 
@@ -47,15 +50,10 @@ def daemonize() -> None:
             os._exit(0)
 
 
-def reply(value: object) -> None:
-    sys.stdout.write(json.dumps(value) + "\n")
-    sys.stdout.flush()
-
-
 COMMANDS = {command.__name__: command for command in (put, fill, read, health, daemonize)}
 
 cluster.start()
-reply(read())
+tell(package=replikv.__file__, result=read())
 for line in sys.stdin:
-    name, *arguments = json.loads(line)
-    reply(COMMANDS[name](*arguments))
+    name, *arguments = json.loads(line)["command"]
+    tell(result=COMMANDS[name](*arguments))

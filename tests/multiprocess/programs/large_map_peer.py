@@ -6,14 +6,10 @@ import sys
 from typing import Any
 
 import trio
+from reporting import tell
 
 import replikv
 from replikv import Cluster, OutcomeUnknownError, Settings, UnavailableError, UpgradeRequiredError
-
-
-def tell(**facts: object) -> None:
-    sys.stdout.write(f"answer {json.dumps(facts)}\n")
-    sys.stdout.flush()
 
 
 async def answer(cluster: Cluster, items: dict[str, Any], snapshot: bool) -> None:

@@ -4,7 +4,7 @@ import json
 import sys
 
 import trio
-from large_map_peer import tell
+from reporting import tell
 
 import replikv
 from replikv import Cluster, Put, Settings

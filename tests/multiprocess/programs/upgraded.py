@@ -6,14 +6,10 @@ import sys
 import uuid
 
 import trio
+from reporting import report, tell
 
 import replikv
 from replikv import Cluster, OutcomeUnknownError, Settings, UnavailableError
-
-
-def tell(**facts: object) -> None:
-    sys.stdout.write(json.dumps(facts) + "\n")
-    sys.stdout.flush()
 
 
 async def write(cluster: Cluster, name: str) -> None:
@@ -21,7 +17,7 @@ async def write(cluster: Cluster, name: str) -> None:
         key = f"{name}/{uuid.uuid4().hex}"
         with contextlib.suppress(UnavailableError, OutcomeUnknownError):
             await cluster.store.put(key, 1)
-            tell(put=key, origin=getattr(cluster.status(), "origin", ""), doctor=cluster.doctor())
+            report("put", key=key, origin=getattr(cluster.status(), "origin", ""), doctor=cluster.doctor())
         await trio.sleep(0.02)
 
 
@@ -31,14 +27,15 @@ async def count(cluster: Cluster) -> None:
             async with cluster.lock("counter"):
                 number = await cluster.store.get("counter", 0) + 1
                 await cluster.store.put("counter", number)
-                tell(counted=number)
+                report("counted", number=number)
         await trio.sleep(0.02)
 
 
-async def main(name: str, arguments: str) -> None:
+async def main(arguments: dict) -> None:
+    name = arguments.pop("name")
     tell(package=replikv.__file__)
     settings = Settings(wal_segment_bytes=1 << 20, snapshot_log_entries=200, trailing_entries=20)
-    async with Cluster(**json.loads(arguments), settings=settings) as cluster, trio.open_nursery() as nursery:
+    async with Cluster(**arguments, settings=settings) as cluster, trio.open_nursery() as nursery:
         nursery.start_soon(write, cluster, name)
         if name == "workers":
             nursery.start_soon(count, cluster)
@@ -49,4 +46,4 @@ async def main(name: str, arguments: str) -> None:
 
 
 if __name__ == "__main__":
-    trio.run(main, *sys.argv[1:])
+    trio.run(main, json.loads(sys.argv[1]))
