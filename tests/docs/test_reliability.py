@@ -9,6 +9,7 @@ from support.pages import ROOT
 from replikv.testing.simulator.planted import CATALOGUE
 
 GUIDE = "tests/README.md"
+MIXED_VERSIONS = "tests/mixed-versions.md"
 
 
 def section(page, title):
@@ -33,10 +34,19 @@ def exists(name):
 
 def test_the_tests_that_pages_name_exist():
     """This covers directories, files and test functions."""
-    pages = [*(ROOT / "docs").rglob("*.md"), ROOT / "SECURITY.md", ROOT / GUIDE]
+    pages = [*(ROOT / "docs").rglob("*.md"), ROOT / "SECURITY.md", ROOT / GUIDE, ROOT / MIXED_VERSIONS]
     named = set(re.findall(r"`(tests/[\w/]+(?:\.md|\.py(?:::\w+)?)?)`", "".join(p.read_text("utf-8") for p in pages)))
     assert named
     assert [] == [name for name in sorted(named) if not exists(name)]
+
+
+def test_every_branch_for_mixed_versions_names_existing_code_and_a_test():
+    branches = re.findall(r"^\| (`.+) \| .+ \| (.+) \|$", (ROOT / MIXED_VERSIONS).read_text("utf-8"), re.MULTILINE)
+    assert branches
+    for code, tests in branches:
+        assert names_test_functions(tests)
+        for module, *functions in (re.findall(r"`(.+?)`", part) for part in code.split(";")):
+            assert [] == [name for name in ("", *functions) if not exists(f"replikv/{module}::{name}")], module
 
 
 def test_every_guarantee_has_a_test():

@@ -1,0 +1,94 @@
+"""A worker and the CLI of the current release, on a host whose peer runs an earlier one."""
+
+import contextlib
+import subprocess
+import sys
+
+import pytest
+from harness.release_process import ReleaseProcess
+from support.polling import wait_until
+from support.ports import ports_in_a_row
+from support.releases import check_out, releases_since
+from support.tiers import long
+from support.workers import Total
+
+from replikv import OutcomeUnknownError, UnavailableError, UpgradeRequiredError
+from replikv.blocking import Cluster
+from replikv.prometheus import ClusterCollector
+
+pytestmark = [pytest.mark.slow, pytest.mark.posix("the earliest releases have only Unix control sockets")]
+
+
+@pytest.fixture
+def start(tmp_path, commit):
+    """Starts a process of the release."""
+    source = check_out(commit, tmp_path / "released")
+    with contextlib.ExitStack() as stack:
+
+        def start(**arguments):
+            process = ReleaseProcess("large_map_peer.py", source, settings={"wal_segment_bytes": 1 << 20}, **arguments)
+            stack.callback(process.kill)
+            return process
+
+        yield start
+
+
+@pytest.mark.parametrize("commit", ["792d0ce", *map(long, releases_since("9509c7b"))])
+def test_a_worker_starts_from_the_state_of_an_older_peer_that_has_lost_its_quorum(tmp_path, start):
+    members = {node: f"127.0.0.1:{ports_in_a_row(4)}" for node in "ab"}
+    a, b = ({"node_id": node, "members": members, "data_dir": tmp_path / node} for node in members)
+    hosting, other = start(**a, workers=True), start(**b)
+    hosting.wait_started().request(items={"discount": 15}, snapshot=False)
+    other.wait_started().request(items={"later": 1}, snapshot=False)
+    other.kill()
+    with Cluster(**a, workers=True) as worker:
+        assert 15 == worker.store["discount"]
+        assert members.keys() <= worker.status().members.keys()
+        start(**b)
+        wait_until(lambda: worker.store.put("joined", 1), retry_on=(UnavailableError, OutcomeUnknownError))
+        wait_until(lambda: "replikv_keys" in {family.name for family in ClusterCollector(worker).collect()})
+        hosting.kill()
+        assert 15 == wait_until(lambda: worker.store.get("discount"), retry_on=UnavailableError)
+
+
+@pytest.mark.parametrize("commit", ["ff5da4e"])
+def test_the_cli_writes_through_a_peer_without_bound_settings(tmp_path, start):
+    def cli(*words):
+        command = [sys.executable, "-m", "replikv", *words, "--data-dir", tmp_path / "a"]
+        return subprocess.check_output(command, text=True)
+
+    arguments = {"node_id": "a", "address": f"127.0.0.1:{ports_in_a_row(4)}", "data_dir": tmp_path / "a"}
+    peer = start(**arguments, workers=True).wait_started()
+    (tmp_path / "items.json").write_text('{"imported": 1}')
+    with Cluster(**arguments, workers=True) as worker:
+        peer.request(items={"_replikv/internal": 0}, snapshot=False)
+        cli("import", tmp_path / "items.json")
+        cli("put", "written", "2")
+        listing = cli("ls")
+        assert (True, False) == ("written" in listing, "_replikv/" in listing)
+        peer.kill()
+        assert 2 == wait_until(lambda: worker.store.get("written"), retry_on=UnavailableError)
+        assert 1 == worker.store["imported"]
+
+
+def test_a_worker_takes_over_from_a_killed_peer_without_socket_files(tmp_path, monkeypatch):
+    monkeypatch.setenv("REPLIKV_DATA_DIR", str(tmp_path / "data"))
+    source = check_out("792d0ce", tmp_path / "released")
+    with ReleaseProcess("backed_up.py", source) as peer, contextlib.ExitStack() as stack:
+        peer.wait_started()
+        worker = stack.enter_context(Cluster.from_env())
+        wait_until(lambda: worker.store.put("discount", 15), retry_on=(UnavailableError, OutcomeUnknownError))
+        peer.kill()
+        assert 15 == wait_until(lambda: worker.store.get("discount"), retry_on=UnavailableError)
+
+
+def test_a_worker_without_the_state_machine_does_not_copy_the_state_during_an_outage(tmp_path):
+    """Here the worker is the older one, and there is no leader to refuse it."""
+    members = {node: f"127.0.0.1:{ports_in_a_row(4)}" for node in "ab"}
+    a, b = ({"node_id": node, "members": members, "data_dir": tmp_path / node} for node in members)
+    with Cluster(**b, machine=Total()) as other, Cluster(**a, workers=True, machine=Total()) as hosting:
+        wait_until(lambda: hosting.machine_version)
+        other.shutdown()
+        wait_until(lambda: not hosting.status().leader)
+        with pytest.raises(UpgradeRequiredError, match="StateMachine"), Cluster(**a, workers=True):
+            pass
