@@ -14,10 +14,10 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 import replikv.errors
-from replikv.control.loopback import CHALLENGE_BYTES, HOST, LoopbackAddress, random_field
-from replikv.control.protocol import VERSION, short_path, unix_socket
+from replikv.control.protocol import VERSION
 from replikv.errors import ConfigurationError, ReplikvError, UnavailableError, with_cli_message
 from replikv.process.sigpipe import NO_SIGNAL
+from replikv.storage.socket_files import open_connection
 
 __all__ = ["ControlClient", "HeldError", "NoPeerError", "open_connection", "socket_of"]
 
@@ -164,35 +164,6 @@ class ControlClient:
             raise NoPeerError("the peer closed the connection; it has stopped or is shutting down")
         answer: dict[str, Any] = json.loads(line)
         return answer
-
-
-def open_connection(path: Path, timeout_s: float) -> socket.socket:
-    """Connect to the Unix socket at ``path``, or to the peer that wrote an address file there. Raises OSError."""
-    loopback = LoopbackAddress.read(path)
-    connection = unix_socket() if loopback is None else socket.socket()
-    try:
-        connection.settimeout(timeout_s)
-        if loopback is None:
-            with short_path(path) as address:
-                connection.connect(address)
-        else:
-            _connect_loopback(connection, loopback)
-    except BaseException:
-        connection.close()
-        raise
-    return connection
-
-
-def _connect_loopback(connection: socket.socket, address: LoopbackAddress) -> None:
-    try:
-        connection.connect((HOST, address.port))
-    except TimeoutError:  # Windows retries for two seconds before it reports that nothing is listening
-        raise ConnectionRefusedError("Connection refused") from None
-    nonce, challenge = random_field(), b""
-    connection.sendall(nonce + b"\n", NO_SIGNAL)
-    while len(challenge) < CHALLENGE_BYTES and (received := connection.recv(CHALLENGE_BYTES - len(challenge))):
-        challenge += received
-    connection.sendall(address.answer(nonce, challenge), NO_SIGNAL)
 
 
 def _os_user() -> str:

@@ -1,6 +1,6 @@
 """Creates the control socket, and ensures that only the user who runs the peer can use it.
 
-A Unix socket has mode 0600. Its fallback, a loopback port, requires the handshake that ``loopback.py`` describes.
+A Unix socket has mode 0600. Its fallback, a loopback port, requires the handshake in ``storage/socket_files.py``.
 """
 
 from __future__ import annotations

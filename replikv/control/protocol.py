@@ -12,12 +12,10 @@ A line with an ``id`` and ``"cancel": true`` cancels a long-running call, such a
 
 from __future__ import annotations
 
-import os
-import socket
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
+
+from replikv.storage.socket_files import short_path, unix_socket
 
 __all__ = ["LINE_BYTES_MAX", "VERSION", "control_path", "short_path", "startup_path", "unix_socket", "worker_sockets"]
 
@@ -25,32 +23,6 @@ VERSION: Final = 1
 
 LINE_BYTES_MAX: Final = 8 * 1024 * 1024
 """The maximum line length. A 1 MiB value can take up to 6 MiB as JSON."""
-
-PATH_BYTES_MAX: Final = 107
-"""The maximum length of a Unix socket path. Linux allows 108 bytes including the trailing null, and macOS 104."""
-
-
-def unix_socket() -> socket.socket:
-    """Return a new Unix socket. Raises OSError, always on Windows, where Python does not support them."""
-    if (family := getattr(socket, "AF_UNIX", None)) is None:
-        raise OSError("Python has no Unix sockets on this system")
-    return socket.socket(family)
-
-
-@contextmanager
-def short_path(path: Path) -> Iterator[str]:
-    """Yield a path to the socket that fits the system's length limit, even if the directory's path is long.
-
-    Raise OSError if no such path is available.
-    """
-    if len(os.fsencode(path)) <= PATH_BYTES_MAX - 4:
-        yield str(path)
-        return
-    directory = os.open(path.parent, os.O_RDONLY)
-    try:
-        yield f"/proc/self/fd/{directory}/{path.name}"
-    finally:
-        os.close(directory)
 
 
 def control_path(data_dir: Path | None, setting: str) -> Path | None:
