@@ -160,7 +160,7 @@ def report(what: str, restored: Restored) -> str:
     leased = restored.leased_keys_left_out
     others = ", ".join(sorted(members.keys() - {node_id}))
     steps = []
-    if user_id() == 0 and restored.directory.stat().st_uid == 0:
+    if user_id() == 0 and (restored.directory / "wal").stat().st_uid == 0:
         steps += [f"If the peer runs as a user other than root, first run: chown -R USER {restored.directory}"]
     steps += start_steps(node_id, restored.directory)
     if others:

@@ -60,7 +60,11 @@ def _was_bootstrapped_with(members: Mapping[str, str], data_dir: Path, settings:
     if not (data_dir / META_NAME).exists():
         return False
     storage = DiskStorage(
-        data_dir, segment_bytes=settings.wal_segment_bytes, snapshots_kept=settings.snapshots_kept, prepare_ahead=False
+        data_dir,
+        segment_bytes=settings.wal_segment_bytes,
+        snapshots_kept=settings.snapshots_kept,
+        prepare_ahead=False,
+        control_socket=settings.control_socket,
     )
     with contextlib.closing(storage):
         if storage.identity is None or storage.unused:

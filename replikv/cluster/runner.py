@@ -33,7 +33,7 @@ from replikv.cluster.workers.slots import (
     acquire_slot,
     is_taken_over,
 )
-from replikv.cluster.workers.sockets import remove_peer_sockets
+from replikv.cluster.workers.sockets import remove_host_socket
 from replikv.cluster.workers.waiting import start_worker
 from replikv.control.protocol import control_path, startup_path
 from replikv.control.server import serve_control
@@ -52,6 +52,7 @@ from replikv.process.servers.gunicorn import worker_owner
 from replikv.process.stalls import current_stall_detector
 from replikv.process.threads import run_in_thread
 from replikv.project.directory import LOCAL_NODE_DIR, STATE_DIR
+from replikv.storage.ownership import data_directory
 from replikv.store.link import Link
 from replikv.store.orphaned_leases import revoke_orphaned_leases
 from replikv.store.store import Store
@@ -259,6 +260,7 @@ class Runner:
         first, self._first_slot = self._first_slot, 1
         wait = self._mode is Mode.MEMBER
         with contextlib.ExitStack() as held:
+            held.enter_context(data_directory(data_dir))
             if (config := self.config).single_host:
                 acquire = partial(acquire_local_slot, data_dir, config, first=first)
                 slot, config = await acquire_with_reserve(data_dir, held, acquire, wait=wait)
@@ -284,7 +286,8 @@ class Runner:
     async def _run_host(self, config: ClusterConfig) -> None:
         assert self.host is not None
         if config.single_host and config.address:
-            await run_in_thread(remove_peer_sockets, self.data_dir, parse_address(config.address).port)
+            port = parse_address(config.address).port
+            await run_in_thread(remove_host_socket, self.data_dir, port, self._settings.control_socket)
         await self.host.run(trio.TASK_STATUS_IGNORED)
 
     async def _wait_disconnected(self, node_id: str) -> None:

@@ -59,6 +59,7 @@ from replikv.raft.membership import MemberRecord, Membership, MembershipChange
 from replikv.settings import Settings
 from replikv.storage.base import Identity, Storage
 from replikv.storage.disk import DiskStorage
+from replikv.storage.exclusion import try_exclusive_lock
 from replikv.storage.filesystem import FileSystem, OsFileSystem
 from replikv.storage.meta import META_NAME
 from replikv.storage.system_calls import user_id
@@ -178,7 +179,12 @@ class Recovery:
         self._filesystem = filesystem if filesystem is not None else OsFileSystem()
         self._directory = Path(directory).resolve()
         self._check_directory()
-        self._storage = DiskStorage(self._directory, filesystem=self._filesystem, prepare_ahead=False)
+        self._storage = DiskStorage(
+            self._directory,
+            filesystem=self._filesystem,
+            prepare_ahead=False,
+            control_socket=self._settings.control_socket,
+        )
         try:
             self._old_identity = self._identity()
             self._replica = Replica(machine or OpaqueMachine())
@@ -429,7 +435,7 @@ def settle(filesystem: FileSystem, directory: Path) -> None:
             )
         lock = filesystem.open(interrupted.kept / "lock", create=True)
         try:
-            if not lock.try_lock():
+            if not try_exclusive_lock(lock):
                 raise DataDirInUseError(
                     f"another process is recovering {directory}, or is using {interrupted.kept}; wait for it to exit,"
                     " or stop it"

@@ -19,6 +19,7 @@ from replikv.raft.stable import MemoryStorage, Write
 from replikv.settings import Settings
 from replikv.storage.assembly import assemble, encode_owner, find_owner
 from replikv.storage.base import Identity, SnapshotWriter, Storage, StorageFullError, random_id
+from replikv.storage.exclusion import try_exclusive_lock
 from replikv.storage.filesystem import TEMPORARY_SUFFIX, File, FileSystem, OsFileSystem, remove_temporaries
 from replikv.storage.meta import (
     INCARNATION_NAME,
@@ -32,6 +33,7 @@ from replikv.storage.meta import (
     write_meta,
     write_outdated,
 )
+from replikv.storage.ownership import data_directory
 from replikv.storage.snapshotter import Snapshotter
 from replikv.storage.uring import IoUring
 from replikv.storage.wal import Wal
@@ -45,7 +47,8 @@ class DiskStorage(Storage):
     """Storage in a data directory, which is created if necessary and stays locked until :meth:`close`.
 
     ``segment_bytes`` is the size of a log segment. With ``prepare_ahead``, a background thread zero-fills the next
-    segment before it is needed. Simulations disable this to keep the order of calls reproducible.
+    segment before it is needed. Simulations disable this to keep the order of calls reproducible. ``control_socket`` is
+    where a peer that is still using the directory would answer (see ``exclusion.py``).
 
     Raises DataDirInUseError if the directory is already open, CorruptionError if it is damaged, and StorageError if it
     is not writable or was written by a newer release.
@@ -60,6 +63,7 @@ class DiskStorage(Storage):
         filesystem: FileSystem | None = None,
         prepare_ahead: bool = True,
         new_id: Callable[[], str] = random_id,
+        control_socket: str = _DEFAULTS.control_socket,
     ) -> None:
         self._new_id = new_id
         self._directory = Path(directory)
@@ -71,7 +75,10 @@ class DiskStorage(Storage):
         self.identity = None
         self.image = MemoryStorage()
         self._filesystem.make_directory(self._directory)
-        self._lock = self._acquire_lock()
+        with contextlib.ExitStack() as held:
+            held.enter_context(data_directory(self._directory))
+            self._lock = self._acquire_lock(control_socket)
+            self._held = held.pop_all()
         try:
             self.ring = IoUring.open() if filesystem is None else None
             for part in (self._directory, self._wal_directory, self._directory / "snapshots"):
@@ -232,13 +239,14 @@ class DiskStorage(Storage):
         if self.ring is not None:
             self.ring.close()
         self._lock.close()
+        self._held.close()
 
     # -- opening -------------------------------------------------------------------------------------------------------
 
-    def _acquire_lock(self) -> File:
+    def _acquire_lock(self, control_socket: str) -> File:
         lock = self._filesystem.open(self._directory / "lock", create=True)
         try:
-            if not lock.try_lock():
+            if not try_exclusive_lock(lock, control_socket):
                 raise DataDirInUseError(
                     f"the data directory {self._directory} is in use by another process, or by another Cluster object"
                     " in this process: give each peer its own directory, or stop the other peer first; if this"

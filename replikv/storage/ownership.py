@@ -4,6 +4,10 @@ Root often runs commands against a service's data directory, with ``sudo`` or ``
 could open would stop the service from starting. Ownership is set as each file is created, so it is also correct while
 the command is running and after the command is killed.
 
+A service need not own the top of its data directory: with Kubernetes's ``fsGroup``, a volume belongs to root and is
+group-writable. Entries there go to the owner of the log, who already has all of the data. That rule applies only within
+:func:`data_directory`, or anyone could claim root's files in ``/tmp`` by creating ``/tmp/wal``.
+
 The directory's owner may rename or replace entries at any time. Only entries that this process has just created are
 therefore changed, through descriptors and without following symbolic links.
 """
@@ -12,13 +16,27 @@ from __future__ import annotations
 
 import contextlib
 import os
+import stat
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Final
 
 from replikv.storage.system_calls import user_id
 
-__all__ = ["create_directory", "give_to_parent_owner", "open_file", "write_file"]
+__all__ = ["create_directory", "data_directory", "give_to_parent_owner", "open_file", "write_file"]
+
+_data_directories: Final[list[str]] = []
+
+
+@contextlib.contextmanager
+def data_directory(path: Path) -> Iterator[None]:
+    """Treat the path as a data directory, in all threads, until the ``with`` block exits. Does no I/O."""
+    _data_directories.append(str(path))
+    try:
+        yield
+    finally:
+        _data_directories.remove(str(path))
 
 
 def open_file(path: str | os.PathLike[str], flags: int, mode: int = 0o600) -> int:
@@ -31,7 +49,7 @@ def open_file(path: str | os.PathLike[str], flags: int, mode: int = 0o600) -> in
             descriptor = os.open(path.name, flags | os.O_EXCL, mode, dir_fd=parent)
         except FileExistsError:
             return os.open(path, flags, mode)
-        _inherit(descriptor, parent)
+        _inherit(descriptor, parent, path.parent)
         return descriptor
 
 
@@ -54,7 +72,7 @@ def create_directory(path: Path, mode: int = 0o700) -> None:
                     raise
                 return
             with _opened(path.name, os.O_NOFOLLOW, parent) as created:
-                _inherit(created, parent)
+                _inherit(created, parent, path.parent)
 
 
 def give_to_parent_owner(socket: Path) -> None:
@@ -65,14 +83,23 @@ def give_to_parent_owner(socket: Path) -> None:
             _closing(os.open(socket.name, os.O_PATH | os.O_NOFOLLOW, dir_fd=parent)) as bound,
         ):
             if (path := Path(f"/proc/self/fd/{bound}")).is_socket():
-                _inherit(path, parent)
+                _inherit(path, parent, socket.parent)
 
 
-def _inherit(entry: int | Path, parent: int) -> None:
-    owner = os.fstat(parent)
+def _inherit(entry: int | Path, parent: int, parent_path: Path) -> None:
+    owner = _service_owner(parent) if str(parent_path) in _data_directories else os.fstat(parent)
     if sys.platform != "win32" and owner.st_uid != 0:
         with contextlib.suppress(OSError):  # some file systems and containers do not allow even root to do this
             os.chown(entry, owner.st_uid, owner.st_gid)
+
+
+def _service_owner(directory: int) -> os.stat_result:
+    for name in ("wal", "snapshots"):  # either may be a link to another disk
+        with contextlib.suppress(OSError):
+            status = os.stat(name, dir_fd=directory, follow_symlinks=False)
+            if stat.S_ISDIR(status.st_mode):
+                return status if status.st_uid != 0 else os.fstat(directory)
+    return os.fstat(directory)
 
 
 def _opened(directory: Path | str, flags: int = 0, parent: int | None = None) -> contextlib.AbstractContextManager[int]:

@@ -16,6 +16,7 @@ from replikv.errors import ConfigurationError, CorruptionError, DataDirInUseErro
 from replikv.raft.entries import SnapshotMetadata
 from replikv.storage.assembly import RecoveredState, assemble, find_owner
 from replikv.storage.base import Identity
+from replikv.storage.exclusion import try_exclusive_lock
 from replikv.storage.filesystem import TEMPORARY_SUFFIX, FileSystem, ReadOnlyFileSystem
 from replikv.storage.frames import FIRST_SEQUENCE, Tail
 from replikv.storage.meta import META_NAME, read_incarnation, read_meta
@@ -130,7 +131,7 @@ def _locked(filesystem: FileSystem, directory: Path, names: list[str]) -> Iterat
         return
     lock = filesystem.open(directory / "lock")
     try:
-        if not lock.try_lock():
+        if not try_exclusive_lock(lock):
             raise DataDirInUseError(f"{directory} is in use, so its files may change at any time: stop the peer first")
         yield
     finally:

@@ -48,6 +48,7 @@ from replikv.peer.system import SYSTEM
 from replikv.process.exception_groups import sole_error
 from replikv.process.threads import run_in_thread
 from replikv.raft.membership import ChangeKind, MemberChange
+from replikv.storage.exclusion import try_exclusive_lock
 from replikv.storage.filesystem import File
 from replikv.storage.lease_notes import LeaseNotes
 from replikv.transport.addresses import Address
@@ -229,21 +230,24 @@ def open_lock(slot: Path) -> File:
 
 
 def acquire_slot(data_dir: Path, held: contextlib.ExitStack, first: int = 1) -> int:
-    """Lock the first free slot, counting from ``first``, and return its number. Closing ``held`` releases the lock."""
+    """Lock the first free slot, counting from ``first``, and return its number. Closing ``held`` releases the lock.
+
+    Raises DataDirInUseError if locks do not exclude. Taking the next slot instead would make every takeover unsafe.
+    """
     for number in itertools.count(first):
-        slot = open_lock(data_dir / "workers" / str(number))
-        if slot.try_lock():
-            held.callback(slot.close)
-            return number
-        slot.close()
+        with contextlib.ExitStack() as attempt:
+            slot = attempt.enter_context(contextlib.closing(open_lock(data_dir / "workers" / str(number))))
+            if try_exclusive_lock(slot):
+                held.enter_context(attempt.pop_all())
+                return number
     raise AssertionError
 
 
 def all_slots_free(data_dir: Path) -> bool:
-    """Return whether no worker process holds a slot."""
+    """Return whether no worker process holds a slot. Raises DataDirInUseError if locks do not exclude."""
     for path in (data_dir / "workers").glob("[1-9]*"):
         with contextlib.closing(open_lock(path)) as slot:
-            if not slot.try_lock():
+            if not try_exclusive_lock(slot):
                 return False
     return True
 

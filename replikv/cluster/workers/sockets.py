@@ -19,13 +19,14 @@ from replikv.control.loopback import HOST
 from replikv.control.protocol import short_path, unix_socket
 from replikv.process.threads import run_in_thread
 from replikv.settings import Settings
+from replikv.storage.exclusion import peer_answers
 from replikv.storage.filesystem import FULL_ERRNOS
 from replikv.transport.addresses import Address
 from replikv.transport.base import Receiver
 from replikv.transport.dialing import Dialer
 from replikv.transport.tcp import TcpTransport
 
-__all__ = ["SocketFileDialer", "SocketFileTransport", "peer_socket", "remove_peer_sockets"]
+__all__ = ["SocketFileDialer", "SocketFileTransport", "peer_socket", "remove_host_socket", "remove_peer_sockets"]
 
 FULL_DISK_RETRY_S: Final = 1.0
 """How often to try to create the socket file while the disk is full."""
@@ -36,9 +37,16 @@ def peer_socket(data_dir: Path, port: int) -> Path:
     return data_dir / "workers" / f"peer-{port}.sock"
 
 
-def remove_peer_sockets(data_dir: Path, port: int | None = None) -> None:
-    """Remove the socket of one port, or of all, that a killed process left behind. None may be in use. Blocks."""
-    for path in [peer_socket(data_dir, port)] if port else (data_dir / "workers").glob("peer-*.sock"):
+def remove_host_socket(data_dir: Path, port: int, control_socket: str) -> None:
+    """Remove the socket of the host's peer before a takeover, unless that peer still answers. Blocks."""
+    with contextlib.suppress(OSError):
+        if (path := peer_socket(data_dir, port)).exists() and not peer_answers(data_dir, control_socket):
+            path.unlink()
+
+
+def remove_peer_sockets(data_dir: Path) -> None:
+    """Remove all sockets that killed processes left behind. None may be in use. Blocks."""
+    for path in (data_dir / "workers").glob("peer-*.sock"):
         with contextlib.suppress(OSError):
             path.unlink()
 
