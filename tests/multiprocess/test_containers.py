@@ -110,6 +110,7 @@ def test_a_volume_without_working_sockets_is_diagnosed(run_container, tmp_path, 
     first = run_container(*APP, first_lacks).wait_for("started")
     second = run_container(*APP, second_lacks)
     check_diagnosis(first, second, cause)
+    assert "network_mode" not in second.output  # file locks may not work on such a volume either
     assert any(cause in finding for finding in ask(first, "LocalClient(cluster._wrapped).call('doctor')"))
 
     first.stop()

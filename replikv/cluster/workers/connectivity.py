@@ -104,10 +104,10 @@ class ConnectivityCheck:
             return ""
         if self._uses_socket_files and (error := self._socket_file_error()):
             is_full = error.errno in FULL_ERRNOS
-            remedy = "free some space" if is_full else "move the data to a local file system, such as a named volume"
+            remedy = "free some space" if is_full else "move the data to a named volume"
             return (
                 f"containers connect through Unix sockets in that directory, which cannot be created"
-                f" ({error.strerror or error}); {remedy}, or {_SHARE_NETWORK}"
+                f" ({error.strerror or error}); {remedy}"
             )
         if self._uses_socket_files and self._has_socket_file(host):  # a takeover would have removed a stale one
             return (
