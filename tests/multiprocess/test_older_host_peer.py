@@ -33,7 +33,7 @@ def start(tmp_path, commit):
         yield start
 
 
-@pytest.mark.parametrize("commit", ["792d0ce", *map(long, releases_since("9509c7b"))])
+@pytest.mark.parametrize("commit", ["9b14919", *map(long, releases_since("1f7432b"))])
 def test_a_worker_starts_from_the_state_of_an_older_peer_that_has_lost_its_quorum(tmp_path, start):
     members = {node: f"127.0.0.1:{ports_in_a_row(4)}" for node in "ab"}
     a, b = ({"node_id": node, "members": members, "data_dir": tmp_path / node} for node in members)

@@ -208,5 +208,6 @@ async def _connect_loopback(socket: trio.socket.SocketType, address: LoopbackAdd
 
 def _status(node_id: str, fields: dict[str, Any]) -> Status:
     members = {name: Member(**member) for name, member in fields["members"].items()}
-    status = Status(**{field.name: fields[field.name] for field in dataclasses.fields(Status)})
+    # The host's peer may run a release that reports fewer or more fields.
+    status = Status(**{field.name: fields[field.name] for field in dataclasses.fields(Status) if field.name in fields})
     return dataclasses.replace(status, node_id=node_id, role="follower", members=members, progress={})
