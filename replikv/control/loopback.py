@@ -1,4 +1,4 @@
-"""The control socket's loopback fallback. It is implemented in the storage layer, which also connects to it."""
+"""Only for the compatibility check: the tests of released versions import these names from this module."""
 
 from replikv.storage.socket_files import (
     CHALLENGE_BYTES,

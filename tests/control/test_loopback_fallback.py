@@ -21,8 +21,8 @@ from support.systems import WINDOWS, WINE, refuse_unix_sockets
 from replikv import Cluster
 from replikv.control.client import ControlClient, NoPeerError, socket_of
 from replikv.control.listener import HANDSHAKES_MAX
-from replikv.control.loopback import HOST, LoopbackAddress
 from replikv.control.server import CLIENTS_MAX
+from replikv.storage.socket_files import HOST, LoopbackAddress
 
 in_thread = trio.to_thread.run_sync
 

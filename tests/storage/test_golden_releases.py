@@ -17,11 +17,11 @@ from support.releases import ROOT, check_out, releases_since
 from replikv import Cluster, MemoryNetwork, RemovedError, Settings
 from replikv.cluster.workers.removal import RemovalNote
 from replikv.control.client import ControlClient
-from replikv.control.loopback import LoopbackAddress
 from replikv.control.notices import read_notices
 from replikv.offline.locations import cancel_restore
 from replikv.offline.restore import import_map, restore
 from replikv.recipes import Queue
+from replikv.storage.socket_files import LoopbackAddress
 
 LEASED = {"leased/snapshot": 1, "leased/log": 2}
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from replikv.control.client import open_connection
-from replikv.control.loopback import HOST, LoopbackAddress, random_field
+from replikv.storage.socket_files import HOST, LoopbackAddress, random_field
 
 CONNECT_TIMEOUT_S = 60.0
 

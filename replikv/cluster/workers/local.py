@@ -20,13 +20,13 @@ from replikv.cluster.config import ClusterConfig
 from replikv.cluster.variants import for_single_host
 from replikv.cluster.workers.slots import acquire_slot, all_slots_free, open_lock
 from replikv.cluster.workers.sockets import SocketFileTransport, remove_peer_sockets
-from replikv.control.loopback import HOST
 from replikv.errors import ConfigurationError, StorageError
 from replikv.process.logs import get_logger
 from replikv.storage.base import StorageFullError
 from replikv.storage.filesystem import TEMPORARY_SUFFIX, OsFileSystem, storage_error
 from replikv.storage.meta import read_meta
 from replikv.storage.ownership import open_file
+from replikv.storage.socket_files import HOST
 from replikv.transport.tcp import TcpTransport
 
 __all__ = ["acquire_local_slot"]
