@@ -60,11 +60,16 @@ async def increment_with_ttl(run: Run, ttl_ms: int, key: bytes, by: bytes) -> in
         await turn.take([name], deadline)
         while total is None:
             _check_deadline(run, deadline)
+            began = trio.current_time()
             total = await _try_increment(run, ttl_ms, name, by, deadline)
-        return total
     finally:
         if in_trio():  # otherwise, a forked child is finalizing its parent's tasks
             turn.release()
+    # A follower wins only if the key stays unchanged for two of the leader's rounds, so a caller that came straight
+    # back would starve it. A round that took longer than a heartbeat interval was probably held up by an election.
+    round_s = min(trio.current_time() - began, run.replicator.settings.heartbeat_interval_s)
+    await trio.sleep_until(min(trio.current_time() + 2 * round_s, deadline))
+    return total
 
 
 async def _try_increment(run: Run, ttl_ms: int, key: str, by: bytes, deadline: float) -> int | None:

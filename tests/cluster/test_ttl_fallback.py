@@ -75,6 +75,20 @@ async def test_a_busy_counter_has_full_windows_and_no_errors(autojump_clock, ver
     assert all(totals.count(total) >= totals.count(total + 1) for total in set(totals))
 
 
+async def test_a_loop_of_increments_on_the_leader_does_not_starve_a_follower(autojump_clock, version):
+    async def hit_forever():
+        while True:
+            await leader.store.increment("hits", ttl_s=60)
+
+    async with held_at(version) as (peers, leader, follower), trio.open_nursery() as nursery:
+        peers.network.set_faults(delay_s=(0.01, 0.012))
+        nursery.start_soon(hit_forever)
+        for _ in range(10):
+            with trio.fail_after(2):
+                await follower.store.increment("hits", ttl_s=60)
+        nursery.cancel_scope.cancel()
+
+
 @pytest.mark.parametrize("method", ["put", "increment"])
 async def test_calls_keep_their_deadline_during_an_outage(autojump_clock, version, method):
     async def write():
