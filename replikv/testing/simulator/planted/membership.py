@@ -15,7 +15,7 @@ from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, replaces
 
 
-@bug()
+@bug(seeds=100)
 def count_one_majority_in_a_joint_change(patch: Patch) -> None:
     """Bug: in a joint configuration, commits do not require a majority of the outgoing voters (thesis 4.3)."""
     patch.set(progress, "joint_committed_index", lambda voters, outgoing, match: committed_index(voters, match))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from replikv.peer.driver import Driver
 from replikv.peer.snapshots.coordinator import SnapshotCoordinator
@@ -24,6 +24,9 @@ from replikv.storage.wal import Wal
 from replikv.testing.simulated_disk import SimulatedDisk
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.planted.catalogue import LAGGING, SMALL, Original, bug, replaces
+
+_TORN_WRITES: Final = SMALL | {"cuts_in_writes": 2.0, "clients": 8, "think_s": 0.02, "write_s": 0.05}
+"""Power failures while frames are large enough to span sectors."""
 
 
 @bug()
@@ -72,7 +75,7 @@ def lose_the_hard_state(original: Original, self: DiskStorage, writes: Any) -> N
     original(self, [Write(None, write.entries, write.snapshot) for write in writes])
 
 
-@bug()
+@bug(_TORN_WRITES)
 @replaces(recovery, "classify_tail")
 def refuse_a_torn_tail(original: Original, *arguments: Any) -> Tail:
     """Bug: a final frame that was torn by a power failure is treated as corruption (etcd#5230)."""
@@ -150,7 +153,7 @@ def never_recover_from_a_full_disk(patch: Patch) -> None:
     original = patch.set(Wal, "write", replacement)
 
 
-@bug()
+@bug(_TORN_WRITES)
 def leave_a_torn_tail(patch: Patch) -> None:
     """Bug: recovery does not erase a torn log frame, so a shorter frame overwrites only part of it (amelie#17)."""
     patch.set(recovery, "wipe", lambda file, start, end: None)
