@@ -16,7 +16,7 @@ from replikv.errors import ConfigurationError, CorruptionError, DataDirInUseErro
 from replikv.raft.entries import SnapshotMetadata
 from replikv.storage.assembly import RecoveredState, assemble, find_owner
 from replikv.storage.base import Identity
-from replikv.storage.exclusion import try_exclusive_lock
+from replikv.storage.exclusion import peer_answers, try_exclusive_lock
 from replikv.storage.filesystem import TEMPORARY_SUFFIX, FileSystem, ReadOnlyFileSystem
 from replikv.storage.frames import FIRST_SEQUENCE, Tail
 from replikv.storage.meta import META_NAME, read_incarnation, read_meta
@@ -126,16 +126,14 @@ def verify(directory: Path, filesystem: FileSystem | None = None) -> Verificatio
 
 @contextlib.contextmanager
 def _locked(filesystem: FileSystem, directory: Path, names: list[str]) -> Iterator[None]:
-    if "lock" not in names:
-        yield
-        return
-    lock = filesystem.open(directory / "lock")
-    try:
-        if not try_exclusive_lock(lock):
+    with contextlib.ExitStack() as held:
+        if "lock" in names:
+            in_use = not try_exclusive_lock(held.enter_context(contextlib.closing(filesystem.open(directory / "lock"))))
+        else:
+            in_use = peer_answers(directory)
+        if in_use:
             raise DataDirInUseError(f"{directory} is in use, so its files may change at any time: stop the peer first")
         yield
-    finally:
-        lock.close()
 
 
 @contextlib.contextmanager

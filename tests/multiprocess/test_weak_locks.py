@@ -124,6 +124,9 @@ def test_offline_commands_are_refused(start, tmp_path):
     ):
         with pytest.raises(DataDirInUseError, match="named volume"):
             command(tmp_path / "data")
+    (tmp_path / "data/lock").unlink()
+    with pytest.raises(DataDirInUseError, match="stop the peer"):
+        verify(tmp_path / "data")
 
 
 @pytest.mark.slow
