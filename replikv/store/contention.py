@@ -9,11 +9,12 @@ and waits only for the cluster while it has the turn, so there can be no deadloc
 
 from __future__ import annotations
 
-from typing import TypeAlias
+from typing import Self, TypeAlias
 
 import trio
 
 from replikv.machine.ranges import KeyRange
+from replikv.process.loop_thread import in_trio
 
 __all__ = ["Contended", "RetryQueues", "Turn"]
 
@@ -25,13 +26,20 @@ RetryQueues: TypeAlias = dict[Contended, trio.lowlevel.ParkingLot]
 
 
 class Turn:
-    """One transaction's position at the front of a queue."""
+    """One transaction's position at the front of a queue. Exiting its ``with`` block releases the turn."""
 
     __slots__ = ("_queues", "held")
 
     def __init__(self, queues: RetryQueues) -> None:
         self._queues = queues
         self.held: Contended | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if in_trio():  # otherwise, a forked child is finalizing its parent's tasks
+            self.release()
 
     async def take(self, candidates: list[Contended], deadline: float) -> None:
         """Wait for the turn for one of the candidates, preferably one with a queue, unless it is already held.

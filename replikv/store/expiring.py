@@ -22,7 +22,6 @@ from replikv.machine.record import lease_of, mod_revision_of, value_of
 from replikv.machine.txn import Comparison, Put, RawTxn, Relation, Target, encode_transact
 from replikv.machine.values import decode_value, encode_value
 from replikv.peer.requests.detached import DetachedProposal
-from replikv.process.loop_thread import in_trio
 from replikv.store.arguments import unwrap
 from replikv.store.contention import Turn
 from replikv.store.grants import choose_lease_id, granted, not_granted, propose_behind
@@ -50,21 +49,18 @@ async def write_with_ttl(run: Run, ttl_ms: int, encode: Callable[[int], bytes]) 
 async def increment_with_ttl(run: Run, ttl_ms: int, key: bytes, by: bytes) -> int:
     """Add an encoded int to a key, which gets the TTL if it is new. Return the sum."""
     deadline = _deadline(run)
-    total: int | None = None
     if (result := await _in_one_command(run, ttl_ms, commands.encode_increment(key, by))) is not None:
         return int(decode_value(commands.decode_increment_result(result).value))
     # INCREMENT cannot attach a lease, so this takes a conditional write. Waiting for the turn can take longer than the
     # TTL, so no lease is granted before that.
-    name, turn = key.decode(), Turn(run.retry_queues)
-    try:
+    name = key.decode()
+    total: int | None = None
+    with Turn(run.retry_queues) as turn:
         await turn.take([name], deadline)
         while total is None:
             _check_deadline(run, deadline)
             began = trio.current_time()
             total = await _try_increment(run, ttl_ms, name, by, deadline)
-    finally:
-        if in_trio():  # otherwise, a forked child is finalizing its parent's tasks
-            turn.release()
     # A follower wins only if the key stays unchanged for two of the leader's rounds, so a caller that came straight
     # back would starve it. A round that took longer than a heartbeat interval was probably held up by an election.
     round_s = min(trio.current_time() - began, run.replicator.settings.heartbeat_interval_s)

@@ -28,7 +28,6 @@ from replikv.machine.record import Record, lease_of, mod_revision_of, value_of
 from replikv.machine.reserved_keys import visible_parts
 from replikv.machine.txn import Comparison, RawTxn, Relation, Target, decode_transact_result, encode_transact
 from replikv.machine.values import decode_value
-from replikv.process.loop_thread import in_trio
 from replikv.process.results import Raised, Result, Returned
 from replikv.settings import Settings
 from replikv.store.arguments import check_count, check_key, range_of, refusal
@@ -323,12 +322,8 @@ async def run_transaction(run: Run, scope: str, fn: Callable[[Transaction, *Ts],
             " outside the transaction"
         )
     run.replicator.check_thread()
-    turn = Turn(run.retry_queues)
-    try:
+    with Turn(run.retry_queues) as turn:
         return await _attempt_until_done(run, turn, scope, fn, args)
-    finally:
-        if in_trio():  # otherwise, a forked child is finalizing its parent's tasks
-            turn.release()
 
 
 async def _attempt_until_done(
