@@ -17,11 +17,18 @@ from typing import Final
 import trio
 
 from replikv.control.private_file import write_private_file
-from replikv.control.protocol import short_path, unix_socket
 from replikv.process.logs import get_logger
 from replikv.storage.filesystem import TEMPORARY_SUFFIX
 from replikv.storage.ownership import give_to_parent_owner
-from replikv.storage.socket_files import FIELD_BYTES, HOST, LoopbackAddress, random_field, retry_while_in_use
+from replikv.storage.socket_files import (
+    FIELD_BYTES,
+    HOST,
+    LoopbackAddress,
+    random_field,
+    retry_while_in_use,
+    short_path,
+    unix_socket,
+)
 from replikv.transport.sending import NoSigpipeStream
 
 __all__ = ["Handshakes", "listen", "listen_unix"]

@@ -17,7 +17,6 @@ import trio
 
 from replikv.cluster.config import ClusterConfig
 from replikv.cluster.workers.sockets import SocketFileDialer, SocketFileTransport, peer_socket
-from replikv.control.client import open_connection
 from replikv.control.listener import listen_unix
 from replikv.control.notices import post_notice
 from replikv.control.protocol import control_path, startup_path
@@ -25,6 +24,7 @@ from replikv.peer.peer import Peer
 from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
 from replikv.storage.filesystem import FULL_ERRNOS
+from replikv.storage.socket_files import open_connection
 from replikv.transport.addresses import Address, parse_address
 from replikv.transport.dialing import Dialer
 from replikv.transport.tcp import TcpTransport

@@ -15,12 +15,11 @@ from typing import Final
 import trio
 
 from replikv.control.listener import listen_unix
-from replikv.control.protocol import short_path, unix_socket
 from replikv.process.threads import run_in_thread
 from replikv.settings import Settings
 from replikv.storage.exclusion import peer_answers
 from replikv.storage.filesystem import FULL_ERRNOS
-from replikv.storage.socket_files import HOST
+from replikv.storage.socket_files import HOST, short_path, unix_socket
 from replikv.transport.addresses import Address
 from replikv.transport.base import Receiver
 from replikv.transport.dialing import Dialer

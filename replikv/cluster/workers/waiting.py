@@ -20,7 +20,6 @@ from typing import Any, Final, cast
 
 import trio
 
-from replikv.control.protocol import short_path, unix_socket
 from replikv.errors import UnavailableError
 from replikv.machine.opaque import OpaqueMachine
 from replikv.machine.replica import Replica
@@ -32,7 +31,7 @@ from replikv.process.callers import check_may_wait
 from replikv.process.sigpipe import NO_SIGNAL
 from replikv.process.threads import run_in_thread
 from replikv.storage.base import Identity
-from replikv.storage.socket_files import CHALLENGE_BYTES, HOST, LoopbackAddress, random_field
+from replikv.storage.socket_files import CHALLENGE_BYTES, HOST, LoopbackAddress, random_field, short_path, unix_socket
 
 __all__ = ["start_worker"]
 
