@@ -25,6 +25,7 @@ import trio
 
 from replikv.control.inspection import describe_record, holders, search
 from replikv.control.jobs import describe_job, describe_jobs, steer_job
+from replikv.control.leases import describe_leases
 from replikv.control.notices import read_notices
 from replikv.control.rendering import is_large, render
 from replikv.control.settings import LiveSettings
@@ -51,6 +52,7 @@ from replikv.store.contenders import Contenders
 from replikv.store.entry import Entry
 from replikv.store.inspection import newest_changes, versions
 from replikv.store.leadership import candidates
+from replikv.store.leases import KEEP, Keep
 
 if TYPE_CHECKING:
     from replikv.cluster.cluster import Cluster
@@ -102,19 +104,24 @@ class Operations:
         lease: int | None = None,
         ttl_s: float | None = None,
         if_revision: int | None = None,
+        keep_ttl: bool = False,
     ) -> int | None:
         """Store a value and return the new revision.
 
         With ``ttl_s``, the key is attached to a new lease that is never renewed. With ``if_revision``, the value is
         stored only if the key's ``mod_revision`` matches (0 for a missing key); otherwise None is returned.
+        ``keep_ttl`` works like ``lease=KEEP`` in ``Store.put``.
         """
         store = self._cluster.store
         if ttl_s is not None and lease is not None:
             raise ConfigurationError("a key can only have one lease; specify either a lease or a TTL")
+        if keep_ttl and (ttl_s is not None or lease is not None):
+            raise ConfigurationError("keep_ttl cannot be combined with a lease or a TTL")
         plain = from_json(value)
+        chosen: int | Keep | None = KEEP if keep_ttl else lease
         if if_revision is None:
-            return await store.put(key, plain, lease=lease, ttl_s=ttl_s)
-        if await store.replace(key, plain, revision=if_revision, lease=lease, ttl_s=ttl_s):
+            return await store.put(key, plain, lease=chosen, ttl_s=ttl_s)
+        if await store.replace(key, plain, revision=if_revision, lease=chosen, ttl_s=ttl_s):
             return store.entry(key).mod_revision if key in store else store.revision
         return None
 
@@ -213,6 +220,14 @@ class Operations:
         """
         return await holders(self._cluster.store)
 
+    async def leases(self, ids: Any) -> Sequence[dict[str, Any]]:
+        """Describe up to 1,000 leases, waiting at most a second for the leader.
+
+        Each description has the ``id`` and ``remaining_s``, which is 0 if the lease is gone and null if the leader did
+        not answer. ``key_lease`` is true if the lease is known to come from a write with a TTL, so no holder renews it.
+        """
+        return await describe_leases(self._cluster.store._pinned(), ids)
+
     # -- bound settings ------------------------------------------------------------------------------------------------
 
     async def bindings(self) -> Sequence[dict[str, Any]]:
@@ -245,31 +260,39 @@ class Operations:
         """Describe every live field of the bound settings, whether it is set or not, from the local replica."""
         return await self._settings().describe()
 
-    async def setting_history(self, key: str) -> dict[str, Any]:
+    async def setting_history(self, key: str, keep_ttl: bool = False) -> dict[str, Any]:
         """Return the recorded changes to a setting from the local replica.
 
         In the result, ``records`` lists them newest first, and ``undo`` is the revision of the one that an undo would
-        revert, or null.
+        revert, or null. ``keep_ttl`` is the argument that this undo would have.
         """
-        return await self._settings().history(key)
+        return await self._settings().history(key, keep_ttl=keep_ttl)
 
-    async def change_settings(self, changes: dict[str, Any], revisions: dict[str, int] | None = None) -> dict[str, Any]:
+    async def change_settings(
+        self, changes: dict[str, Any], revisions: dict[str, int] | None = None, keep_ttl: Any = None
+    ) -> dict[str, Any]:
         """Set or reset settings atomically, unless one is invalid or has changed since the given revision.
 
         ``changes`` maps each key to ``{"value": ...}``, ``{"reset": true}`` or ``{"text": ...}``. Text is parsed as
         JSON unless the field takes text. ``revisions`` maps keys to the ``revision`` that the user last saw.
+        ``keep_ttl`` lists the keys whose new values keep the setting's ``lease``. The other values are permanent.
 
         On success, the result has the new ``revision``. Otherwise nothing is written, and it has either ``conflicts``,
         the keys that have changed since, or ``errors``, a message for each rejected key.
         """
-        return await self._settings().change(changes, {} if revisions is None else revisions)
+        return await self._settings().change(changes, {} if revisions is None else revisions, keep_ttl or [])
 
-    async def undo_settings(self, keys: Any, revisions: dict[str, int] | None = None) -> dict[str, Any]:
+    async def undo_settings(
+        self, keys: Any, revisions: dict[str, int] | None = None, keep_ttl: bool = False
+    ) -> dict[str, Any]:
         """Revert the latest change to each setting atomically, under the same conditions as ``change_settings``.
 
         The result is also the same, except that on success, ``undone`` lists the reverted records.
+
+        Values that had a lease are skipped. With ``keep_ttl``, such a value is restored if the key has a lease now, and
+        the key keeps that lease. A value that was permanent is always restored as permanent.
         """
-        return await self._settings().undo(keys, {} if revisions is None else revisions)
+        return await self._settings().undo(keys, {} if revisions is None else revisions, keep_ttl=keep_ttl)
 
     def _settings(self) -> LiveSettings:
         return LiveSettings(self._cluster.store._pinned(), self._bindings)

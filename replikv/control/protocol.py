@@ -17,12 +17,24 @@ from typing import Final
 
 from replikv.storage.socket_files import short_path, unix_socket
 
-__all__ = ["LINE_BYTES_MAX", "VERSION", "control_path", "short_path", "startup_path", "unix_socket", "worker_sockets"]
+__all__ = [
+    "LEASES_MAX",
+    "LINE_BYTES_MAX",
+    "VERSION",
+    "control_path",
+    "short_path",
+    "startup_path",
+    "unix_socket",
+    "worker_sockets",
+]
 
 VERSION: Final = 1
 
 LINE_BYTES_MAX: Final = 8 * 1024 * 1024
 """The maximum line length. A 1 MiB value can take up to 6 MiB as JSON."""
+
+LEASES_MAX: Final = 1000
+"""The maximum number of IDs in one ``leases`` call."""
 
 
 def control_path(data_dir: Path | None, setting: str) -> Path | None:

@@ -17,6 +17,7 @@ object has a row for each of its fields, and a row for itself only if its own ke
 - ``source``, ``source_key``: ``default``, ``environment``, ``application``, ``derived`` or ``cluster``, and for
   ``cluster``, the key that holds the value.
 - ``stored``: whether the key exists.
+- ``lease``: the ID of the key's lease or, if the key does not exist, of ``source_key``'s lease. Null if there is none.
 - ``rejected``: null, or the ``value`` and ``reason`` if the stored value is not in effect.
 - ``revision``: a number that changes whenever the key or a parent's key does.
 - ``last_change``: the newest history record, or null. A record has ``key``, ``revision`` and the stored fields that
@@ -36,10 +37,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import trio
 
 from replikv.control.rendering import is_large, render
-from replikv.errors import ConfigurationError, EncodingError, SchemaError
+from replikv.errors import ConfigurationError, EncodingError, LeaseExpiredError, SchemaError
 from replikv.machine.json_values import from_json, to_json
 from replikv.machine.keyspace import Keyspace
-from replikv.machine.record import mod_revision_of
+from replikv.machine.record import lease_of, mod_revision_of
 from replikv.machine.values import decode_value
 from replikv.store.bound.bindings import Bindings
 from replikv.store.bound.conversion import structured
@@ -147,6 +148,7 @@ class LiveSettings:
         inputs = {"value": value, "initial": one.initial} if takes_text and not is_secret else {}
         texts = {name: effective.text_of(key, each) for name, each in inputs.items() if isinstance(each, _SPLIT)}
         row |= {"source": source, "source_key": source_key, "stored": key in self._keyspace, "rejected": rejected}
+        row["lease"] = self._setting_lease(effective, key)
         row["revision"] = sum(self._revisions(key).values())
         row["last_change"] = next(iter(self._records(self._changed_through(key, supplier) or key, 1)), None)
         stored = effective.stored(key) if rejected else None
@@ -174,13 +176,13 @@ class LiveSettings:
             row["source"] = "default" if is_default else "derived" if redact else "application"
         return row | {"last_change": row["last_change"] and self._masked(row["last_change"])}
 
-    async def history(self, key: Any) -> dict[str, Any]:
+    async def history(self, key: Any, *, keep_ttl: bool) -> dict[str, Any]:
         """Return a setting's records, and say which of them an undo would revert."""
         is_bound = any(isinstance(key, str) and key in binding.paths for binding in self._bindings)
         if not is_bound and not (isinstance(key, str) and entries_of(self._keyspace, key)):
             raise self._unknown(key)
         records = self._records(key)
-        target = self._undo_target(key, records) if is_bound else None
+        target = self._undo_target(key, records, keep_ttl=keep_ttl) if is_bound else None
         undo = target["revision"] if isinstance(target, dict) else None
         masked = await render(lambda: [*map(self._masked, records)], in_thread=is_large(records))
         return {"records": masked, "undo": undo}
@@ -225,16 +227,26 @@ class LiveSettings:
         keys = [binding.key_of(path[:length]) for length in range(1, len(path) + 1)]
         return {each: 0 if (record := self._keyspace.get(each)) is None else mod_revision_of(record) for each in keys}
 
+    def _key_lease(self, key: str) -> int | None:
+        return None if (record := self._keyspace.get(key)) is None else lease_of(record) or None
+
+    def _setting_lease(self, effective: EffectiveValues, key: str) -> int | None:
+        """Return the lease that an edit keeps. A field of a temporary nested object expires along with that object."""
+        return self._key_lease(key if key in self._keyspace else _source_key(effective, key) or key)
+
     # -- writing -------------------------------------------------------------------------------------------------------
 
-    async def change(self, changes: Mapping[str, Any], revisions: Mapping[str, int]) -> dict[str, Any]:
+    async def change(self, changes: Mapping[str, Any], revisions: Mapping[str, int], keep_ttl: Any) -> dict[str, Any]:
         """Set or reset several settings atomically."""
         if not isinstance(changes, dict) or not changes:
             raise ConfigurationError("changes must be an object with at least one key")
+        if not isinstance(keep_ttl, list) or not all(isinstance(key, str) and key in changes for key in keep_ttl):
+            raise ConfigurationError("keep_ttl must be a list of keys that are in changes")
         values = {key: self._value_for(key, change) for key, change in changes.items()}
         await self._store.barrier()
         values = {key: await self._restored(key, value) for key, value in values.items()}
-        return await self._write(values, revisions, {})
+        leases = {key: self._setting_lease(self._effective_of(key), key) for key in keep_ttl}
+        return await self._write(values, revisions, {}, leases)
 
     async def _restored(self, key: str, value: Any) -> Any:
         """Return an edited value with the credentials that were masked in it."""
@@ -263,7 +275,7 @@ class LiveSettings:
                 return text
         raise ConfigurationError(f'the change to {key} must be {{"text": ...}}, {{"value": ...}} or {{"reset": true}}')
 
-    async def undo(self, keys: Any, revisions: Mapping[str, int]) -> dict[str, Any]:
+    async def undo(self, keys: Any, revisions: Mapping[str, int], *, keep_ttl: bool) -> dict[str, Any]:
         """Revert the latest change to each setting that has not been undone yet."""
         if not isinstance(keys, list) or not keys:
             raise ConfigurationError("keys must be a list with at least one key")
@@ -274,21 +286,22 @@ class LiveSettings:
             return {"conflicts": conflicts}
         targets, errors = {}, {}
         for key in keys:
-            if isinstance(target := self._undo_target(key, self._records(key)), str):
+            if isinstance(target := self._undo_target(key, self._records(key), keep_ttl=keep_ttl), str):
                 errors[key] = target
             else:
                 targets[key] = target
         if errors:
             return {"errors": errors}
         values = {key: one["old"]["value"] if one["old"] else MISSING for key, one in targets.items()}
-        result = await self._write(values, revisions, {key: one["revision"] for key, one in targets.items()})
+        leases = {key: self._key_lease(key) for key, one in targets.items() if "leased" in (one["old"] or ())}
+        result = await self._write(values, revisions, {key: one["revision"] for key, one in targets.items()}, leases)
         return result | {"undone": [*map(self._masked, targets.values())]} if "revision" in result else result
 
-    def _undo_target(self, key: str, records: list[dict[str, Any]]) -> dict[str, Any] | str:
+    def _undo_target(self, key: str, records: list[dict[str, Any]], *, keep_ttl: bool) -> dict[str, Any] | str:
         """Return the record that an undo of a setting would revert, or the reason why it would be refused."""
         if parent := self._changed_through(key, _source_key(self._effective_of(key), key)):
             return f"its latest change was made through {parent}; undo that key instead"
-        if (target := _next_to_undo(records)) is None:
+        if (target := _next_to_undo(records, keeps_lease=keep_ttl and self._key_lease(key) is not None)) is None:
             return "there is no recorded change to undo"
         if not self._is_latest(records[0]):
             return "the latest change was not recorded; set the value again"
@@ -316,19 +329,28 @@ class LiveSettings:
         return [key for key in keys if key in revisions and revisions[key] != sum(self._revisions(key).values())]
 
     async def _write(
-        self, values: dict[str, Any], revisions: Mapping[str, int], undoes: dict[str, int]
+        self,
+        values: dict[str, Any],
+        revisions: Mapping[str, int],
+        undoes: dict[str, int],
+        leases: dict[str, int | None],
     ) -> dict[str, Any]:
         if conflicts := self._conflicts(list(values), revisions):
             return {"conflicts": conflicts}
         if errors := self._errors(values):
             return {"errors": errors}
-        seen = {key: self._revisions(key) for key in values if key in revisions or key in undoes}
+        seen = {key: self._revisions(key) for key in values if key in revisions or key in undoes or leases.get(key)}
         compares = [Compare.mod_revision(key, "==", at) for each in seen.values() for key, at in each.items()]
-        steps: list[Put | Delete] = [Delete(key) if v is MISSING else Put(key, v) for key, v in values.items()]
+        steps: list[Put | Delete] = [
+            Delete(key) if v is MISSING else Put(key, v, leases.get(key)) for key, v in values.items()
+        ]
         # Marking an undo atomically lets every process recognize it, even before its record is written.
         steps += [Put(undo_key(key), revision) for key, revision in undoes.items()]
         await trio.lowlevel.checkpoint()  # the write validates the values again
-        result = await self._store.txn(compares, steps)
+        try:
+            result = await self._store.txn(compares, steps)
+        except LeaseExpiredError:  # a lease with many keys is partway through being revoked
+            return {"conflicts": [key for key, lease in leases.items() if lease]}
         if not result:
             return {"conflicts": [key for key, before in seen.items() if self._revisions(key) != before] or list(seen)}
         return {"revision": result.revision}
@@ -396,15 +418,15 @@ def _source_key(effective: EffectiveValues, key: str) -> str | None:
     return None
 
 
-def _next_to_undo(records: list[dict[str, Any]]) -> dict[str, Any] | None:
+def _next_to_undo(records: list[dict[str, Any]], *, keeps_lease: bool) -> dict[str, Any] | None:
     """Return the newest record that is not an undo and has not been undone.
 
-    A value that had a lease is skipped, because restoring it would make it permanent.
+    Unless the undo keeps a lease, a value that had one is skipped, because restoring it would make it permanent.
     """
     undone = set()
     for record in records:
         if record["undoes"] is not None:
             undone.add(record["undoes"])
-        elif record["revision"] not in undone and "leased" not in (record["old"] or ()):
+        elif record["revision"] not in undone and (keeps_lease or "leased" not in (record["old"] or ())):
             return record
     return None

@@ -12,7 +12,7 @@ from starlette.responses import Response
 
 from replikv.errors import ConfigurationError
 
-__all__ = ["encode_record", "encode_setting", "json_response", "parse_json", "with_preview"]
+__all__ = ["encode_record", "encode_setting", "json_response", "parse_json", "with_lease_id", "with_preview"]
 
 PREVIEW_CHARACTERS: Final = 300
 
@@ -42,10 +42,15 @@ def with_preview(found: dict[str, Any], name: str = "value") -> dict[str, Any]:
     return found | {name: text if len(text) <= PREVIEW_CHARACTERS else text[:PREVIEW_CHARACTERS] + "…"}
 
 
+def with_lease_id(found: dict[str, Any]) -> dict[str, Any]:
+    """If the item has a lease, add the ID as text, because JavaScript would round a large one."""
+    return found | {"lease_id": str(found["lease"])} if found.get("lease") else found
+
+
 def encode_setting(row: dict[str, Any]) -> dict[str, Any]:
     """Return a row of the ``settings`` call with every value encoded as JSON text."""
     row = {**row, **row.get("texts", {})}  # the form edits what the class takes, not what it makes of it
-    return row | {
+    return with_lease_id(row) | {
         **{name: _text(row[name]) for name in ("value", "default", "initial")},
         "choices": row["choices"] and [_text(choice) for choice in row["choices"]],
         "bounds": {name: _text(bound) for name, bound in row["bounds"].items()},

@@ -6,7 +6,7 @@ import contextlib
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from replikv.cluster.cluster import Cluster
 from replikv.control.client import ANSWER_TIMEOUT_S, ControlClient, NoPeerError, socket_of
@@ -17,7 +17,7 @@ from replikv.errors import ClusterClosedError, ConfigurationError
 if TYPE_CHECKING:
     from replikv import aio, blocking
 
-__all__ = ["Client", "Target", "check_target", "connect"]
+__all__ = ["Client", "Target", "call_with", "check_target", "connect"]
 
 Target: TypeAlias = "Cluster | aio.Cluster | blocking.Cluster | str | os.PathLike[str]"
 
@@ -46,3 +46,11 @@ def connect(target: Target, answer_s: float = ANSWER_TIMEOUT_S) -> Iterator[Clie
     except ClusterClosedError as exc:
         raise NoPeerError(str(exc)) from exc
     yield LocalClient(cluster, answer_s=answer_s)
+
+
+def call_with(peer: Client, name: str, optional: dict[str, Any], **arguments: object) -> Any:
+    """Make a call, without the optional arguments if the peer runs an earlier release that lacks them."""
+    try:
+        return peer.call(name, **arguments, **optional)
+    except ConfigurationError:
+        return peer.call(name, **arguments)

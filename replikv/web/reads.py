@@ -15,10 +15,10 @@ from replikv.control.client import NoPeerError
 from replikv.errors import ConfigurationError, ReplikvError, UnavailableError
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.web.access import Visitor
-from replikv.web.encoding import encode_record, encode_setting, json_response, with_preview
-from replikv.web.peers import Client, Target, connect
+from replikv.web.encoding import encode_record, encode_setting, json_response, with_lease_id, with_preview
+from replikv.web.peers import Client, Target, call_with, connect
 
-__all__ = ["Overview", "error_response", "key", "keys", "runs", "setting_history", "settings"]
+__all__ = ["Overview", "error_response", "key", "keys", "leases", "runs", "setting_history", "settings"]
 
 READ_TIMEOUT_S: Final = 5.0
 """The timeout for a read, after which the dashboard reports that the peer is not responding."""
@@ -29,7 +29,8 @@ OVERVIEW_CACHE_S: Final = 0.5
 CHANGES_MAX: Final = 25
 VERSIONS_MAX: Final = 50
 KEYS_MAX: Final = 500
-"""The per-request limits on the number of changes, key versions and search results returned."""
+LEASES_MAX: Final = 100
+"""The per-request limits on the number of changes, key versions, search results and leases returned."""
 
 Query = Mapping[str, str]
 
@@ -64,7 +65,7 @@ class Overview:
 
     def _fetch(self, internal: bool) -> dict[str, Any]:
         with connect(self._target, READ_TIMEOUT_S) as peer:
-            changes = _call_with(peer, "changes", {"internal": internal}, limit=CHANGES_MAX)
+            changes = call_with(peer, "changes", {"internal": internal}, limit=CHANGES_MAX)
             # Describing every setting is expensive. Once the peer is known to support it, a cheaper call is enough.
             self._has_settings = bool(_list_if_supported(peer, "bindings" if self._has_settings else "settings"))
             return {
@@ -86,7 +87,7 @@ class Overview:
 def keys(peer: Client, query: Query) -> object:
     """Return one page of the keys that contain the search text."""
     limit, internal = _number(query.get("limit", "50")), _wants_internal(query)
-    found = _call_with(
+    found = call_with(
         peer,
         "search",
         {"internal": internal},
@@ -94,20 +95,27 @@ def keys(peer: Client, query: Query) -> object:
         start=query.get("start", ""),
         limit=KEYS_MAX if limit is None else min(limit, KEYS_MAX),
     )
-    return found | {"found": _previews(found["found"], internal)}
+    return found | {"found": [with_lease_id(each) for each in _previews(found["found"], internal)]}
 
 
 def key(peer: Client, query: Query) -> object:
     """Return a key's full value and its history. If a revision is given, return only the value at that revision."""
     name, revision = query.get("key", ""), _number(query.get("revision", ""))
     if revision is not None:
-        entry, history = _call_with(peer, "get", {"masked": True}, key=name, revision=revision), []
+        entry, history = call_with(peer, "get", {"masked": True}, key=name, revision=revision), []
     else:
-        entry = _call_with(peer, "get", {"masked": True}, key=name, local=True)
+        entry = call_with(peer, "get", {"masked": True}, key=name, local=True)
         history = [with_preview(each) for each in peer.call("history", key=name, limit=VERSIONS_MAX)]
     if entry is not None:
         entry["value"] = json.dumps(entry["value"], ensure_ascii=False, indent=2)
-    return {"entry": entry, "history": history}
+    return {"entry": entry and with_lease_id(entry), "history": history}
+
+
+def leases(peer: Client, query: Query) -> object:
+    """Return the time that leases have left. Their IDs are separated by commas."""
+    numbers = map(_number, query.get("ids", "").split(",")[:LEASES_MAX])
+    found = _list_if_supported(peer, "leases", ids=[number for number in numbers if number])
+    return {"leases": [each | {"id": str(each["id"])} for each in found]}
 
 
 def runs(peer: Client, query: Query) -> object:
@@ -129,7 +137,7 @@ def settings(peer: Client, _query: Query) -> object:
 
 def setting_history(peer: Client, query: Query) -> object:
     """Return a setting's recorded changes, newest first."""
-    history = peer.call("setting_history", key=query.get("key", ""))
+    history = call_with(peer, "setting_history", {"keep_ttl": True}, key=query.get("key", ""))
     return history | {"records": [encode_record(record) for record in history["records"]]}
 
 
@@ -147,19 +155,11 @@ def _wants_internal(query: Query) -> bool:
     return query.get("internal") != "0"
 
 
-def _list_if_supported(peer: Client, name: str) -> Any:
+def _list_if_supported(peer: Client, name: str, **arguments: object) -> Any:
     try:
-        return peer.call(name)
+        return peer.call(name, **arguments)
     except ConfigurationError:  # the peer runs an earlier release that lacks this call
         return []
-
-
-def _call_with(peer: Client, name: str, optional: dict[str, Any], **arguments: object) -> Any:
-    """Make a call, without the optional arguments if the peer runs an earlier release that lacks them."""
-    try:
-        return peer.call(name, **arguments, **optional)
-    except ConfigurationError:
-        return peer.call(name, **arguments)
 
 
 def _previews(found: list[dict[str, Any]], internal: bool) -> list[dict[str, Any]]:

@@ -40,6 +40,7 @@ def build_routes(target: Target, *, is_writable: bool) -> ASGIApp:
         Route("/api/overview", get_overview),
         _get("/api/keys", target, reads.keys),
         _get("/api/key", target, reads.key),
+        _get("/api/leases", target, reads.leases),
         _get("/api/runs", target, reads.runs),
         _get("/api/settings", target, reads.settings),
         _get("/api/settings/history", target, reads.setting_history),

@@ -6,16 +6,23 @@ from typing import Any, TypeVar
 
 from starlette.responses import Response
 
+from replikv.control.edits import change_settings_keeping_ttl, put_keeping_ttl
 from replikv.control.lookalikes import ineffective_writes
 from replikv.errors import ConfigurationError
 from replikv.web.encoding import encode_record, json_response, parse_json
-from replikv.web.peers import Client
+from replikv.web.peers import Client, call_with
 
 __all__ = ["Body", "change_settings", "delete", "job", "put", "undo_settings"]
 
 T = TypeVar("T")
 
-JSON_TYPES: dict[type, str] = {str: "a string", int: "an integer", dict: "an object", list: "an array"}
+JSON_TYPES: dict[type, str] = {
+    str: "a string",
+    int: "an integer",
+    dict: "an object",
+    list: "an array",
+    bool: "true or false",
+}
 
 
 class Body:
@@ -42,10 +49,20 @@ class Body:
 
 
 def put(peer: Client, body: Body) -> Response:
-    """Store a value, provided that the key's revision has not changed since the user loaded it."""
+    """Store a value, provided that the key's revision has not changed since the user loaded it.
+
+    The key keeps its TTL or lease unless ``permanent`` is true.
+    """
     key, value, revision = body.take("key", str), body.take("value", str), body.take("revision", int)
+    is_permanent = body.take("permanent", bool, default=False)
     body.finish()
-    is_applied = peer.call("put", key=key, value=parse_json(value), if_revision=revision) is not None
+    if is_permanent or revision <= 0:
+        is_applied = peer.call("put", key=key, value=parse_json(value), if_revision=revision) is not None
+    else:
+        is_applied = put_keeping_ttl(peer.call, key, parse_json(value), revision) is not None
+    if not is_applied and peer.call("get", key=key, local=True) is None:
+        message = "The key has expired or was deleted since you loaded it, so nothing was done."
+        return json_response({"message": message}, 409)
     if is_applied and (warnings := ineffective_writes(peer.call, [key])):
         return json_response({"warning": f"The key was saved, but {warnings[0]}"})
     return _key_outcome(is_applied)
@@ -67,9 +84,11 @@ def job(peer: Client, body: Body) -> Response:
 
 
 def change_settings(peer: Client, body: Body) -> Response:
-    """Change or reset several settings atomically."""
-    requested, revisions = body.take("changes", dict), _revisions(body)
+    """Change or reset several settings atomically. Each keeps its TTL unless its key is listed in ``permanent``."""
+    requested, revisions, permanent = body.take("changes", dict), _revisions(body), body.take("permanent", list, [])
     body.finish()
+    if any(type(key) is not str or key not in requested for key in permanent):
+        raise ConfigurationError('"permanent" in the request body must contain only keys that are in "changes"')
     changes: dict[str, object] = {}
     errors: dict[str, str] = {}
     for key, change in requested.items():
@@ -87,7 +106,8 @@ def change_settings(peer: Client, body: Body) -> Response:
                 )
     if errors:
         return _settings_outcome({"errors": errors})
-    return _settings_outcome(peer.call("change_settings", changes=changes, revisions=revisions))
+    keep_ttl = [key for key in requested.keys() - permanent if "reset" not in requested[key]]
+    return _settings_outcome(change_settings_keeping_ttl(peer.call, changes, revisions, keep_ttl))
 
 
 def undo_settings(peer: Client, body: Body) -> Response:
@@ -96,7 +116,7 @@ def undo_settings(peer: Client, body: Body) -> Response:
     body.finish()
     if any(type(key) is not str for key in keys):
         raise ConfigurationError('"keys" in the request body must contain only strings')
-    return _settings_outcome(peer.call("undo_settings", keys=keys, revisions=revisions))
+    return _settings_outcome(call_with(peer, "undo_settings", {"keep_ttl": True}, keys=keys, revisions=revisions))
 
 
 def _revisions(body: Body) -> dict[str, int]:

@@ -19,6 +19,7 @@ from replikv.cli.client.output import as_text, print_if_tty, printable, styled, 
 from replikv.cli.client.values import read_value
 from replikv.cli.comments import attach_comment
 from replikv.control.client import ControlClient
+from replikv.control.edits import put_keeping_ttl
 from replikv.control.lookalikes import ineffective_writes
 from replikv.errors import SchemaError
 from replikv.machine.reserved_keys import RESERVED_PREFIX
@@ -109,6 +110,7 @@ def _not_found(reason: str) -> Exit:
     "put settings/max_retries 5 -m 'the payment provider is flaky'",
     "put config/app - < app.json",
     "put motd 'back at 5' --ttl 2h",
+    "put motd 'back at 6' --keep-ttl",
     "put leader-of-today $(hostname) --text --if-revision 0",
     negative_arguments=True,
 )
@@ -117,6 +119,7 @@ def _not_found(reason: str) -> Exit:
 @click.option("--text", is_flag=True, help="Store VALUE as text, even if it is valid JSON.")
 @click.option("--bytes", "binary", is_flag=True, help="Store VALUE as bytes.")
 @click.option("--ttl", type=seconds, metavar="TIME", help="Delete the key after this long, e.g. 30s, 5m, 2h or 7d.")
+@click.option("--keep-ttl", is_flag=True, help="Keep the key's TTL or lease. The key must exist.")
 @click.option("--lease", type=int, metavar="ID", help="Delete the key when this lease expires or is revoked.")
 @click.option(
     "--if-revision",
@@ -132,6 +135,7 @@ def put(
     text: bool,
     binary: bool,
     ttl: float | None,
+    keep_ttl: bool,
     lease: int | None,
     if_revision: int | None,
     comment: str | None,
@@ -141,10 +145,17 @@ def put(
 
     Valid JSON, such as true, 12, "12" or [1, 2], is parsed. Anything else is stored as text. Numbers that would be
     printed differently after parsing, such as 1.10, are also stored as text.
+
+    Without --ttl, --keep-ttl or --lease, the key is permanent, even if it had a TTL before.
     """
+    if keep_ttl and (ttl is not None or lease is not None):
+        raise click.UsageError("--keep-ttl cannot be combined with --ttl or --lease")
     parsed, raw = read_value(value, text=text, binary=binary)
     attach_comment(peer, comment, [key])
-    send = partial(peer.call, "put", key=key, ttl_s=ttl, lease=lease, if_revision=if_revision)
+    if keep_ttl:
+        send = partial(put_keeping_ttl, peer.call, key, if_revision=if_revision)
+    else:
+        send = partial(peer.call, "put", key=key, ttl_s=ttl, lease=lease, if_revision=if_revision)
     try:
         revision = send(value=parsed)
     except SchemaError as schema_error:
@@ -157,13 +168,20 @@ def put(
     if as_json:
         write_json({"revision": revision})
     if revision is None:
-        print_if_tty(f"{key} was not stored: its revision is not {if_revision}", sys.stderr)
-        return Exit.COMPARE_FAILED
+        return _not_stored(peer, key, if_revision, keep_ttl=keep_ttl)
     if not as_json:
         print_if_tty(f"{key} was stored at revision {revision}")
     for warning in ineffective_writes(peer.call, [key]):
         print(f"replikv put: warning: {printable(warning)}", file=sys.stderr)
     return Exit.DONE
+
+
+def _not_stored(peer: ControlClient, key: str, if_revision: int | None, *, keep_ttl: bool) -> Exit:
+    if keep_ttl and peer.call("get", key=key, local=True) is None:
+        return _not_found(f"{key} was not stored: it has expired or does not exist; to create it, use --ttl")
+    reason = "it has just changed; try again" if if_revision is None else f"its revision is not {if_revision}"
+    print_if_tty(f"{key} was not stored: {reason}", sys.stderr)
+    return Exit.COMPARE_FAILED
 
 
 @command("del", "del flags/dark-mode", "del sessions/ --prefix")

@@ -7,7 +7,7 @@ import difflib
 import shlex
 import sys
 from collections.abc import Collection, Sequence
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import click
 
@@ -15,9 +15,13 @@ from replikv.cli.client.command import Exit, command, comment_option
 from replikv.cli.client.output import print_if_tty, printable, write_json
 from replikv.cli.client.settings_output import Record, Row, format_keys, format_undo, write_history, write_settings
 from replikv.control.client import ControlClient
+from replikv.control.protocol import LEASES_MAX
 from replikv.errors import ConfigurationError, ReplikvError
 
 __all__ = ["settings"]
+
+_UndoOptions: TypeAlias = dict[str, bool]
+"""Holds ``keep_ttl`` only if it is set, because earlier releases reject the argument."""
 
 _ACTIONS: Final = ("history", "undo")
 
@@ -68,13 +72,17 @@ def _check_words(context: click.Context, _: click.Parameter, words: tuple[str, .
     "settings undo max_retries -m 'the outage is over'",
 )
 @click.argument("words", nargs=-1, metavar="[TEXT | history KEY | undo KEY...]", callback=_check_words)
+@click.option(
+    "--keep-ttl", is_flag=True, help="Let undo restore a temporary value, for the time that the key has left."
+)
 @comment_option
-def settings(peer: ControlClient, words: tuple[str, ...], comment: str | None, as_json: bool) -> Exit:
+def settings(peer: ControlClient, words: tuple[str, ...], keep_ttl: bool, comment: str | None, as_json: bool) -> Exit:
     """List the application's bound settings, show who changed one, or undo a change.
 
     TEXT narrows the list to the keys that contain it. KEY is a setting's key, or its field name if that is unambiguous.
     "undo" reverts the latest change of each KEY atomically; repeat it to go further back. To change a setting, use
-    "replikv put KEY VALUE", and to reset it, use "replikv del KEY".
+    "replikv put KEY VALUE", and to reset it, use "replikv del KEY". To change a temporary value without making it
+    permanent, add --keep-ttl to "replikv put".
 
     The list and the history are read from this peer's replica, so they work without a leader. In a pipe, they have one
     line per setting or change, with tabs between the columns. The list's columns are the key, value, source, default,
@@ -86,18 +94,20 @@ def settings(peer: ControlClient, words: tuple[str, ...], comment: str | None, a
         raise _wrong_guess(rows, *words[:2])
     if comment is not None and words[:1] != ("undo",):
         raise click.UsageError("--comment only applies to undo", click.get_current_context())
+    if keep_ttl and words[:1] != ("undo",):
+        raise click.UsageError("--keep-ttl only applies to undo", click.get_current_context())
     if not rows:
         _complain(_NOTHING_BOUND)
         return Exit.NOT_FOUND if words else Exit.DONE
     if len(words) < 2:
-        return _list(rows, "".join(words), as_json=as_json)
+        return _list(peer, rows, "".join(words), as_json=as_json)
     keys = _resolve(rows, words[1:])
     if keys is None:
         return Exit.NOT_FOUND
     if words[0] == "history":
         return _history(peer, keys[0], as_json=as_json)
     peer.attribute(comment=comment)
-    return _undo(peer, rows, keys, as_json=as_json)
+    return _undo(peer, rows, keys, {"keep_ttl": True} if keep_ttl else {}, as_json=as_json)
 
 
 def _rows(peer: ControlClient) -> dict[str, Row]:
@@ -175,19 +185,30 @@ def _advice(rows: dict[str, Row], word: str) -> str:
 # -- the actions -------------------------------------------------------------------------------------------------------
 
 
-def _list(rows: dict[str, Row], text: str, *, as_json: bool) -> Exit:
+def _list(peer: ControlClient, rows: dict[str, Row], text: str, *, as_json: bool) -> Exit:
     found = [row for key, row in rows.items() if text.lower() in key.lower()]
     if not found:
         if text.lower() in _GUESSES:
             raise _wrong_guess(rows, text)
         _complain(f"no setting matches {text!r:.100}; {_advice(rows, text)}")
         return Exit.NOT_FOUND
+    if as_json or sys.stdout.isatty():
+        _add_time_left(peer, found)
     if as_json:
         for row in found:
             write_json(row)
     else:
         write_settings(found)
     return Exit.DONE
+
+
+def _add_time_left(peer: ControlClient, rows: list[Row]) -> None:
+    """Add ``remaining_s`` and ``key_lease`` to the rows that have a lease. An earlier release reports no leases."""
+    leased = [row for row in rows if row.get("lease")][:LEASES_MAX]
+    with contextlib.suppress(ConfigurationError):  # the rows are from a worker that is newer than the host's peer
+        leases = peer.call("leases", ids=[row["lease"] for row in leased]) if leased else []
+        for row, lease in zip(leased, leases, strict=True):
+            row.update(remaining_s=lease["remaining_s"], key_lease=lease["key_lease"])
 
 
 def _history(peer: ControlClient, key: str, *, as_json: bool) -> Exit:
@@ -199,15 +220,20 @@ def _history(peer: ControlClient, key: str, *, as_json: bool) -> Exit:
         write_history(history["records"])
         if history["undo"] is not None:
             print_if_tty("")
-            print_if_tty(f"To revert revision {history['undo']}, run: {_undo_command([key])}")
+            print_if_tty(f"To revert revision {history['undo']}, run: {_undo_command([key], {})}")
     else:
         print_if_tty(f"{key} has no recorded changes")
     return Exit.DONE
 
 
-def _undo(peer: ControlClient, rows: dict[str, Row], keys: list[str], *, as_json: bool) -> Exit:
+def _undo(peer: ControlClient, rows: dict[str, Row], keys: list[str], options: _UndoOptions, *, as_json: bool) -> Exit:
+    if options and any("lease" not in rows[key] for key in keys if key in rows):
+        raise ConfigurationError(
+            "this peer runs an earlier release of replikv, whose undo cannot keep a TTL; upgrade the application, or"
+            " use 'replikv put KEY VALUE --keep-ttl'"
+        )
     result = peer.call(
-        "undo_settings", keys=keys, revisions={key: rows[key]["revision"] for key in keys if key in rows}
+        "undo_settings", keys=keys, revisions={key: rows[key]["revision"] for key in keys if key in rows}, **options
     )
     if as_json:
         write_json(result)
@@ -218,58 +244,61 @@ def _undo(peer: ControlClient, rows: dict[str, Row], keys: list[str], *, as_json
         )
         return Exit.COMPARE_FAILED
     if "errors" in result:
-        _explain_errors(peer, keys, result["errors"])
+        _explain_errors(peer, keys, result["errors"], options)
         return Exit.FAILED
     if not as_json:
-        _report_undone(peer, keys, result["undone"])
+        _report_undone(peer, keys, result["undone"], options)
     return Exit.DONE
 
 
-def _explain_errors(peer: ControlClient, keys: list[str], errors: dict[str, str]) -> None:
+def _explain_errors(peer: ControlClient, keys: list[str], errors: dict[str, str], options: _UndoOptions) -> None:
     for key, message in errors.items():
         _complain(f"{'cannot undo' if key in keys else 'the undo would invalidate'} {key}: {message}")
     if len(keys) > 1:
         _complain("nothing was undone")
     # Values that were saved together are often only valid together.
-    records = [record for key in keys if (record := _next_to_undo(peer, key))]
-    if others := _still_to_undo(peer, records, keys):
+    records = [record for key in keys if (record := _next_to_undo(peer, key, options))]
+    if others := _still_to_undo(peer, records, keys, options):
         _complain(
             f"the change was saved together with {format_keys(others)}; to undo all of it, run:"
-            f" {_undo_command([*keys, *others])}"
+            f" {_undo_command([*keys, *others], options)}"
         )
 
 
-def _report_undone(peer: ControlClient, keys: list[str], records: list[Record]) -> None:
+def _report_undone(peer: ControlClient, keys: list[str], records: list[Record], options: _UndoOptions) -> None:
     rows: dict[str, Row] = {}
     others: list[str] = []
     with contextlib.suppress(ReplikvError):  # the undo has succeeded, even if the peer stops before it answers these
-        rows, others = _rows(peer), _still_to_undo(peer, records, keys)
+        rows, others = _rows(peer), _still_to_undo(peer, records, keys, options)
     for record in records:
         print(format_undo(record, rows.get(record["key"])))
     if others:
         _complain(
-            f"the change was saved together with {format_keys(others)}; to undo the rest, run: {_undo_command(others)}"
+            f"the change was saved together with {format_keys(others)}; to undo the rest, run:"
+            f" {_undo_command(others, options)}"
         )
 
 
-def _next_to_undo(peer: ControlClient, key: str) -> Record | None:
+def _next_to_undo(peer: ControlClient, key: str, options: _UndoOptions) -> Record | None:
     """Return the record of the change that an undo of this key would revert."""
     try:
-        history: dict[str, Any] = peer.call("setting_history", key=key)
+        history: dict[str, Any] = peer.call("setting_history", key=key, **options)
     except ConfigurationError:  # an older record may name a key that this process does not bind
         return None
     return next((record for record in history["records"] if record["revision"] == history["undo"]), None)
 
 
-def _still_to_undo(peer: ControlClient, records: list[Record], keys: Collection[str]) -> list[str]:
+def _still_to_undo(
+    peer: ControlClient, records: list[Record], keys: Collection[str], options: _UndoOptions
+) -> list[str]:
     """Return the other keys that changed together with these records, and for which that change is still in effect."""
     together = dict.fromkeys((key, record["revision"]) for record in records for key in record["together"])
     return [
         key
         for key, revision in together
-        if key not in keys and (record := _next_to_undo(peer, key)) and record["revision"] == revision
+        if key not in keys and (record := _next_to_undo(peer, key, options)) and record["revision"] == revision
     ]
 
 
-def _undo_command(keys: Sequence[str]) -> str:
-    return shlex.join(["replikv", "settings", "undo", *keys])
+def _undo_command(keys: Sequence[str], options: _UndoOptions) -> str:
+    return shlex.join(["replikv", "settings", "undo", *keys, *(["--keep-ttl"] if options else [])])

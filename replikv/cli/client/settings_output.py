@@ -145,6 +145,7 @@ def _setting_paragraph(row: Row) -> list[Text]:
             (_value(row["value"], row), "bold"),
             (f"  ({source})", "yellow" if row["source"] == "cluster" else "dim"),
         ),
+        _text((_expiry(row), "yellow")),
         _text((_description(row), "")),
         _text((facts, "dim")),
         _text((f"changed {_origin(change)}{_comment(change)}" if change else "", "")),
@@ -190,6 +191,14 @@ def _type(row: Row) -> str:
 
 def _description(row: Row) -> str:
     return " ".join((row["description"] or "").split())  # descriptions often come from indented docstrings
+
+
+def _expiry(row: Row) -> str:
+    if not row.get("lease"):
+        return ""
+    if row.get("remaining_s") is None:
+        return "has a TTL; the time left is unknown"
+    return f"expires in {format_duration(row['remaining_s'])}{'' if row['key_lease'] else ' unless renewed'}"
 
 
 def _rejection(row: Row) -> str:

@@ -2,6 +2,7 @@
 
 import { controlFor } from "./controls.js";
 import { ago, byId, element, moment, readable, sentence, update, visible } from "./dom.js";
+import { permanentChoice, timeLeft } from "./expiry.js";
 import { History } from "./history.js";
 import { authorOf, boundsInWords, brief, stateNode, valueNode } from "./values.js";
 
@@ -18,7 +19,10 @@ let created = 0;
 export class Field {
   /** The latest row from `api/settings`. */
   row;
-  /** The unsaved edit, or null. `seen` is the row as it was when the edit began, and `reset` marks a reset. */
+  /**
+   * The unsaved edit, or null. `seen` is the row as it was when the edit began, `reset` marks a reset, and `permanent`
+   * removes the TTL.
+   */
   draft = null;
   /** Why the last save was rejected, or null. */
   error = null;
@@ -52,18 +56,21 @@ export class Field {
       rejected: part("rejected"),
       origin: part("origin"),
       last: part("last"),
+      left: part("left"),
       control: element("fieldset", { class: "control", role: "none", input: () => this.#typed() }, this.#control.nodes),
       keep: button("Keep mine", () => this.#act(() => (this.draft = { ...this.draft, seen: this.row })), null),
       revert: button("Discard edit", () => this.#act(() => this.discard())),
       reset: button("Reset to default", () => this.#act(() => this.#reset())),
       comment: button("Add a comment", () => byId("comment").focus(), "link skip"),
     });
-    const take = button("Use theirs", () => this.#act(() => this.discard()), null);
-    parts.conflict = element("div", { class: "conflict" }, parts.clash, element("p", { class: "buttons" }, parts.keep, take));
+    [parts.permanent, parts.choice] = permanentChoice({ "aria-label": `Make permanent: ${name}`, input: () => this.#typed() });
+    parts.lifetime = element("div", { class: "lifetime" }, parts.left, parts.choice);
+    parts.take = button("Use theirs", () => this.#act(() => this.discard()), null);
+    parts.conflict = element("div", { class: "conflict" }, parts.clash, element("p", { class: "buttons" }, parts.keep, parts.take));
 
     const { input } = this.#control;
     input.id = id;
-    const described = [parts.error, parts.clash, parts.about, parts.rejected, parts.origin];
+    const described = [parts.error, parts.clash, parts.about, parts.rejected, parts.origin, parts.left];
     input.setAttribute("aria-describedby", described.map((each) => each.id).join(" "));
     parts.keep.setAttribute("aria-describedby", parts.clash.id);
 
@@ -75,7 +82,7 @@ export class Field {
       "div",
       { class: "setting", "data-key": this.row.key, tabindex: -1 },
       element("div", {}, label, parts.about),
-      element("div", {}, parts.control, parts.error, parts.conflict, parts.rejected, status, parts.last),
+      element("div", {}, parts.control, parts.lifetime, parts.error, parts.conflict, parts.rejected, status, parts.last),
       this.#history.section,
     );
   }
@@ -94,6 +101,8 @@ export class Field {
 
   /** Return the reason that the edit cannot be sent, if any. */
   problem() {
+    const isHidden = this.row.secret && this.#control.holds(this.row.value);
+    if (this.draft.permanent && isHidden) return "Enter the secret again to make it permanent.";
     return (!this.draft.reset && this.#control.problem?.()) || null;
   }
 
@@ -123,8 +132,9 @@ export class Field {
   }
 
   #typed() {
-    const unchanged = this.#sent === null && this.#control.holds(this.row.value);
-    this.draft = unchanged ? null : { seen: this.draft?.seen ?? this.row, reset: false };
+    const permanent = this.#parts.permanent.checked;
+    const unchanged = this.#sent === null && !permanent && this.#control.holds(this.row.value);
+    this.draft = unchanged ? null : { seen: this.draft?.seen ?? this.row, reset: false, permanent };
     this.error = null;
     this.#panel.edited(this);
   }
@@ -151,15 +161,35 @@ export class Field {
     this.#control.input.setAttribute("aria-invalid", error !== null);
     for (const input of parts.control.elements) input.disabled = !mayWrite;
     parts.conflict.hidden = !conflicted;
+    this.#renderLifetime();
     parts.revert.hidden = parts.comment.hidden = draft === null;
     parts.reset.hidden = !mayWrite || !row.stored || draft?.reset === true;
     update(parts.about, [row.description, row.type, boundsInWords(row)], about);
     update(parts.error, error, (text) => text && readable(sentence(text)));
-    update(parts.clash, conflicted && [row, draft.seen.last_change?.revision], (data) => data && clash(...data));
+    update(parts.clash, conflicted && [row, draft.seen.last_change?.revision, this.#lostTtl], (data) => data && clash(...data));
     update(parts.rejected, row.rejected, rejection);
     update(parts.origin, [row, draft?.reset], origin);
     update(parts.last, [row.last_change, row.last_change?.time && ago(now - row.last_change.time)], lastChange);
     this.#history.show(row);
+  }
+
+  /** Whether the edit began on a temporary value, but would now be saved as a permanent one. */
+  get #lostTtl() {
+    return Boolean(this.conflicted && !this.draft.reset && this.draft.seen.lease_id && !this.row.lease_id);
+  }
+
+  #renderLifetime() {
+    const { row, draft } = this;
+    const parts = this.#parts;
+    parts.lifetime.hidden = !row.lease_id;
+    parts.choice.hidden = !this.#panel.mayWrite || draft?.reset === true;
+    parts.permanent.checked = draft?.permanent === true;
+    update(parts.left, row.lease_id ?? null, (id) => id && timeLeft(id));
+    const [keep, take] = this.#lostTtl ? ["Keep mine permanently", "Use the current value"] : ["Keep mine", "Use theirs"];
+    for (const [button, label] of [[parts.keep, keep], [parts.take, take]]) {
+      update(button, label, (text) => text);
+      button.setAttribute("aria-label", `${label}: ${visible(row.name)}`);
+    }
   }
 }
 
@@ -196,13 +226,15 @@ function lastChange([record, age]) {
   ];
 }
 
-function clash(row, seenChange) {
+function clash(row, seenChange, lostTtl) {
+  const value = row.secret ? stateNode({ omitted: "secret" }) : valueNode(row.value);
+  if (lostTtl) return ["The temporary value expired or was replaced while you were editing it, so yours would never expire. Current value: ", value];
   // A change's history record is written just after the change, so `last_change` may still describe the previous one.
   const record = row.last_change?.revision === seenChange ? null : row.last_change;
   return [
     element("strong", {}, record?.author ? authorOf(record) : "Someone else"),
     " changed this setting while you were editing it. Their value: ",
-    row.secret ? stateNode({ omitted: "secret" }) : valueNode(row.value),
+    value,
     record?.comment && element("p", {}, element("q", {}, visible(record.comment))),
   ];
 }

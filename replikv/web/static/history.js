@@ -75,7 +75,7 @@ export class History {
     const found = [];
     for (const row of together.map(this.#panel.rowOf).filter(Boolean)) {
       let record = row.last_change;
-      if (record?.revision !== revision) {
+      if (record?.revision !== revision || record.old?.leased) { // an undo may skip a value that had a TTL
         const { records, undo } = await read("settings/history", { key: row.key });
         record = records.find((each) => each.revision === undo);
       }
@@ -121,16 +121,18 @@ export class History {
 
 const note = (text) => element("p", { class: "note" }, text);
 
+const withTtl = (state) => [stateNode(state), state?.leased && element("small", {}, " with a TTL")];
+
 /** Describe the value that undoing a record brings back. */
 function restored({ row, record }) {
   const quoted = (json) => (/^"[^"]/.test(json) ? `“${brief(json)}”` : brief(json));
-  if (record.old) return quoted(record.old.value);
+  if (record.old) return quoted(record.old.value) + (record.old.leased ? " for the time left" : row.lease_id ? " permanently" : "");
   const name = row.initial === row.default ? "the default" : "the startup value";
   return row.secret ? name : `${name} (${quoted(row.initial)})`;
 }
 
 function othersInWords(companions) {
-  if (companions === null) return "The other settings in that change were edited since or have no recorded value, so undo them one at a time.";
+  if (companions === null) return "The other settings in that change were edited since or have no value to restore, so undo them one at a time.";
   const each = companions.map((part) => `${part.row.name} to ${restored(part)}`);
   return each.length ? `Undoing them together also restores ${listed(each, 10)}.` : "";
 }
@@ -153,7 +155,7 @@ function recordList([records, names, undoable]) {
       element(
         "div",
         {},
-        element("p", {}, stateNode(record.old), " → ", stateNode(record.new), mark && element("span", { class: "badge" }, mark)),
+        element("p", {}, withTtl(record.old), " → ", withTtl(record.new), mark && element("span", { class: "badge" }, mark)),
         element("small", {}, `by ${authorOf(record)}`, names[index].length > 0 && `, together with ${listed(names[index])}`),
         record.comment && element("p", {}, element("q", {}, visible(record.comment))),
       ),

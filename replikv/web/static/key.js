@@ -2,12 +2,16 @@
 
 import { explained } from "./access.js";
 import { byId, count, element, readable, sentence, visible } from "./dom.js";
+import { permanentChoice, timeLeft } from "./expiry.js";
 import { disabling } from "./presses.js";
 import { addressOf, valueOf } from "./rows.js";
 import { change, read } from "./server.js";
 import * as settings from "./settings.js";
 
 const SHOWN_MAX = 100_000;
+
+const KEPT = "Saving does not change when the key expires.";
+const REMOVED = "The key will never expire, even if it belongs to a process that stops.";
 
 let writable = false;
 /** The key being shown, which may be "". Null if the dialog is closed or a new key is being created. */
@@ -25,6 +29,7 @@ export function begin() {
     // This event arrives late, possibly after the user has followed a link to another key.
     if (dialog.open || (location.hash.startsWith("#key=") && location.hash !== presentedAt)) return;
     shown = warning = null;
+    dialog.querySelector(".lifetime")?.remove(); // stops the polling of its lease
     if (location.hash.startsWith("#key=")) history.replaceState(null, "", location.pathname);
   });
   dialog.addEventListener("click", (event) => event.target === dialog && dialog.close()); // backdrop click
@@ -76,7 +81,7 @@ function view(key, { entry, history: versions }) {
   return [
     warning && element("p", { class: "warning", role: "alert" }, readable(sentence(warning, false))),
     entry
-      ? [valueBox(entry.value), element("p", { class: "note" }, described(entry))]
+      ? [valueBox(entry.value), entry.lease_id && element("p", { class: "lifetime" }, timeLeft(entry.lease_id)), element("p", { class: "note" }, described(entry))]
       : element("p", { class: "note" }, "This key does not exist."),
     settings.isSetting(key) &&
       element("p", { class: "note" }, "This key is a setting. ", element("a", { href: settings.addressOf(key) }, "Show it in Settings")),
@@ -94,9 +99,9 @@ function valueBox(text) {
   return element("pre", { tabindex: 0 }, readable(cut ? `${text.slice(0, SHOWN_MAX)}…` : text));
 }
 
-function described({ create_revision: created, mod_revision: changed, version, lease }) {
+function described({ create_revision: created, mod_revision: changed, version, lease_id: lease }) {
   const words = [`revision ${count(changed)}`, `created at revision ${count(created)}`, `version ${count(version)}`];
-  if (lease !== null) words.push(`deleted when lease ${count(lease)} expires`);
+  if (lease) words.push(`deleted when lease ${lease} expires`);
   return words.join(", ");
 }
 
@@ -135,21 +140,23 @@ function buttons(key, entry) {
   return element(
     "p",
     { class: "buttons" },
-    element("button", { type: "button", click: () => edit(key, entry && !entry.secret ? entry.value : "", entry?.mod_revision ?? 0) }, "Edit"),
+    element("button", { type: "button", click: () => edit(key, entry && !entry.secret ? entry.value : "", entry?.mod_revision ?? 0, entry?.lease_id) }, "Edit"),
     entry && remove,
   );
 }
 
 /** Show a form for editing a key's value. For a new key, the form also asks for the name. */
-function edit(key, value, revision) {
+function edit(key, value, revision, lease) {
   editing = true;
   const name = element("input", { "aria-label": "Key", placeholder: "Key", autocapitalize: "none", spellcheck: "false" });
   const text = element("textarea", { "aria-label": "Value, as JSON", placeholder: 'JSON, e.g. "on", 12 or {"a": [1]}', rows: 12, spellcheck: "false" });
   text.value = value;
+  const effect = element("p", { class: "note", "aria-live": "polite" }, KEPT);
+  const [permanent, choice] = permanentChoice({ input: () => (effect.textContent = permanent.checked ? REMOVED : KEPT) });
   const save = (event) => {
     event.preventDefault();
     const put = key ?? name.value;
-    send("put", { key: put, value: text.value, revision }, put, form);
+    send("put", { key: put, value: text.value, revision, permanent: permanent.checked }, put, form);
   };
   const cancel = () => (key === null ? byId("key").close() : open(key));
   const form = element(
@@ -157,6 +164,7 @@ function edit(key, value, revision) {
     { submit: save },
     key === null && name,
     text,
+    lease && [element("p", { class: "lifetime" }, timeLeft(lease), choice), effect],
     element("p", { class: "buttons" }, element("button", {}, "Save"), element("button", { type: "button", click: cancel }, "Cancel")),
   );
   present(key === null ? "New key" : visible(key), form);

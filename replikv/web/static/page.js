@@ -2,6 +2,7 @@
 
 import { explained, needsLogin, remember } from "./access.js";
 import { byId, duration, element, update, visible } from "./dom.js";
+import * as expiry from "./expiry.js";
 import * as jobs from "./jobs.js";
 import * as key from "./key.js";
 import * as keys from "./keys.js";
@@ -54,6 +55,7 @@ async function present(found, internal) {
   await settings.show(found, changed); // they come first on the page, so showing the rest earlier would make it jump
   byId("shown").hidden = false;
   settings.follow();
+  expiry.refresh();
   for (const link of byId("sections").children) link.hidden = byId(link.hash.slice(1)).hidden;
   byId("sections").hidden = byId("settings-section").hidden && byId("jobs-section").hidden;
 }

@@ -1,6 +1,7 @@
 // Table rows for keys and for changes to keys.
 
 import { count, element, readable, size, visible } from "./dom.js";
+import { timeLeft } from "./expiry.js";
 
 export const addressOf = (key) => `#key=${encodeURIComponent(key)}`;
 
@@ -13,7 +14,7 @@ export function keyRow(found) {
   return element(
     "a",
     { class: "row", href: addressOf(found.key) },
-    element("span", { class: "name" }, visible(found.key) || "(the empty key)"),
+    element("span", { class: "name" }, visible(found.key) || "(the empty key)", found.lease_id && timeLeft(found.lease_id)),
     valueOf(found),
     element("small", {}, count(found.revision)),
   );

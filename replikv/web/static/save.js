@@ -72,6 +72,7 @@ async function save() {
   const request = {
     changes: byKey((field) => field.send()),
     revisions: byKey((field) => field.draft.seen.revision),
+    permanent: fields.filter((field) => field.draft.permanent).map((field) => field.row.key),
     comment: byId("comment").value.trim(),
   };
   saving = true;
