@@ -165,10 +165,7 @@ class Transaction:
         """
         self._check_open()
         if lease is KEEP:
-            record = self._read(self._lowering.key(key))
-            if record is None:
-                raise nothing_to_keep([key])
-            lease = lease_of(record) or None
+            lease = self._lease_to_keep(key) or None
         put = self._lowering.put(key, value, lease)
         self._make_room(self._writes, put.key)
         before = self._writes.get(put.key)
@@ -219,6 +216,16 @@ class Transaction:
             return written.value if isinstance(written, machine_txn.Put) else None
         record = self._read(name)
         return None if record is None else value_of(record)
+
+    def _lease_to_keep(self, key: str) -> int:
+        """Return a key's lease after this attempt's own writes, or 0. Raise LeaseExpiredError if the key is missing."""
+        name = self._lowering.key(key)
+        written = self._writes.get(name)
+        if isinstance(written, machine_txn.Put):
+            return written.lease
+        if written is not None or (record := self._read(name)) is None:
+            raise nothing_to_keep([key])
+        return lease_of(record)
 
     def _read(self, name: str) -> Record | None:
         record = self._keyspace.get(name)
