@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from replikv.machine.leases import NUMBERS
 from replikv.machine.record import unpack_record
 from replikv.machine.replica import Replica
 from replikv.machine.values import encode_value
@@ -51,7 +50,8 @@ def survives_clear(replica: Replica, key: str) -> bool:
     if value == _EMPTY or _IN_RECIPE.search(key):
         return True
     # The gateway chooses its clients' IDs at random, so a sequential ID in decimal was written by the application.
-    return lease >= DISTINCTIVE_ID_MIN and not (lease in NUMBERS and key.endswith(f"/{lease}"))
+    is_sequential = lease not in replica.map.leases.numbers
+    return lease >= DISTINCTIVE_ID_MIN and not (is_sequential and key.endswith(f"/{lease}"))
 
 
 def _has_replikv_form(replica: Replica, key: str, version: int, lease: int) -> bool:

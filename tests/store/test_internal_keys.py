@@ -5,8 +5,9 @@ import itertools
 import pytest
 import trio
 import trio.testing
+from support.clusters import peer_of
 
-from replikv import CompactedError, Settings
+from replikv import Cluster, CompactedError, Settings
 from replikv.machine import commands
 
 KEYS = ["A", "_a", "_replikv", "_replikv/", "_replikv/a", "_replikv/b", "_replikv0", "z"]
@@ -111,6 +112,14 @@ async def test_clearing_tells_numbered_keys_from_the_claims_of_etcd_clients(stor
     own = {f"users/{lease}": {"name": "Ann"}, f"names/{lease:x}": "Ann", f"blocks/x/{lease}": None}
     await store.update(claims | own, lease=lease)
     assert (3, claims) == (await store.delete_prefix(""), dict(store.items()))
+
+
+async def test_clearing_deletes_a_key_named_after_a_lease_id_that_a_restore_made_large(autojump_clock):
+    async with Cluster("a") as cluster:
+        peer_of(cluster).replica.map.leases.skip(1 << 36)
+        lease = await cluster.store.grant_lease(60)
+        await cluster.store.put(f"sessions/{lease}", "Ann", lease=lease)
+        assert await cluster.store.delete_prefix("") == 1
 
 
 async def test_clearing_deletes_a_key_that_the_application_names_after_its_lease(store):
