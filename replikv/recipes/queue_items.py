@@ -7,10 +7,11 @@ from typing import Final
 
 from replikv import Change, Store
 
-__all__ = ["PADDING", "FreeItems"]
+__all__ = ["PADDED_BELOW", "PADDING", "FreeItems"]
 
+PADDED_BELOW: Final = 10**13
 PADDING: Final = "0" * 7
-"""How every NUMBER below 10**13 begins. Scans include it in their prefix, so they skip the application's own keys."""
+"""How every NUMBER below that begins. Scans include it in their prefix, so they skip the application's own keys."""
 
 PAGE_SIZE: Final = 64
 """How many items a scan examines one by one before it tries to skip ahead."""

@@ -4,8 +4,9 @@ A consumer that loses the race for an item keeps its lease, and attaches the key
 keys before its own, the consumer competes again once more than n items are free, or the head of the line has ignored
 an item for ``GRACE_S``. Its claim deletes its key and all earlier ones, whose owners are either claiming too or hung.
 
-GROUP begins with a revision, so keys sort roughly by arrival. The waiting tasks of one Queue object share a group,
-which keeps their keys together. A hung process is therefore overtaken only once.
+GROUP begins with a revision's last 13 digits, so keys sort roughly by arrival, and begin with ``PADDING`` even after a
+restore. The waiting tasks of one Queue object share a group, which keeps their keys together. A hung process is
+therefore overtaken only once.
 
 The line decides only *when* a consumer sends a claim, so no delivery guarantee depends on it. A consumer's first
 attempt ignores the line, as do ``take_nowait`` and earlier releases.
@@ -21,7 +22,7 @@ import trio
 
 from replikv import DeleteRange, Lease, QuotaExceededError, Store, ValueTooLargeError
 from replikv.recipes.changes import wait_changed
-from replikv.recipes.queue_items import PADDING, FreeItems
+from replikv.recipes.queue_items import PADDED_BELOW, PADDING, FreeItems
 
 __all__ = ["WaitingLine"]
 
@@ -59,7 +60,7 @@ class WaitingLine:
         If the call fails or is cancelled, its key is deleted with the lease.
         """
         if not self._tasks:
-            self._group = f"{self._prefix}{self._store.revision:020}-{lease.id}/"
+            self._group = f"{self._prefix}{self._store.revision % PADDED_BELOW:020}-{lease.id}/"
         key = f"{self._group}{lease.id:020}"
         first = self._tasks[key] = trio.Event()
         try:

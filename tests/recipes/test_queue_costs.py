@@ -6,7 +6,7 @@ import random
 import pytest
 import trio
 from consuming import EXPIRED_S, Hands, left_behind, queue_of, take_all
-from support.clusters import id_of, running
+from support.clusters import id_of, peer_of, running
 from support.costs import counting_calls
 from support.tiers import slow
 
@@ -118,6 +118,22 @@ async def test_a_burst_reaches_every_consumer_in_line_at_once(autojump_clock):
         await workers.put()
         await workers.put(8)
         assert 9 == len(workers.delays)
+
+
+@pytest.mark.parametrize("revision", [10**13 - 20, 18 * 10**14], ids=["wrapping", "after a restore"])
+async def test_the_line_works_with_large_revisions(autojump_clock, revision):
+    async with Cluster("a") as cluster, trio.open_nursery() as nursery:
+        peer_of(cluster).replica.keyspace.advance(revision)
+        workers = Workers(None, cluster, nursery)
+        workers.start(cluster, tasks=6, fresh=True)
+        await workers.put()
+        before = workers.writes
+        for _ in range(20):
+            await workers.put()
+        assert len(workers.delays) == 21
+        assert cluster.store.count(WAITING) <= 6
+        assert workers.writes - before <= 20 * 8
+        nursery.cancel_scope.cancel()
 
 
 async def test_a_consumer_that_gives_up_leaves_the_line(autojump_clock):
