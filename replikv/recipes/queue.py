@@ -2,7 +2,7 @@
 
 A queue named "mails" stores these keys under ``queues/mails/``, where NUMBER is zero-padded to 20 digits:
 
-- ``number``: the number of the latest item. It only increases, so keys sort in the order the items were put.
+- ``number``: the number of the latest item. Keys sort in the order the items were put; see ``queue_numbers.py``.
 - ``items/NUMBER``: an unacknowledged item.
 - ``claims/NUMBER``: marks the item as held by a consumer. The key has the value None and is attached to the consumer's
   lease, so it is deleted with that lease. After a failure, the claim remains without a consumer: its value becomes the
@@ -23,6 +23,8 @@ Each of these invariants is enforced by the comparisons of a single transaction:
 4. An item keeps its key, and its claim is a separate key, so a requeued item keeps its original position.
 5. An item that is waiting to be retried has a claim, so consumers running any release skip it until the backoff delay
    has passed.
+6. A put, a revival and a dead letter never overwrite an item, whatever the counter says. ``queue_numbers.py`` describes
+   what protects a batch that fills its command.
 
 These invariants do not depend on clocks. The leader expires leases, and the holder's block is cancelled before that
 happens (see ``store.lease``).
@@ -46,20 +48,17 @@ import trio
 from replikv import (
     Claim,
     Compare,
-    ConfigurationError,
     Contenders,
     Delete,
     Lease,
     LeaseExpiredError,
     Operation,
-    OutcomeUnknownError,
     Put,
     QuotaExceededError,
     ReplikvError,
     Store,
     Subscription,
     Txn,
-    UnavailableError,
     ValueTooLargeError,
 )
 from replikv.process.callers import current_user, may_wait
@@ -68,8 +67,10 @@ from replikv.process.unentered import must_enter_untested
 from replikv.recipes.arguments import check_count, check_seconds
 from replikv.recipes.changes import wait_changed
 from replikv.recipes.names import recipe_prefix
+from replikv.recipes.queue_backoff import delay_retry
 from replikv.recipes.queue_items import PADDING, FreeItems
 from replikv.recipes.queue_line import WaitingLine
+from replikv.recipes.queue_numbers import ItemNumbers
 
 __all__ = ["DeadItem", "Delivery", "Queue", "QueueStatistics"]
 
@@ -125,6 +126,7 @@ class _Plan(NamedTuple):
     """The part of a command that claims or dead-letters one item."""
 
     number: str
+    """The number of the claimed item, or of the dead letter."""
     deliveries: int
     txn: Txn
     undo: Txn | None
@@ -151,7 +153,10 @@ class Delivery:
         self._queue = queue
         self._claim = claim
         self.number = number
-        """The item's unique number, as returned by :meth:`Queue.put`. Use it to record which items are done."""
+        """The item's number, as returned by :meth:`Queue.put`. Use it to record which items are done.
+
+        Numbers are unique until the queue's keys are deleted or restored from a backup.
+        """
         self.item = item
         """This consumer's own copy of the item."""
         self.count = count
@@ -243,7 +248,7 @@ class Queue:
             limit.
         retry_after_s: The delay in seconds after an item's first failure. It doubles with each further failure, up to
             ten minutes. With 0, a failed item can be retaken immediately, so an item that always fails delays the
-            others.
+            others. Any other delay lasts at least two heartbeats.
 
     Raises:
         ConfigurationError: An argument is invalid.
@@ -269,13 +274,13 @@ class Queue:
         self._visibility_s = visibility_s
         self._max_deliveries = max_deliveries
         self._retry_after_s = retry_after_s
-        self._number = self._prefix + "number"
         self._items = self._prefix + "items/"
         self._claims = self._prefix + "claims/"
         self._deliveries = self._prefix + "deliveries/"
         self._dead = self._prefix + "dead/"
         self._failures = self._prefix + "failures/"
         self._claimants = Contenders(store, self._claims, visibility_s)
+        self._numbers = ItemNumbers(store, name, self._prefix)
         self._free = FreeItems(store, self._items, self._claims)
         self._line = WaitingLine(store, self._prefix, self._free)
         # Consumers use a copy of this queue that is pinned to the current run. Their deliveries, and the state below,
@@ -321,16 +326,7 @@ class Queue:
         ``settings.operations_per_command_max`` items (1,024 by default) or they exceed ``settings.command_bytes_max``
         bytes (2 MiB by default).
         """
-        items = list(items)
-        try:
-            last = await self._store.increment(self._number, len(items))
-        except OutcomeUnknownError as exc:
-            raise UnavailableError(
-                f"nothing was put into queue {self.name!r}, because no item number could be allocated: {exc}; try again"
-            ) from exc
-        numbers = range(last - len(items) + 1, last + 1)
-        await self._store.update({f"{self._items}{n:020}": item for n, item in zip(numbers, items, strict=True)})
-        return numbers
+        return await self._numbers.append(list(items))
 
     # -- consumers -----------------------------------------------------------------------------------------------------
 
@@ -357,6 +353,7 @@ class Queue:
                 acknowledged; if it was not, it will be redelivered.
             UnavailableError: On entry, no item was delivered. On exit, the item was not acknowledged and will be
                 redelivered.
+            QuotaExceededError: The map is full, or there are too many leases. No item was delivered.
         """
         async with self.receive() as delivery:
             yield delivery.item
@@ -512,21 +509,27 @@ class Queue:
         Return None if other processes claimed the candidates first, or the item was dead-lettered instead. ``leave``
         removes the consumer from the line, whatever the outcome.
         """
+        with lease._acquiring():
+            dead = await self._unused_number(self._dead, number)
         if number not in self._free:
             return None  # another process has claimed or acknowledged it since the reservation
         behind = itertools.islice(self._unreserved(number), self._candidates - 1)
-        plans = [self._plan(candidate, lease) for candidate in (number, *behind)]
+        plans = [self._plan(number, lease, dead), *(self._plan(candidate, lease) for candidate in behind)]
         command = plans[-1].txn
         for plan in reversed(plans[:-1]):
             command = Txn(plan.txn.compares, plan.txn.then, [command])
         try:
             with lease._acquiring(undo=lambda: self._give_back(plans)):
                 result = await self._store.txn(command.compares, [*command.then, *leave], [*command.otherwise, *leave])
-        except (ValueTooLargeError, QuotaExceededError):
+        except (ValueTooLargeError, QuotaExceededError) as exc:
             if len(plans) > 1:
                 self._candidates = len(plans) // 2  # the command exceeded a limit, so use fewer candidates
             elif not leave:
-                raise
+                if isinstance(exc, ValueTooLargeError):
+                    raise
+                raise QuotaExceededError(
+                    f"{exc}. Until then, queue {self.name!r} cannot be drained, because taking an item adds two keys"
+                ) from None
             if leave:
                 with lease._acquiring():
                     await self._store.txn((), leave)
@@ -546,10 +549,11 @@ class Queue:
         self._candidates = min(2 * self._candidates, CANDIDATES_MAX)
         return None
 
-    def _plan(self, number: str, lease: Lease) -> _Plan:
+    def _plan(self, number: str, lease: Lease, dead: str | None = None) -> _Plan:
         """Build the transaction for an item that looks free in the local replica.
 
-        The transaction does nothing if the replica's view turns out to be stale.
+        The transaction does nothing if the replica's view turns out to be stale. ``dead`` is the number that the item
+        gets if it is dead-lettered, by default its own.
         """
         store = self._store
         item, claim, deliveries = self._items + number, self._claims + number, self._deliveries + number
@@ -562,9 +566,8 @@ class Queue:
             Compare.mod_revision(deliveries, "==", counter.mod_revision if counter else 0),
         ]
         if self._max_deliveries is not None and count >= self._max_deliveries:
-            return _Plan(
-                number, count, Txn(compares, self._dead_letter_operations(number, store[item], count, None)), None
-            )
+            dead = dead or number
+            return _Plan(dead, count, self._dead_letter(compares, number, dead, count, None), None)
         claiming: list[Operation] = [Put(claim, None, lease), Put(deliveries, uncounted or None)]
         restore = Put(deliveries, uncounted + 2) if count else Delete(deliveries)  # the undo adds a version too
         undo = Txn([Compare.lease(claim, "==", lease.id)], [Delete(claim), restore])
@@ -592,28 +595,32 @@ class Queue:
             self._claimants.entry_of(claim)
             if self._max_deliveries is not None and failures >= self._max_deliveries:
                 reason = None if error is None else repr(error)[:ERROR_CHARACTERS_MAX]
-                operations = self._dead_letter_operations(number, self._store[self._items + number], count, reason)
-                if await self._store.txn([delivery.fence], [Delete(self._claims + number), *operations]):
-                    self._log_dead_letter(number, count, reason)
+                dead = await self._unused_number(self._dead, number)
+                txn = self._dead_letter([delivery.fence], number, dead, count, reason)
+                if await self._store.txn(txn.compares, [Delete(claim.key), *txn.then]):
+                    self._log_dead_letter(dead, count, reason)
             elif self._retry_after_s:
-                pause = await self._grant_backoff_lease(failures)
-                await self._store.txn([delivery.fence], [Put(self._claims + number, count, pause)])
+                longest_s = max(BACKOFF_MAX_S, self._retry_after_s)
+                delay_s = min(self._retry_after_s * 2 ** min(failures - 1, 32), longest_s)
+                await delay_retry(self._store, claim, count, delay_s)
 
-    async def _grant_backoff_lease(self, failures: int) -> int:
-        """Grant a lease whose TTL is the backoff delay for the given number of failures."""
-        longest_s = max(BACKOFF_MAX_S, self._retry_after_s)
-        try:
-            return await self._store.grant_lease(min(self._retry_after_s * 2 ** min(failures - 1, 32), longest_s))
-        except ConfigurationError:  # the delay is below the cluster's minimum TTL
-            return await self._store.grant_lease(self._visibility_s)
+    async def _unused_number(self, prefix: str, number: str) -> str:
+        """Return the number for an item that moves to ``prefix``: its own, or a new one if that is in use.
 
-    def _dead_letter_operations(self, number: str, item: Any, deliveries: int, error: str | None) -> list[Operation]:
-        return [
+        After a purge or an import, an earlier release can give a new item the number of a dead one.
+        """
+        if prefix + number not in self._store:
+            return number
+        return f"{(await self._numbers.allocate(1))[0]:020}"
+
+    def _dead_letter(self, compares: list[Compare], number: str, dead: str, deliveries: int, error: str | None) -> Txn:
+        move: list[Operation] = [
             Delete(self._items + number),
             Delete(self._deliveries + number),
-            Put(self._dead + number, item),
-            Put(self._failures + number, {"deliveries": deliveries, "error": error}),
+            Put(self._dead + dead, self._store[self._items + number]),
+            Put(self._failures + dead, {"deliveries": deliveries, "error": error}),
         ]
+        return Txn([*compares, Compare.version(self._dead + dead, "==", 0)], move)
 
     def _log_dead_letter(self, number: str, deliveries: int, error: str | None) -> None:
         self._log.warning(
@@ -683,10 +690,13 @@ class Queue:
         """
         dead, failures = f"{self._dead}{number:020}", f"{self._failures}{number:020}"
         await self._store.barrier()
-        if dead not in self._store:
-            return False
-        put = Put(f"{self._items}{number:020}", self._store[dead])
-        return bool(await self._store.txn([Compare.version(dead, ">", 0)], [Delete(dead), Delete(failures), put]))
+        while dead in self._store:
+            entry = self._store.entry(dead)
+            item = self._items + await self._unused_number(self._items, f"{number:020}")
+            compares = [Compare.mod_revision(dead, "==", entry.mod_revision), Compare.version(item, "==", 0)]
+            if await self._store.txn(compares, [Delete(dead), Delete(failures), Put(item, entry.value)]):
+                return True
+        return False
 
     async def discard(self, number: int) -> bool:
         """Delete a dead item. Return False if there is no dead item with this number."""

@@ -135,6 +135,7 @@ EVENTS = [
     "relative data_dir is ambiguous",
     "removing silent members",
     "replicas differ",
+    "requeueing items that a full batch overwrote",
     "restored backup may be out of date",
     "restoring backup",
     "restoring state",

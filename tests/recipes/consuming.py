@@ -38,6 +38,13 @@ async def take_all(queue: Queue) -> list[Any]:
     return taken
 
 
+async def fail(queue: Queue) -> None:
+    """Take the next item, and raise an exception while holding it."""
+    with contextlib.suppress(ZeroDivisionError):
+        async with queue.take_nowait():
+            raise ZeroDivisionError
+
+
 class Hands:
     """Consumers that record which items they hold."""
 

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 import structlog.testing
 import trio
-from consuming import VISIBILITY_S, left_behind, queue_of
+from consuming import VISIBILITY_S, fail, left_behind, queue_of, take_all
 from support.clusters import id_of, running
 
-from replikv import Cluster, Delete, EncodingError, Put, Settings
+from replikv import Cluster, Delete, EncodingError, Put, QuotaExceededError, Settings
 from replikv.recipes import DeadItem, Queue, QueueStatistics
 from replikv.testing.peers import Peers
 
@@ -179,17 +179,53 @@ async def test_an_error_after_the_acknowledgement_does_not_redeliver(autojump_cl
         assert ([], 0) == left_behind(cluster)
 
 
-async def test_a_pause_may_be_shorter_than_any_lease(autojump_clock: trio.abc.Clock) -> None:
-    """With slow heartbeats, the pause is as long as ``visibility_s``."""
-    async with Cluster("a", settings=Settings(heartbeat_interval_s=1.0, election_timeout_s=5.0)) as cluster:
-        queue = queue_of(cluster.store, retry_after_s=0.5)
+@pytest.mark.parametrize(("heartbeat_s", "retry_after_s"), [(0.1, 0.1), (1.0, 0.5)])
+async def test_a_very_short_delay_lasts_two_heartbeats(autojump_clock, heartbeat_s, retry_after_s):
+    async with Cluster("a", settings=Settings(heartbeat_interval_s=heartbeat_s, election_timeout_s=5.0)) as cluster:
+        queue = Queue(cluster.store, "mails", retry_after_s=retry_after_s)
         await queue.put("item")
-        with pytest.raises(ZeroDivisionError):
-            async with queue.take():
-                assert 1 / 0
+        await fail(queue)
         failed = trio.current_time()
         async with queue.take():
-            assert VISIBILITY_S <= trio.current_time() - failed < 2 * VISIBILITY_S
+            assert 2 * heartbeat_s <= trio.current_time() - failed < 6 * heartbeat_s
+
+
+@pytest.mark.parametrize("absent", ["", "c"], ids=["current", "command version 2"])
+async def test_retries_back_off_when_more_items_fail_than_the_quotas_allow(autojump_clock, absent):
+    async with running(absent=absent, leases_max=4) as peers, trio.open_nursery() as nursery:
+        queue, tries = Queue((await peers.leader()).store, "mails", retry_after_s=3), Tries()
+        await queue.put_many(range(15))
+        nursery.start_soon(tries.consume, queue, *range(15))
+        await trio.sleep(12)
+        assert [tries.pauses(item) for item in range(15)] == [[3, 6]] * 15
+        assert queue.statistics() == QueueStatistics(waiting=0, held=0, dead=0, delayed=15)
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(("ttl_keys", "delay_s"), [(0, 1), (2, VISIBILITY_S)])
+async def test_a_retry_is_delayed_when_the_application_has_filled_the_quotas(autojump_clock, ttl_keys, delay_s):
+    async with Cluster("a", settings=Settings(leases_max=2)) as cluster:
+        queue = queue_of(cluster.store, retry_after_s=1)
+        await cluster.store.grant_lease(100)
+        for n in range(ttl_keys):
+            await cluster.store.put(f"tokens/{n}", n, ttl_s=100)
+        await queue.put("item")
+        await fail(queue)
+        failed = trio.current_time()
+        assert queue.statistics().delayed == 1
+        async with queue.take():
+            assert delay_s <= trio.current_time() - failed < delay_s + 1
+
+
+async def test_a_full_map_stops_consumers_until_there_is_room(autojump_clock):
+    async with Cluster("a", settings=Settings(keys_max=5)) as cluster:
+        queue = queue_of(cluster.store)
+        await cluster.store.update({"other/1": 1, "other/2": 2})
+        await queue.put_many("ab")
+        with pytest.raises(QuotaExceededError, match=r"delete some keys, or raise .* 'mails' cannot be drained"):
+            await take_all(queue)
+        await cluster.store.delete_prefix("other/")
+        assert await take_all(queue) == ["a", "b"]
 
 
 async def test_consumers_of_earlier_versions_share_the_queue(autojump_clock: trio.abc.Clock) -> None:

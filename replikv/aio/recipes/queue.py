@@ -60,7 +60,7 @@ class Queue(QueueBase):
             limit.
         retry_after_s: The delay in seconds after an item's first failure. It doubles with each further failure, up to
             ten minutes. With 0, a failed item can be retaken immediately, so an item that always fails delays the
-            others.
+            others. Any other delay lasts at least two heartbeats.
 
     Raises:
         ConfigurationError: An argument is invalid.
@@ -136,6 +136,7 @@ class Queue(QueueBase):
                 acknowledged; if it was not, it will be redelivered.
             UnavailableError: On entry, no item was delivered. On exit, the item was not acknowledged and will be
                 redelivered.
+            QuotaExceededError: The map is full, or there are too many leases. No item was delivered.
         """
         return self._block(self._wrapped.take)
 
@@ -197,7 +198,10 @@ class Delivery(RecipeWrapper[recipes.Delivery]):
 
     @property
     def number(self) -> int:
-        """The item's unique number, as returned by :meth:`Queue.put`. Use it to record which items are done."""
+        """The item's number, as returned by :meth:`Queue.put`. Use it to record which items are done.
+
+        Numbers are unique until the queue's keys are deleted or restored from a backup.
+        """
         return self._for_read().number
 
     @property

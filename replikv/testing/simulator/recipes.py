@@ -38,6 +38,9 @@ class QueueLedger:
         least, most = len(self.put - self.delivered), len(self.offered - self.acknowledged)
         if not least <= size <= most:
             violated("queues", f"{size} items are left in the queue, but {least} to {most} were expected")
+        stored = {*store.values("queues/queue/items/"), *store.values("queues/queue/dead/")}
+        if lost := self.put - self.delivered - stored:
+            violated("queues", f"{min(lost)} was put, but is gone without having been delivered")
         if left := ServiceRegistry(store).resolve("service"):
             violated(
                 "services",
@@ -106,6 +109,8 @@ class RecipeUser(Actor):
         ledger, queue = self._ledger, Queue(process.cluster.store, "queue", visibility_s=self._ttl_s)
         item = f"item {len(ledger.offered)}"
         ledger.offered.add(item)
+        if len(ledger.offered) % 3 == 0:
+            await process.cluster.store.delete("queues/queue/number")  # as a purge does beside a producer
         await queue.put(item)
         ledger.put.add(item)
         async with queue.receive() as delivery:
