@@ -64,6 +64,19 @@ def test_a_command_uses_this_hosts_data_while_the_server_is_down_and_leaves_the_
         assert ran.wait(30)
 
 
+@pytest.mark.slow
+def test_a_ttl_does_not_advance_between_commands_while_the_server_is_down():
+    leave_data()
+    command, _ = application()
+    with command.connect():
+        command.store.put("token", 1, ttl_s=600)
+    time.sleep(1)
+    began = time.monotonic()
+    with command.connect():
+        left_s = command.store.time_to_live(command.store.entry("token").lease).remaining_s
+    assert left_s + time.monotonic() - began > 599
+
+
 def test_jobs_run_after_the_block_if_the_application_has_started_the_cluster():
     leave_data()
     cluster, ran = Cluster.from_env(settings=SMALL), threading.Event()
