@@ -340,3 +340,45 @@ def test_a_guessed_action_gets_the_command_that_performs_it(shop, replikv):
         "history low -m why": "--comment only applies to undo",
     }.items():
         assert advice in replikv("settings", *words.split(), code=Exit.USAGE).err
+
+
+# -- values with a TTL -------------------------------------------------------------------------------------------------
+
+
+def test_the_time_left_is_shown_except_in_the_columns_of_a_pipe(shop, replikv, screen):
+    replikv("put", "s/discount", "50", "--ttl", "5h")
+    assert "    expires in 5 h" == screen("settings", "discount")[1]
+    assert 5 == round(objects(replikv("settings", "--json"))[0]["remaining_s"] / 3600)
+    (piped,) = columns(replikv("settings", "discount"))
+    assert (8, ["s/discount", "50", "cluster"], "") == (len(piped), piped[:3], piped[-1])
+
+
+def test_a_ttl_is_shown_even_if_the_peer_cannot_report_the_time_left(shop, replikv, screen, tmp_path):
+    replikv("put", "s/discount", "50", "--ttl", "5h")
+    with proxy(tmp_path, lambda request: request.update(call=request["call"].replace("leases", "unknown"))) as options:
+        assert "    has a TTL; the time left is unknown" == screen("settings", "discount", *options)[1]
+
+
+def test_put_and_undo_keep_a_ttl_only_on_request(cluster, shop, replikv):
+    def after(*words):
+        replikv(*words)
+        return shop.discount, cluster.store.entry("s/discount").lease
+
+    replikv("put", "s/discount", "10")
+    _, lease = after("put", "s/discount", "50", "--ttl", "5h")
+    assert (40, lease) == after("put", "s/discount", "40", "--keep-ttl")
+    assert (30, lease) == after("put", "s/discount", "30", "--keep-ttl")
+    assert (40, lease) == after("settings", "undo", "discount", "--keep-ttl")
+    assert (10, None) == after("settings", "undo", "discount")
+    replikv("put", "s/discount", "50", "--ttl", "5h")
+    assert (40, None) == after("put", "s/discount", "40")
+
+
+def test_keep_ttl_never_creates_a_key_and_respects_other_options(cluster, shop, replikv):
+    replikv("put", "s/discount", "50", "--ttl", "5h")
+    replikv("put", "s/low", "2", "--keep-ttl", code=Exit.NOT_FOUND)
+    replikv("put", "s/discount", "40", "--keep-ttl", "--if-revision", "99", code=Exit.COMPARE_FAILED)
+    replikv("put", "s/discount", "95", "--keep-ttl", code=Exit.FAILED)
+    replikv("put", "s/discount", "40", "--keep-ttl", "--ttl", "1h", code=2)
+    replikv("settings", "--keep-ttl", code=2)
+    assert {"s/discount": 50} == dict(cluster.store)
