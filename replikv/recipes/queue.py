@@ -558,7 +558,8 @@ class Queue:
         store = self._store
         item, claim, deliveries = self._items + number, self._claims + number, self._deliveries + number
         counter = store.entry(deliveries) if deliveries in store else None
-        uncounted = counter.value if counter and type(counter.value) is int else 0
+        # An import resets the version, but not the value.
+        uncounted = counter.value if counter and type(counter.value) is int and counter.value < counter.version else 0
         count = counter.version - uncounted if counter else 0
         compares = [
             Compare.version(item, ">", 0),

@@ -9,10 +9,11 @@ from replikv.machine.record import unpack_record
 from replikv.machine.replica import Replica
 from replikv.machine.values import encode_value
 
-__all__ = ["is_claim", "survives_clear"]
+__all__ = ["is_claim", "is_named_after", "survives_clear"]
 
 _LEASE_ID: Final = re.compile("[0-9a-f]{16}")
 _IN_RECIPE: Final = re.compile(r"(?<![A-Za-z])(locks|semaphores|barriers|elections)/[^/]+/[^/]+$")
+_IN_QUEUE: Final = re.compile(r"queues/[^/]+/(items|claims|deliveries|dead|failures)/[0-9]{20}$")
 _EMPTY: Final = encode_value("", 16)
 
 DISTINCTIVE_ID_MIN: Final = 1 << 32
@@ -44,7 +45,7 @@ def survives_clear(replica: Replica, key: str) -> bool:
         return False
     value, _, _, version, lease = unpack_record(record)
     if _has_replikv_form(replica, key, version, lease):
-        return True
+        return not _IN_QUEUE.search(key)  # an item's number can equal a small lease ID
     if not _has_etcd_form(key, lease):
         return False
     if value == _EMPTY or _IN_RECIPE.search(key):
@@ -52,6 +53,11 @@ def survives_clear(replica: Replica, key: str) -> bool:
     # The gateway chooses its clients' IDs at random, so a sequential ID in decimal was written by the application.
     is_sequential = lease not in replica.map.leases.numbers
     return lease >= DISTINCTIVE_ID_MIN and not (is_sequential and key.endswith(f"/{lease}"))
+
+
+def is_named_after(key: str, lease: int) -> bool:
+    """Return whether a key has the name of a claim with this lease, which may have ended."""
+    return key.endswith(f"{lease:016x}") or _has_etcd_form(key, lease)
 
 
 def _has_replikv_form(replica: Replica, key: str, version: int, lease: int) -> bool:
