@@ -7,7 +7,8 @@ Under the prefixes that the application configures, clients read and write all v
 formatted in several ways, but a client must read back exactly the bytes it wrote. If the client's text differs from the
 output of :func:`to_json`, the transaction that stores the value therefore also stores the original text under a hidden
 key. That text applies only to the value with the same revision. Once the value is changed or deleted, including by
-Python code, the text is *stale* and a gateway eventually deletes it.
+Python code, the text is *stale* and a gateway eventually deletes it. An import can give a stale text the same revision
+as a newer value, so a text is also checked against the value before it is used.
 """
 
 from __future__ import annotations
@@ -87,6 +88,14 @@ class ValueCodec:
 
     def _text_of(self, entry: Entry) -> str | None:
         """Return the JSON exactly as the client wrote it, or None if :func:`to_json` produces the same text."""
+        text = self._text_with_revision_of(entry)
+        try:
+            # Unlike ==, repr distinguishes 1, 1.0 and True.
+            return text if text is not None and repr(json.loads(text)) == repr(entry.value) else None
+        except (ValueError, RecursionError):  # the text was edited in an export
+            return None
+
+    def _text_with_revision_of(self, entry: Entry) -> str | None:
         store, name = self._store, JSON_TEXT_PREFIX + entry.key
         if name in store and (found := store.entry(name)).mod_revision == entry.mod_revision:
             return str(found.value)

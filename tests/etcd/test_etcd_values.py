@@ -70,6 +70,21 @@ async def test_json_is_read_back_byte_for_byte(text):
         assert b"[]" == await read(client, b"j/a")
 
 
+@pytest.mark.parametrize("stale", ["[ false ]", "[ 1 ]", "not JSON"])
+async def test_an_imported_text_of_an_overwritten_value_is_ignored(stale):
+    """An import writes the value and the stale text at the same revision."""
+    async with Cluster("a") as cluster, connected(cluster, json=["j/"]) as client:
+        stream = await client.watch()
+        await stream.create(b"j/a")
+        revision = await cluster.store.update({"j/a": [True], TEXTS + "j/a": stale})
+        assert b"[true]" == await read(client, b"j/a")
+        assert b"[true]" == (await stream.receive()).events[0].kv.value
+        await client.call("KV/Put", PutRequest(key=b"j/a", ignore_value=True))
+        assert b"[true]" == await read(client, b"j/a")
+        await client.put(b"j/a", b"[ 2 ]")
+        assert b"[true]" == await read(client, b"j/a", revision=revision)
+
+
 async def test_stored_json_text_is_dropped_with_its_value():
     """Python changes and deletes values without their texts. Stale texts are deleted later."""
     async with Cluster("a") as cluster, connected(cluster, json=["j/"]) as client:
