@@ -16,15 +16,23 @@ def add_export(parser: argparse.ArgumentParser) -> None:
     """Add the description, arguments and handler of the ``export`` subcommand to its parser."""
     parser.description = "Read the map from a backup or a stopped peer's data directory, and write it as JSON Lines."
     parser.add_argument("source", type=Path, metavar="BACKUP|DATA_DIR", help="the backup or directory to read")
+    parser.add_argument(
+        "--with-ttl",
+        action="store_true",
+        help="include keys with a TTL, with the time that they have left, but not locks; replikv 0.4.0 and earlier"
+        " cannot import the result",
+    )
     parser.set_defaults(run=run_export)
 
 
 def run_export(options: argparse.Namespace) -> int:
     """Run the export and return the exit code. Raise ReplikvError on failure."""
-    lines = export_map(options.source)
+    lines = export_map(options.source, with_ttl=options.with_ttl)
     for line in lines:
         sys.stdout.buffer.write(line.encode())
     sys.stdout.buffer.flush()
     if lines.leased_keys_left_out:
-        print(f"replikv export: {leased_keys_note(lines.leased_keys_left_out)}", file=sys.stderr)
+        note = leased_keys_note(lines.leased_keys_left_out, with_ttl=options.with_ttl)
+        advice = "" if options.with_ttl else "; add --with-ttl to export the keys with a TTL"
+        print(f"replikv export: {note}{advice}", file=sys.stderr)
     return 0

@@ -146,12 +146,11 @@ def _format_backup(path: Path, backup: Backup) -> str:
     contents    {machine} an application state machine"""
 
 
-def leased_keys_note(keys: int) -> str:
+def leased_keys_note(keys: int, *, with_ttl: bool = False) -> str:
     """Return the note about leased keys that were omitted from an export or import."""
     what = "1 key with a lease was" if keys == 1 else f"{keys} keys with a lease were"
-    return (
-        f"{what} left out (locks, leaderships, services, etc.), because a leased key only lives as long as its process"
-    )
+    also = "keys on a granted lease of a minute or less" if with_ttl else "any keys with a TTL"
+    return f"{what} left out (locks, leaderships, services, etc.), including {also}"
 
 
 def report(what: str, restored: Restored) -> str:

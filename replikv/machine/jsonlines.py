@@ -9,13 +9,14 @@ import codecs
 import itertools
 import json
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NoReturn
 
 from replikv.errors import EncodingError
 from replikv.machine.commands import encode_key
 from replikv.machine.json_values import from_json, to_json
 from replikv.machine.keyspace import Keyspace
+from replikv.machine.leases import TTL_MS_MAX
 from replikv.machine.record import unpack_record
 from replikv.machine.values import decode_value, encode_value
 
@@ -23,60 +24,72 @@ __all__ = ["FORMAT", "ExportReader", "count_leased", "export_lines"]
 
 FORMAT: Final = "replikv-export"
 VERSION: Final = 1
+TTL_VERSION: Final = 2
+"""The version in which a line may have ``ttl_s``."""
 
 
 def count_leased(keyspace: Keyspace) -> int:
-    """Return the number of keys that are attached to a lease. :func:`export_lines` omits these keys."""
+    """Return the number of keys that are attached to a lease."""
     attachments = keyspace.attachments
     return sum(map(attachments.count, attachments.leases()))
 
 
-def export_lines(keyspace: Keyspace, about: dict[str, str]) -> Iterator[str]:
-    """Yield the header, and then one line for each key without a lease, in key order. Each line ends with a newline.
+def export_lines(keyspace: Keyspace, about: dict[str, str], ttls_ms: Mapping[str, int] | None = None) -> Iterator[str]:
+    """Yield the header, and then one line for each key, in key order. Each line ends with a newline.
 
-    Keys with a lease are omitted, because their purpose is to signal that a process is alive. If they were imported
-    into another cluster, they would never be deleted.
+    A key with a lease is omitted unless ``ttls_ms`` gives the time that it has left. Its line also names the lease, so
+    that it is skipped, and not made permanent, if it is copied into a file of version 1.
 
     ``about`` is merged into the header. Each key's revisions and version are informational only.
     """
-    leased = count_leased(keyspace)
-    header = {"format": FORMAT, "format-version": VERSION, "revision": keyspace.revision}
+    format_version = VERSION if ttls_ms is None else TTL_VERSION
+    ttls_ms = ttls_ms or {}
+    leased = count_leased(keyspace) - len(ttls_ms)
+    header = {"format": FORMAT, "format-version": format_version, "revision": keyspace.revision}
     yield _dumps(header | {"keys": len(keyspace) - leased, "leased-keys-left-out": leased} | about)
     for key, record in keyspace.scan():
         value, created, modified, version, lease = unpack_record(record)
         assert value is not None  # scans skip tombstones
-        if not lease:
+        if not lease or key in ttls_ms:
             line = {"key": key, "value": to_json(decode_value(value))}
+            if lease:
+                line |= {"ttl_s": ttls_ms[key] / 1000, "lease": lease}
             yield _dumps(line | {"create_revision": created, "mod_revision": modified, "version": version})
 
 
 class ExportReader:
     """A parser for the output of :func:`export_lines`. Error messages include the line number.
 
-    The constructor raises EncodingError if the first line is not a header.
+    The constructor raises EncodingError if the first line is not a header. ``prefix`` is prepended to each key.
     """
 
-    def __init__(self, lines: Iterable[bytes], *, key_bytes_max: int, value_bytes_max: int) -> None:
+    def __init__(self, lines: Iterable[bytes], *, key_bytes_max: int, value_bytes_max: int, prefix: str = "") -> None:
+        self._prefix = prefix
         self._lines = self._decoded(iter(lines))
         self._key_bytes_max = key_bytes_max
         self._value_bytes_max = value_bytes_max
         self._line_number = 0
         self.leased = 0
         """The number of leased keys that :meth:`items` skipped. Exports from earlier releases include such keys."""
+        self.ttls_ms: dict[str, int] = {}
+        """The TTL of each key that :meth:`items` has yielded, if it has one."""
         header = self._next()
         if header is None or header.get("format") != FORMAT:
-            minimal_header = json.dumps({"format": FORMAT, "format-version": VERSION})
+            needed = TTL_VERSION if header and "ttl_s" in header else VERSION
+            minimal_header = json.dumps({"format": FORMAT, "format-version": needed})
             raise self._error(f"missing header; add this as the first line: {minimal_header}")
-        if header.get("format-version") != VERSION:
-            found = header.get("format-version")
-            advice = "; upgrade replikv" if type(found) is int and found > VERSION else '; use "format-version": 1'
-            raise self._error(f"unsupported format version {found!r} (expected {VERSION}){advice}")
+        self._version = found = header.get("format-version")
+        if found not in (VERSION, TTL_VERSION):
+            is_later = type(found) is int and found > TTL_VERSION
+            expected = TTL_VERSION if is_later or found == str(TTL_VERSION) else VERSION
+            advice = "upgrade replikv" if is_later else f'use "format-version": {expected}'
+            raise self._error(f"unsupported format version {found!r} (expected {expected}); {advice}")
         self.revision = self._count(header, "revision") or 0
         """The revision of the exported map, or 0 if the header does not specify one."""
         self._keys = self._count(header, "keys")
 
     def items(self) -> Iterator[tuple[str, bytes]]:
-        """Yield each key that has no lease, with its encoded value."""
+        """Yield each key with its encoded value, except for those that have a lease but no TTL."""
         seen: set[str] = set()
         while (line := self._next()) is not None:
             if "key" not in line or "value" not in line:
@@ -92,15 +105,24 @@ class ExportReader:
             if key in seen:
                 raise self._error(f"the key {key!r} occurs twice")
             seen.add(key)
-            if line.get("lease"):
+            if self._version == TTL_VERSION and "ttl_s" in line:
+                self.ttls_ms[self._prefix + key] = self._ttl_ms(line["ttl_s"])
+            elif line.get("lease"):
                 self.leased += 1
-            else:
-                yield key, data
+                continue
+            yield self._prefix + key, data
         if self._keys is not None and self._keys != len(seen):
             raise self._error(
                 f"the input ends after {len(seen)} keys, but the header says {self._keys}, so lines may be missing; if"
                 ' you edited the file on purpose, delete "keys" from the header'
             )
+
+    def _ttl_ms(self, ttl_s: Any) -> int:
+        if type(ttl_s) not in (int, float) or not 0 < ttl_s <= TTL_MS_MAX / 1000:
+            raise self._error(
+                f'"ttl_s" must be a positive number of seconds up to {TTL_MS_MAX // 1000}, without quotes'
+            )
+        return max(1, round(float(ttl_s) * 1000))
 
     def _next(self) -> dict[str, Any] | None:
         """Parse and return the next non-blank line, or None at the end of the input."""

@@ -26,10 +26,12 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from replikv.errors import ConfigurationError, EncodingError
+from replikv.machine.cluster_settings import EXPIRY_VERSION, Versions
 from replikv.machine.jsonlines import ExportReader, count_leased, export_lines
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import pack_record
 from replikv.machine.replica import Replica
+from replikv.offline.expiring import expiring_keys
 from replikv.offline.recover import NUMBERS_LEFT_OUT, OpaqueMachine, replay
 from replikv.peer.membership.admission import cluster_id_of
 from replikv.raft.entries import SnapshotMetadata
@@ -55,6 +57,7 @@ __all__ = [
     "read_backup",
     "read_state",
     "restore",
+    "ttls_of",
 ]
 
 _FIRST_INDEX: Final = 1
@@ -74,10 +77,7 @@ class Restored:
     """The current revision, which is also the oldest one that can be read or watched from."""
     keys: int
     leased_keys_left_out: int = 0
-    """The number of keys that an import skipped because they were attached to a lease.
-
-    Nothing in the new cluster would keep those leases alive.
-    """
+    """The number of keys that an import skipped because the file gives them a lease, but not the time left."""
 
 
 def restore(
@@ -252,12 +252,13 @@ _KNOWN_FILES: Final = frozenset(
 class ExportedLines(Iterator[str]):
     """An iterator over the lines of an export, with counts of the exported and omitted keys."""
 
-    def __init__(self, keyspace: Keyspace, about: dict[str, str]) -> None:
-        self._lines = export_lines(keyspace, about)
-        self.leased_keys_left_out = count_leased(keyspace)
+    def __init__(self, keyspace: Keyspace, about: dict[str, str], ttls_ms: Mapping[str, int] | None = None) -> None:
+        self._lines = export_lines(keyspace, about, ttls_ms)
+        self.leased_keys_left_out = count_leased(keyspace) - len(ttls_ms or ())
         """The number of keys that were omitted because they have a lease.
 
-        Such keys are used for locks, leader elections, running jobs and service registrations, for example.
+        Such keys are used for locks, leader elections, running jobs and service registrations, for example. Without
+        ``with_ttl``, they also include every key with a TTL.
         """
         self.keys = len(keyspace) - self.leased_keys_left_out
         """The number of exported keys."""
@@ -266,20 +267,28 @@ class ExportedLines(Iterator[str]):
         return next(self._lines)
 
 
-def export_map(source: str | os.PathLike[str]) -> ExportedLines:
+def export_map(source: str | os.PathLike[str], *, with_ttl: bool = False) -> ExportedLines:
     """Export the map from a backup or from a stopped peer's ``data_dir``. See ``docs/backup.md`` for the line format.
 
     This call reads and verifies the whole source. A directory is exported as of its last log entry, committed or not,
     so the export has all acknowledged writes and may include unacknowledged ones. Keys with a lease are omitted, and
     the result reports how many there were. The state of the application's own StateMachine is also omitted.
 
+    With ``with_ttl``, keys with a TTL are included with the time that they have left, but locks and other keys that
+    belong to a process are still omitted. replikv 0.4.0 and earlier refuse such an export.
+
     Raises CorruptionError, DataDirInUseError or StorageError, or ConfigurationError if it is not a data directory.
     """
-    path = Path(source)
+    replica, about = _read_source(Path(source))
+    return ExportedLines(replica.keyspace, about, expiring_keys(replica) if with_ttl else None)
+
+
+def _read_source(path: Path) -> tuple[Replica, dict[str, str]]:
+    """Return the replica in a backup or a data directory, and the header fields that describe its origin."""
     if not path.is_dir():
         backup, replica = read_backup(path)
         about = {"cluster": backup.cluster_id, "node": backup.node_id, "created": backup.created.isoformat()}
-        return ExportedLines(replica.keyspace, about)
+        return replica, about
     if not (path / "wal").is_dir():
         raise ConfigurationError(
             f"{path} is not the data directory of a peer, so there is nothing to export: check the path"
@@ -290,7 +299,7 @@ def export_map(source: str | os.PathLike[str]) -> ExportedLines:
             raise ConfigurationError(f"{path} is empty, so there is nothing to export: check the path")
         replica = Replica(OpaqueMachine())
         replay(storage, replica)
-    return ExportedLines(replica.keyspace, {"cluster": identity.cluster_id, "node": identity.node_id})
+    return replica, {"cluster": identity.cluster_id, "node": identity.node_id}
 
 
 class MapItems(Protocol):
@@ -306,6 +315,11 @@ class MapItems(Protocol):
 
     def items(self) -> Iterator[tuple[str, bytes]]:
         """Yield each key once, with its encoded value. Raises EncodingError for invalid input."""
+
+
+def ttls_of(read: MapItems) -> Mapping[str, int]:
+    """Return the TTL in milliseconds of each item that has one. Call this after reading all items."""
+    return read.ttls_ms if isinstance(read, ExportReader) else {}
 
 
 def import_map(
@@ -324,8 +338,9 @@ def import_map(
     other fields, and each key's revisions and version, are informational. An ``$int`` is hexadecimal with a ``0x``
     prefix, and decimal without one.
 
-    Leased keys, which exports from earlier releases include, are skipped and counted in the result. To import one as an
-    ordinary key, delete the ``"lease"`` field from its line.
+    A key that was exported with its TTL gets that TTL, counted from the start of the new cluster. Other leased keys,
+    which exports from earlier releases include, are skipped and counted in the result. To import one as an ordinary
+    key, delete the ``"lease"`` field from its line.
 
     The cluster starts with one voter, and other peers then join it. Do not import the same lines on two peers: an
     export does not preserve the in-memory order of sets, so the replicas would differ.
@@ -354,8 +369,11 @@ def import_items(
     replica.advance(read.revision + NUMBERS_LEFT_OUT)
     keyspace = replica.keyspace
     revision = keyspace.revision
-    records = {key: pack_record(value, revision, revision, 1, 0) for key, value in read.items()}
-    if keys := sorted(records):
-        keyspace.load(keys, [records[key] for key in keys])
+    values = dict(read.items())
+    leases = {key: replica.map.leases.grant_for_key(ttl_ms) for key, ttl_ms in ttls_of(read).items()}
+    if leases:
+        replica.cluster_settings.versions = Versions(EXPIRY_VERSION, 0)
+    if keys := sorted(values):
+        keyspace.load(keys, [pack_record(values.pop(key), revision, revision, 1, leases.get(key, 0)) for key in keys])
     restored = begin_cluster(replica, directory, node_id, members={node_id: address}, listen=listen, settings=settings)
     return dataclasses.replace(restored, leased_keys_left_out=read.leased)

@@ -212,7 +212,7 @@ def test_an_invalid_line_is_reported_with_its_number(line: bytes, reason: str) -
             GOOD,
             'line 1: missing header; add this as the first line: {"format": "replikv-export", "format-version": 1}$',
         ),
-        (b'{"format": "replikv-export", "format-version": 2}', r"line 1: unsupported format version 2 \(expected 1\)"),
+        (b'{"format": "replikv-export", "format-version": 3}', r"line 1: unsupported format version 3 \(expected 2\)"),
         (b'{"format": "replikv-export"}', "format version None"),
         (
             b'{"format": "replikv-export", "format-version": "1"}',

@@ -1,8 +1,10 @@
 """A worker and the CLI of the current release, on a host whose peer runs an earlier one."""
 
 import contextlib
+import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from harness.release_process import ReleaseProcess
@@ -69,6 +71,22 @@ def test_the_cli_writes_through_a_peer_without_bound_settings(tmp_path, start):
         peer.kill()
         assert 2 == wait_until(lambda: worker.store.get("written"), retry_on=UnavailableError)
         assert 1 == worker.store["imported"]
+
+
+@pytest.mark.parametrize("commit", ["ff5da4e", *map(long, ["1f7432b", "792d0ce", "9509c7b"])])
+def test_an_earlier_release_never_makes_imported_keys_with_a_ttl_permanent(tmp_path, start):
+    """Its CLI refuses the file, and its peer gives them a TTL when the current CLI imports them."""
+    export = Path(__file__).parents[1] / "storage" / "golden" / "export-2.jsonl"
+    command = [sys.executable, "-m", "replikv", "import", export, "--data-dir", tmp_path / "a"]
+    released = os.environ | {"PYTHONPATH": str(tmp_path / "released")}
+    refused = subprocess.run([*command, "--node-id", "a"], env=released, cwd=tmp_path, capture_output=True, check=False)
+    assert (1, True) == (refused.returncode, b"version 2" in refused.stderr)
+    arguments = {"node_id": "a", "address": f"127.0.0.1:{ports_in_a_row(4)}", "data_dir": tmp_path / "a"}
+    start(**arguments, workers=True).wait_started()
+    with Cluster(**arguments, workers=True) as worker:
+        subprocess.check_call(command)
+        assert worker.store.get("revoked/7")
+        assert 3599.5 == worker.store.time_to_live(worker.store.entry("revoked/7").lease).ttl_s
 
 
 def test_a_worker_takes_over_from_a_killed_peer_without_socket_files(tmp_path, monkeypatch):

@@ -8,14 +8,16 @@ import dataclasses
 import functools
 import json
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, BinaryIO, Final
 
 from replikv.cli.arguments import hiding_passwords, read_address, read_path
 from replikv.cli.comments import attach_comment
 from replikv.cli.escapes import printable
 from replikv.cli.importing.files import FORMATS, ReadOptions, literals_of, read_file
+from replikv.cli.importing.live_state import LiveState
 from replikv.cli.importing.running import Difference, compare, fit_to_settings, masked, write
+from replikv.cli.importing.side_effects import changed_lifetimes, rewound_counters
 from replikv.cli.restore import checked_address, leased_keys_note, report
 from replikv.cluster.config import check_node_id
 from replikv.control.client import socket_of
@@ -23,8 +25,9 @@ from replikv.control.host_client import HostClient
 from replikv.control.lookalikes import ineffective_writes
 from replikv.errors import ConfigurationError, EncodingError, StorageError, UnavailableError
 from replikv.machine.json_values import to_json
+from replikv.machine.jsonlines import ExportReader
 from replikv.machine.values import decode_value
-from replikv.offline.restore import MapItems, check_new, import_items
+from replikv.offline.restore import MapItems, check_new, import_items, ttls_of
 from replikv.project.directory import default_data_dir
 from replikv.settings import Settings
 
@@ -39,7 +42,8 @@ The file can be a replikv export, JSON, YAML, TOML, a .env file, or the output o
     etcdctl get --prefix "" -w json
     consul kv export
 
-If any part of the file is invalid, nothing is imported.
+If any part of the file is invalid, nothing is imported. A running cluster keeps the state of the jobs and queues that
+it already uses.
 """
 
 PREVIEW_CHARACTERS: Final = 100
@@ -120,12 +124,17 @@ def _import_new(options: argparse.Namespace) -> None:
         if options.dry_run:
             check_new(options.data_dir)
             found = dict(items.items())
-            _print_dry_run(Difference(new=list(found)), found, items.leased, [])
-            return
-        restored = import_items(
-            items, options.data_dir, options.node_id, address=address, listen=listen, settings=settings
+            _print_dry_run(Difference(new=list(found)), found, ttls_of(items), items.leased, [])
+        else:
+            restored = import_items(
+                items, options.data_dir, options.node_id, address=address, listen=listen, settings=settings
+            )
+            print(report("IMPORTED", restored))
+    if (expiring := len(ttls_of(items))) >= settings.leases_max:
+        _warn(
+            f"{expiring} keys have a TTL; start the peers with a higher leases_max than that (the default is"
+            f" {settings.leases_max}), or they will refuse new keys with a TTL"
         )
-    print(report("IMPORTED", restored))
 
 
 def _import_running(options: argparse.Namespace) -> None:
@@ -141,17 +150,29 @@ def _import_running(options: argparse.Namespace) -> None:
     with peer:
         limits = peer.call("limits")
         with _items(options, limits["key_bytes_max"], limits["value_bytes_max"]) as items:
-            found, bindings = fit_to_settings(peer, dict(items.items()), lambda: literals_of(items))
-            leased = items.leased
+            read = dict(items.items())
+            found, ttls_ms, bindings = fit_to_settings(peer, read, ttls_of(items), lambda: literals_of(items))
         attach_comment(peer, options.comment, found)
-        difference = compare(peer, found)
+        difference = compare(peer, found, ttls_ms)
+        is_export = isinstance(items, ExportReader)
+        live = LiveState(peer, found, difference.same, is_export=is_export)
+        difference.skip({key for keys in live.skipped.values() for key in keys})
+        for label in live.skipped:
+            print(f"skipped  {printable(label)}: the cluster keeps its own state")
+        if is_export:  # warn first, because a second attempt after an interruption no longer sees the old values
+            for warning in (*rewound_counters(difference, found), *changed_lifetimes(difference, ttls_ms)):
+                _warn(warning)
         if options.dry_run:
-            _print_dry_run(difference, found, leased, bindings)
+            _print_dry_run(difference, found, ttls_ms, items.leased, bindings)
         else:
-            write(peer, {key: value for key, value in found.items() if key not in difference.same}, limits)
-            print(f"imported: {_format_counts(difference, leased)}", flush=True)
+            write(peer, {key: value for key, value in found.items() if difference.writes(key)}, ttls_ms, limits, live)
+            print(f"imported: {_format_counts(difference, items.leased)}", flush=True)
         for warning in ineffective_writes(peer.call, found):
-            print(f"replikv import: warning: {printable(warning)}", file=sys.stderr)
+            _warn(warning)
+
+
+def _warn(message: str) -> None:
+    print(f"replikv import: warning: {printable(message)}", file=sys.stderr)
 
 
 @contextlib.contextmanager
@@ -191,14 +212,20 @@ def _opened(file: str) -> Iterator[BinaryIO]:
 
 
 def _print_dry_run(
-    difference: Difference, found: dict[str, bytes], leased: int, bindings: list[dict[str, Any]]
+    difference: Difference,
+    found: dict[str, bytes],
+    ttls_ms: Mapping[str, int],
+    leased: int,
+    bindings: list[dict[str, Any]],
 ) -> None:
     """Print what an import would change."""
     secrets = {key for each in bindings for key in each["secrets"]}
     for key, value in found.items():
-        if key in difference.same:
+        if not difference.writes(key):
             continue
         after = "(a secret)" if key in secrets else _preview(masked(bindings, key, decode_value(value)))
+        if key in ttls_ms:
+            after += f" (expires in {ttls_ms[key] / 1000:.10g} s)"
         if key in difference.changed:
             print(f"changed  {printable(key)}: {_preview(masked(bindings, key, difference.changed[key]))} -> {after}")
         else:
@@ -214,4 +241,6 @@ def _preview(value: Any) -> str:
 
 def _format_counts(difference: Difference, leased: int) -> str:
     counts = f"{len(difference.new)} new, {len(difference.changed)} changed, {len(difference.same)} unchanged"
+    if difference.skipped:
+        counts += f", {len(difference.skipped)} skipped"
     return f"{counts}; {leased_keys_note(leased)}" if leased else counts

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 from replikv.errors import EncodingError
@@ -17,15 +17,10 @@ class RedactingExportReader(ExportReader):
 
     _last: dict[str, Any]
 
-    def __init__(self, lines: Iterable[bytes], prefix: str, *, key_bytes_max: int, value_bytes_max: int) -> None:
-        super().__init__(lines, key_bytes_max=key_bytes_max, value_bytes_max=value_bytes_max)
-        self._prefix = prefix
-
     def items(self) -> Iterator[tuple[str, bytes]]:
-        """Yield each key that has no lease, with the prefix prepended, and its encoded value."""
+        """Implement :meth:`ExportReader.items`."""
         try:
-            for name, value in super().items():
-                yield self._prefix + name, value
+            yield from super().items()
         except EncodingError as exc:
             if not isinstance(exc.__cause__, EncodingError):  # the error is not about the line's key or value
                 raise

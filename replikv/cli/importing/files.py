@@ -82,7 +82,7 @@ def read_file(file: BinaryIO, name: str, options: ReadOptions) -> tuple[MapItems
         if options.encoding:
             lines = iter(io.BytesIO(decode(b"".join(lines), options.encoding).encode()))
         reader = RedactingExportReader(
-            lines, options.prefix, key_bytes_max=key_bytes_max, value_bytes_max=options.value_bytes_max
+            lines, prefix=options.prefix, key_bytes_max=key_bytes_max, value_bytes_max=options.value_bytes_max
         )
         return reader, []
     bytes_max = _BYTES_MAX.get(kind, _JSON_BYTES_MAX)

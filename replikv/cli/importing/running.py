@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import itertools
 import json
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
+from replikv.cli.importing.live_state import LiveState
 from replikv.control.client import ControlClient
 from replikv.control.protocol import LINE_BYTES_MAX
 from replikv.errors import ConfigurationError, EncodingError, ReplikvError, ValueTooLargeError
@@ -18,11 +20,15 @@ from replikv.machine.json_values import from_json, to_json
 from replikv.machine.reserved_keys import HISTORY_PREFIX, RESERVED_PREFIX
 from replikv.machine.values import decode_value, encode_value
 from replikv.store.bound.credentials import Credentials
+from replikv.store.bound.effective import LAST_VALID_PREFIX
 
 __all__ = ["Difference", "compare", "fit_to_settings", "masked", "write"]
 
 _REQUEST_BYTES: Final = 1024
 """The space reserved in a request for everything other than keys and values."""
+
+_TTL_FLOORS_S: Final = (0.0, 1.0, 10.0, 60.0)
+"""The lower bounds to try for a TTL. A key may have less time left than the peer's unreported minimum."""
 
 
 @dataclasses.dataclass
@@ -33,19 +39,32 @@ class Difference:
     changed: dict[str, Any] = dataclasses.field(default_factory=dict)
     """Maps each changed key to its current value."""
     same: set[str] = dataclasses.field(default_factory=set)
+    leased: set[str] = dataclasses.field(default_factory=set)
+    """The keys that currently have a lease."""
+    skipped: set[str] = dataclasses.field(default_factory=set)
+
+    def skip(self, keys: set[str]) -> None:
+        """Count these keys as skipped instead of new or changed."""
+        self.skipped |= keys
+        self.new = [key for key in self.new if key not in keys]
+        self.changed = {key: value for key, value in self.changed.items() if key not in keys}
+
+    def writes(self, key: str) -> bool:
+        """Return whether one of the file's keys has to be written."""
+        return key not in self.same and key not in self.skipped
 
 
 def fit_to_settings(
-    peer: ControlClient, items: dict[str, bytes], literals: Callable[[], dict[str, Any]]
-) -> tuple[dict[str, bytes], list[dict[str, Any]]]:
+    peer: ControlClient, items: dict[str, bytes], ttls_ms: Mapping[str, int], literals: Callable[[], dict[str, Any]]
+) -> tuple[dict[str, bytes], dict[str, int], list[dict[str, Any]]]:
     """Match the imported items to the settings objects that the application has passed to ``Cluster.bind``.
 
     A key spelled like an environment variable, such as ``app/MAX_RETRIES``, is renamed to the key of the corresponding
     field, ``app/max_retries``. A field that takes text gets it as written, from ``literals``. Return the resulting
-    items and the peer's description of its bindings.
+    items, their TTLs and the peer's description of its bindings.
 
     The history of settings in an export is left out. It is that of another cluster, and an undo must restore the value
-    that this one had.
+    that this one had. The same goes for the copies of bound settings' last valid values.
 
     Raise EncodingError if a settings class rejects a value.
     """
@@ -56,10 +75,11 @@ def fit_to_settings(
     fields = {key for each in bindings for key in each["keys"]}
     spellings = {name: key for each in bindings for name, key in each["spellings"].items()}
     prefixes = tuple(each["prefix"] for each in bindings)
+    left_out = (HISTORY_PREFIX, *(LAST_VALID_PREFIX + key for key in fields))
     fitted: dict[str, bytes] = {}
     names: dict[str, str] = {}
     for name, value in items.items():
-        if name.startswith(HISTORY_PREFIX):
+        if name.startswith(left_out):
             continue
         key = spellings.get(name.lower(), name) if name.startswith(prefixes) and name not in fields else name
         if key in fitted:
@@ -73,7 +93,7 @@ def fit_to_settings(
                 bound |= peer.call("as_written", values={key: bound[key] for key in texts}, literals=texts)
                 fitted |= {key: encode_value(from_json(bound[key]), sys.maxsize) for key in texts}
         peer.call("check", values=bound)
-    return fitted, bindings
+    return fitted, {key: ttls_ms[name] for key, name in names.items() if name in ttls_ms}, bindings
 
 
 def masked(bindings: list[dict[str, Any]], key: str, value: Any) -> Any:
@@ -85,10 +105,11 @@ def masked(bindings: list[dict[str, Any]], key: str, value: Any) -> Any:
     return value
 
 
-def compare(peer: ControlClient, items: dict[str, bytes]) -> Difference:
+def compare(peer: ControlClient, items: dict[str, bytes], ttls_ms: Mapping[str, int]) -> Difference:
     """Compare the items with the latest state of the map.
 
-    A leased key always counts as changed, because importing it detaches the lease.
+    A key that gains or loses a lease counts as changed. The time left is not compared, so that repeating an import does
+    not extend it.
     """
     found = Difference()
     # A range includes internal keys only if it starts among them.
@@ -99,7 +120,9 @@ def compare(peer: ControlClient, items: dict[str, bytes]) -> Difference:
             if key not in items:
                 continue
             value = from_json(entry["value"])
-            if not entry["lease"] and _identical(value, decode_value(items[key])):
+            if entry["lease"]:
+                found.leased.add(key)
+            if bool(entry["lease"]) == (key in ttls_ms) and _identical(value, decode_value(items[key])):
                 found.same.add(key)
             else:
                 found.changed[key] = value
@@ -118,22 +141,42 @@ def _identical(left: Any, right: Any) -> bool:
     return bool(left == right) or repr(left) == repr(right) == "nan"
 
 
-def write(peer: ControlClient, items: dict[str, bytes], limits: dict[str, int]) -> None:
+def write(
+    peer: ControlClient, items: dict[str, bytes], ttls_ms: Mapping[str, int], limits: dict[str, int], live: LiveState
+) -> None:
     """Write the items in batches. If writing is interrupted, the error reports how many keys were written.
 
     Each batch is atomic and as large as the limits allow. All batches are built before the first one is written, so an
-    oversized item raises ReplikvError before anything changes.
+    oversized item raises ReplikvError before anything changes. Keys with a TTL follow, each in one write with its TTL.
     """
+    permanent = {key: items[key] for key in sorted(items, key=live.markers.__contains__) if key not in ttls_ms}
+    expiring = {key: value for key, value in items.items() if key in ttls_ms}
     written = 0
     try:
-        for batch in list(_batches(items, limits)):
-            peer.call("update", values={key: to_json(decode_value(items[key])) for key in batch})
+        batches, expiring_batches = list(_batches(permanent, limits)), list(_batches(expiring, limits))
+        for batch in batches:
+            values = {key: to_json(decode_value(items[key])) for key in batch}
+            live.check_unused(batch)
+            peer.call("update", values=values)
             written += len(batch)
+        for key in itertools.chain.from_iterable(expiring_batches):
+            _put_with_ttl(peer, key, items[key], ttls_ms[key] / 1000)
+            written += 1
     except (ReplikvError, KeyboardInterrupt) as exc:
         reason = "interrupted" if isinstance(exc, KeyboardInterrupt) else exc
         raise ReplikvError(
             f"{reason}; at least {written} of {len(items)} keys were written: import the file again to write the rest"
         ) from exc
+
+
+def _put_with_ttl(peer: ControlClient, key: str, value: bytes, ttl_s: float) -> None:
+    put = functools.partial(peer.call, "put", key=key, value=to_json(decode_value(value)))
+    *shorter, longest = sorted({max(ttl_s, floor_s) for floor_s in _TTL_FLOORS_S})
+    for attempt_s in shorter:
+        with contextlib.suppress(ConfigurationError):
+            put(ttl_s=attempt_s)
+            return
+    put(ttl_s=longest)
 
 
 def _batches(items: dict[str, bytes], limits: dict[str, int]) -> Iterator[list[str]]:

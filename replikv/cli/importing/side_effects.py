@@ -1,0 +1,44 @@
+"""Warnings about changes that are easy to overlook when an old export is imported into a running cluster."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from replikv.cli.importing.running import Difference
+from replikv.machine.values import decode_value
+
+__all__ = ["changed_lifetimes", "rewound_counters"]
+
+EXAMPLES_MAX: Final = 5
+
+_COUNTER: Final = re.compile(r"(?<![A-Za-z])counters/[^/]+\Z")
+
+
+def rewound_counters(difference: Difference, items: Mapping[str, bytes]) -> Iterator[str]:
+    """Yield a warning for each counter that moves toward zero.
+
+    A counter is still imported, because it looks like any other integer that an operator may want back.
+    """
+    for key, now in difference.changed.items():
+        if type(now) is int and _COUNTER.search(key):
+            then = decode_value(items[key])
+            if type(then) is int and abs(then) < abs(now) < 2**64:
+                yield (
+                    f"{key} goes back from {now} to {then}; if it hands out unique numbers, they will repeat unless"
+                    f" you increment it by {now - then}"
+                )
+
+
+def changed_lifetimes(difference: Difference, ttls_ms: Mapping[str, int]) -> Iterator[str]:
+    """Yield warnings about the existing keys that stop or start expiring."""
+    if keys := difference.leased.intersection(difference.changed).difference(ttls_ms):
+        yield f"these keys lose their TTL or lease, because they are permanent in the file: {_examples(keys)}"
+    if keys := (difference.changed.keys() & ttls_ms.keys()) - difference.leased:
+        yield f"these permanent keys will expire, because they have a TTL in the file: {_examples(keys)}"
+
+
+def _examples(keys: set[str]) -> str:
+    more = f" and {len(keys) - EXAMPLES_MAX} more" if len(keys) > EXAMPLES_MAX else ""
+    return ", ".join(sorted(keys)[:EXAMPLES_MAX]) + more

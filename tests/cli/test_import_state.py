@@ -1,0 +1,246 @@
+"""Jobs, queues, counters and TTLs keep working after an export is imported into a running cluster."""
+
+import contextlib
+import dataclasses
+import json
+
+import pytest
+import trio
+from support.polling import until
+
+from replikv import Cluster, ReplikvError, Settings
+from replikv.cli import main
+from replikv.cli.importing.live_state import LiveState
+from replikv.cli.importing.running import write
+from replikv.control.client import ControlClient
+from replikv.control.jobs import steer_job
+from replikv.jobs.state import JobKeys
+from replikv.machine.values import encode_value
+from replikv.offline.restore import export_map
+from replikv.recipes import Counter, Queue, Schedule
+
+JOB = JobKeys("bill")
+
+
+@pytest.fixture
+def running(tmp_path):
+    @contextlib.asynccontextmanager
+    async def running(name="live", **settings):
+        async with Cluster("a", data_dir=tmp_path / name, settings=Settings(**settings)) as cluster:
+            await cluster.wait_leader()
+            await until((tmp_path / name / "control.sock").exists)
+            yield cluster
+
+    return running
+
+
+@pytest.fixture
+def export(tmp_path):
+    async def export(cluster):
+        await cluster.backup(tmp_path / "backup")
+        return "".join(export_map(tmp_path / "backup", with_ttl=True))
+
+    return export
+
+
+@pytest.fixture
+def load(tmp_path, capsys):
+    """Imports a text into the cluster named "live", and returns the command's output."""
+
+    async def load(text, *options, code=0):
+        (tmp_path / "file").write_text(text, "utf-8")
+        capsys.readouterr()
+        words = ["import", str(tmp_path / "file"), "--data-dir", str(tmp_path / "live"), *options]
+        assert code == await trio.to_thread.run_sync(main, words)
+        return "".join(capsys.readouterr())
+
+    return load
+
+
+def with_ttls(**ttls):
+    lines = [{"key": key, "value": 1, "ttl_s": ttl_s} for key, ttl_s in ttls.items()]
+    return "\n".join(map(json.dumps, [{"format": "replikv-export", "format-version": 2}, *lines]))
+
+
+async def drain(queue):
+    items = []
+    while queue.size:
+        async with queue.take() as item:
+            items.append(item)
+    return items
+
+
+async def declare_job(cluster):
+    schedule = Schedule(cluster)
+
+    @schedule.cron("0 0 29 2 *")
+    async def bill():
+        pass
+
+    await until(lambda: JOB.state in cluster.store)
+    return schedule
+
+
+@pytest.mark.parametrize(("scope", "pending"), [("", ["new"]), ("tenant/", []), ("tenant:", ["new"])])
+async def test_a_queue_keeps_its_state_but_other_keys_under_queues_are_imported(running, export, load, scope, pending):
+    async with running() as cluster:
+        store = cluster.store.scoped(scope)
+        own = {"queues/mails/owner": "ann", "queues/mails/items/max": 5, "queues/help/number": "555-0100"}
+        await store.update(own)
+        queue = Queue(store, "mails")
+        await queue.put("done")
+        text = await export(cluster)
+        await drain(queue)
+        await queue.put_many(pending)
+        await store.update(dict.fromkeys(own, "changed"))
+        for options in (["--dry-run"], []):
+            output = await load(text, *options)
+            assert "skipped  queue 'mails'" in output
+            assert "0 new, 3 changed" in output
+            assert '"done"' not in output
+        assert own == {key: store[key] for key in own}
+        assert 2 + len(pending) == await queue.put("last")
+        assert [*pending, "last"] == await drain(queue)
+
+
+async def test_a_queue_without_a_counter_keeps_its_items(running, export, load):
+    async with running() as cluster:
+        queue = Queue(cluster.store, "mails")
+        await queue.put("old")
+        text = await export(cluster)
+        await cluster.store.delete_prefix("queues/")
+        await queue.put("new")
+        await cluster.store.delete("queues/mails/number")
+        assert "skipped  queue 'mails'" in await load(text)
+        assert ["new"] == await drain(queue)
+        await cluster.store.delete_prefix("queues/mails/")
+        await load(text)
+        assert ["old"] == await drain(queue)
+
+
+async def test_earlier_deliveries_count_as_one_even_if_a_claim_was_given_back(running, load):
+    async with running() as cluster:
+        await load(json.dumps({"queues/mails": {"number": 1, f"items/{1:020}": "a", f"deliveries/{1:020}": 4}}))
+        async with Queue(cluster.store, "mails").receive() as delivery:
+            assert 2 == delivery.count
+
+
+async def test_a_handwritten_file_can_change_a_key_that_looks_like_a_queue_counter(running, load):
+    async with running() as cluster:
+        await cluster.store.put("queues/help/number", 100)
+        await load('{"queues": {"help": {"number": 42}}}')
+        assert 42 == cluster.store["queues/help/number"]
+
+
+async def test_an_interrupted_import_of_a_queue_can_be_finished(running, export, load):
+    async with running("old") as old:
+        await Queue(old.store, "mails").put_many(range(12))
+        header, *lines = (await export(old)).splitlines()
+    text = "\n".join([header, *reversed(lines)])
+    async with running(operations_per_command_max=10, keys_max=20) as cluster:
+        await cluster.store.update({f"filler/{n}": n for n in range(10)})
+        assert "at least 10 of 13 keys were written" in await load(text, code=1)
+        await cluster.store.delete_prefix("filler/")
+        assert "skipped" not in await load(text)
+        queue = Queue(cluster.store, "mails")
+        await queue.put(12)
+        assert list(range(13)) == await drain(queue)
+
+
+async def test_an_import_stops_if_a_producer_starts_to_use_the_queue(running, tmp_path):
+    items = {f"queues/mails/items/{1:020}": encode_value("imported", 100)}
+
+    def import_beside_producer():
+        with ControlClient(tmp_path / "live" / "control.sock") as peer:
+            live = LiveState(peer, items, (), is_export=True)
+            trio.from_thread.run(queue.put, "produced")
+            write(peer, items, {}, peer.call("limits"), live)
+
+    async with running() as cluster:
+        queue = Queue(cluster.store, "mails")
+        with pytest.raises(ReplikvError, match="started to use queue 'mails'"):
+            await trio.to_thread.run_sync(import_beside_producer)
+        assert ["produced"] == await drain(queue)
+
+
+async def test_a_job_keeps_its_runs_and_stays_resumed(running, export, load):
+    async with running() as cluster:
+        store, schedule = cluster.store, await declare_job(cluster)
+        await steer_job(store, "bill", "pause")
+        text = await export(cluster)
+        await steer_job(store, "bill", "resume")
+        await until(lambda: not store[JOB.state]["resumed"])
+        assert "skipped  job 'bill'" in await load(text)
+        assert not store[JOB.state]["paused"]
+        await schedule.run_now("bill")
+        text = await export(cluster)
+        await schedule.run_now("bill")
+        assert "skipped  job 'bill'" in await load(text)
+        assert {"done": 2} == store[JOB.history]["counts"]
+
+
+async def test_a_job_moves_into_a_new_cluster_that_has_only_declared_it(running, export, load):
+    async with running("old") as old:
+        await (await declare_job(old)).run_now("bill")
+        await steer_job(old.store, "bill", "pause")
+        text = await export(old)
+    async with running() as cluster:
+        await declare_job(cluster)
+        assert "skipped" not in await load(text)
+        assert cluster.store[JOB.state]["paused"]
+        assert {"done": 1} == cluster.store[JOB.history]["counts"]
+
+
+async def test_the_last_valid_value_of_a_bound_setting_is_not_imported(running, load):
+    @dataclasses.dataclass
+    class Shop:
+        discount: int = 0
+
+    async with running() as cluster:
+        cluster.bind("shop/", Shop())
+        assert "0 new" in await load('{"_replikv/last-right/shop/discount": 50}')
+
+
+async def test_rewound_counters_and_changed_lifetimes_are_reported(running, export, load):
+    async with running() as cluster:
+        store, orders = cluster.store, Counter(cluster.store, "orders")
+        await orders.increment()
+        await store.put("discount", 0)
+        await store.put("ban", True, ttl_s=3600)
+        text = await export(cluster)
+        await orders.increment(4)
+        await store.put("discount", 10, ttl_s=3600)
+        await store.put("ban", True)
+        for options in (["--dry-run"], []):
+            output = await load(text, *options)
+            assert "counters/orders goes back from 5 to 1" in output
+            assert "permanent in the file: discount" in output
+            assert "have a TTL in the file: ban" in output
+        assert (1, None) == (orders.local, store.entry("discount").lease)
+        assert store.entry("ban").lease
+
+
+async def test_keys_get_their_ttl_even_if_it_is_below_the_minimum(running, load):
+    async with running() as cluster:
+        text = with_ttls(token=3600, brief=0.001)
+        assert "app/token: 1 (expires in 3600 s)" in await load(text, "--prefix", "app/", "--dry-run")
+        assert "2 new" in await load(text, "--prefix", "app/")
+        assert 3600 == (await cluster.store.time_to_live(cluster.store.entry("app/token").lease)).ttl_s
+        await until(lambda: "app/brief" not in cluster.store)
+
+
+async def test_a_full_ttl_quota_stops_the_import_without_making_keys_permanent(running, load):
+    async with running(leases_max=3) as cluster:
+        store, text = cluster.store, with_ttls(a=3600, b=3600, c=3600)
+        await store.put("filler", 1, ttl_s=3600)
+        assert "at least 2 of 3 keys were written" in await load(text, code=1)
+        assert "c" not in store
+        await store.delete("filler")
+        assert "1 new, 0 changed, 2 unchanged" in await load(text)
+        assert all(store.entry(key).lease for key in "abc")
+
+
+@pytest.mark.slow
+async def test_a_new_cluster_that_would_start_with_a_full_ttl_quota_is_reported(load):
+    text = with_ttls(**{str(n): 60 for n in range(Settings().leases_max)})
+    assert "a higher leases_max" in await load(text, "--node-id", "a")
