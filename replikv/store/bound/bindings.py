@@ -216,6 +216,9 @@ class Bindings:
         self._keyspace, self._revision, self._count = keyspace, keyspace.revision, len(bindings)
         changed = [each for each in bindings if everything or not keyspace.unchanged_since(each.range, since)]
         self._stale |= dict.fromkeys(changed)
+        for binding, effective in self._effective_values.items():
+            if binding not in self._stale and effective.has_other_copies(keyspace, since):
+                self._stale[binding] = None
         self.recorder.observe([key for each in changed for key in each.paths], since, is_reloaded=is_reloaded)
 
     def _read(self) -> None:

@@ -3,12 +3,17 @@
 A process that rejects a stored value copies the value that it is using to a separate key. A process that accepts a
 value deletes the copy only if the copy is older than that value. As a result, application releases that disagree on
 whether a value is valid do not undo each other's writes.
+
+Validity can depend on the other fields, so a copy that is still needed is written again whenever one of them changes.
+A rejected deletion gets a copy too. Compaction erases its revision, so it is dated by the latest change to any field.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection
+
+import trio
 
 from replikv.errors import OutcomeUnknownError, ReplikvError, UnavailableError
 from replikv.machine.envelope import CommandKind
@@ -42,27 +47,30 @@ class LastValidCopies:
                 with contextlib.suppress(UnavailableError, OutcomeUnknownError):
                     if (await self._replicator.propose(CommandKind.MAP, encode_transact(write)))[0]:
                         break  # the map is full; retry on the next change to a setting
+                if self._next_write() is None:
+                    # Releases up to 0.4.0 remove the copy of a deleted key until they see it gone. Let them finish.
+                    await trio.sleep(self._replicator.settings.heartbeat_interval_s)
         self._writing = False
 
     def _next_write(self) -> RawTxn | None:
+        keyspace = self._replicator.replica.keyspace
         for effective in self._effective_values:
-            copies = self._replicator.replica.keyspace.count(
-                KeyRange(prefix=LAST_VALID_PREFIX + effective.binding.prefix)
-            )
-            for key in effective.binding.paths if copies or effective.refused else ():
-                stored, copied = self._revision(key), self._revision(LAST_VALID_PREFIX + key)
-                right = effective.used(key) if stored and key in effective.refused else None
-                if (stored and copied >= stored) or not (right or copied):
+            binding = effective.binding
+            if not effective.refused and not keyspace.count(KeyRange(prefix=LAST_VALID_PREFIX + binding.prefix)):
+                continue
+            last_change = effective.last_change(keyspace)
+            for key in binding.paths:
+                name = LAST_VALID_PREFIX + key
+                stored, copied = self._revision(key), self._revision(name)
+                valid = effective.used(key) if last_change and key in effective.refused else None
+                changed = last_change if valid or not stored else stored  # 0 if all keys are deleted and compacted
+                if 0 < changed <= copied or not (valid or copied):
                     continue
                 unchanged = [
-                    Comparison(Target.MOD_REVISION, key, Relation.EQUAL, stored),
-                    Comparison(Target.MOD_REVISION, LAST_VALID_PREFIX + key, Relation.EQUAL, copied),
+                    Comparison(Target.UNCHANGED, binding.range, Relation.EQUAL, keyspace.revision),
+                    Comparison(Target.MOD_REVISION, name, Relation.EQUAL, copied),
                 ]
-                return RawTxn(
-                    unchanged,
-                    [Put(LAST_VALID_PREFIX + key, right.data, 0) if right else Delete(LAST_VALID_PREFIX + key)],
-                    (),
-                )
+                return RawTxn(unchanged, [Put(name, valid.data, 0) if valid else Delete(name)], ())
         return None
 
     def _revision(self, key: str) -> int:

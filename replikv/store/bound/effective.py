@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from replikv.errors import EncodingError, SchemaError
 from replikv.machine.keyspace import Keyspace
+from replikv.machine.ranges import KeyRange
 from replikv.machine.record import Record, is_live, mod_revision_of, unpack_record, value_of
 from replikv.machine.values import encode_value
 from replikv.store.bound.binding import Binding, Refusal, Values
@@ -19,8 +20,8 @@ from replikv.store.bound.templates import Version
 __all__ = ["LAST_VALID_PREFIX", "EffectiveValues"]
 
 LAST_VALID_PREFIX: Final = "_replikv/last-right/"
-"""The key prefix for saved copies. While a key holds an invalid value, a copy of its last valid value is kept under
-this prefix (see ``copies.py``)."""
+"""The key prefix for saved copies. While a key's value or deletion is rejected, a copy of its last valid value is kept
+under this prefix (see ``copies.py``)."""
 
 VERSIONS_MAX: Final = 32
 """The number of recent versions of a key that are searched for its last valid value."""
@@ -43,6 +44,8 @@ class EffectiveValues:
         self._used: StoredValues = {}
         # The record of each key at the previous read. The changes up to that one have been replayed already.
         self._records: dict[str, Record | None] = {}
+        # The result of ``_copies_of_deleted`` at the previous read.
+        self._copies: StoredValues = {}
         # During a read, the changes that the class has rejected on top of the values now in effect.
         self._refusals: dict[tuple[tuple[str, Stored | None], ...], Refusal] = {}
         self.made = binding.first
@@ -60,7 +63,9 @@ class EffectiveValues:
         earlier, before = self._records, self._stored
         self._records = {key: keyspace.get(key) for key in self.binding.paths}
         self._stored = before | {key: _value_in(one) for key, one in self._records.items() if one != earlier.get(key)}
+        self._copies = {}
         if self._apply(self._stored) is not None:
+            self._copies = self._copies_of_deleted(keyspace)
             wanted: StoredValues = {}
             for changes, is_new in self._history(keyspace, earlier, before):
                 # The oldest change comes first, whether or not this process saw the key's earlier changes.
@@ -74,6 +79,27 @@ class EffectiveValues:
         refusals = {key: self._apply({key: value}) for key, value in self._differences(self._stored).items()}
         self._refusals.clear()
         self.refused = {key: self.binding.explain(one) for key, one in refusals.items() if one is not None}
+
+    def last_change(self, keyspace: Keyspace) -> int:
+        """Return the revision of the latest retained put or deletion of any live field, or 0."""
+        return max((mod_revision_of(one) for key in self.binding.paths for one in keyspace.versions(key, 1)), default=0)
+
+    def has_other_copies(self, keyspace: Keyspace, since: int) -> bool:
+        """Return whether the copy of a deleted key has changed after a revision, in a way that calls for a read."""
+        return (
+            bool(self.refused)
+            and not keyspace.unchanged_since(KeyRange(prefix=LAST_VALID_PREFIX + self.binding.prefix), since)
+            and self._copies != self._copies_of_deleted(keyspace)
+        )
+
+    def _copies_of_deleted(self, keyspace: Keyspace) -> StoredValues:
+        return self._current_copies(keyspace, [key for key in self.binding.paths if key not in keyspace])
+
+    def _current_copies(self, keyspace: Keyspace, keys: list[str]) -> StoredValues:
+        """Return the last valid values that some process still had in effect after the latest change to any field."""
+        changed = self.last_change(keyspace)
+        copies = {key: keyspace.get(LAST_VALID_PREFIX + key) for key in keys}
+        return {key: _value_in(copy) for key, copy in copies.items() if copy and mod_revision_of(copy) >= changed}
 
     def stored(self, key: str) -> Stored | None:
         """Return the key's value in the replicated map, or None if there is none."""
@@ -168,6 +194,11 @@ class EffectiveValues:
             revisions.pop(0, None)  # replayed before its time, a copy could make an old value of another key valid
         for revision in sorted(revisions):
             yield revisions.pop(revision), revision in new
+        # An incomplete history may have let a rejected change through, or lack the value that made a copy valid. A last
+        # valid value that the replay did find is kept, because the copy may come from a stricter class.
+        unsure = [] if earlier else [key for key, value in self._stored.items() if self.used(key) in (None, value)]
+        if copies := {**self._current_copies(keyspace, unsure), **self._copies}:
+            yield copies, True
         yield self._stored, True
 
 

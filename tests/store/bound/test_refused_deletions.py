@@ -1,0 +1,207 @@
+"""Processes agree on a setting whose deletion the class rejects, whenever they start."""
+
+import dataclasses
+import random
+
+import pytest
+import trio
+from support.clusters import running
+from support.mixed_releases import mixed_cluster, release
+
+from replikv import Cluster
+from replikv.store.bound.effective import LAST_VALID_PREFIX, VERSIONS_MAX
+
+
+@dataclasses.dataclass
+class Pool:
+    low: int = 1
+    high: int = 10
+    name: str = ""
+
+    def __post_init__(self):
+        if self.low > self.high:
+            raise ValueError("low is above high")
+
+
+DELETIONS = {
+    "expiry": lambda store: trio.sleep(4),
+    "revocation": lambda store: store.revoke_lease(store.entry("pool/high").lease),
+    "delete": lambda store: store.delete("pool/high"),
+    "clear": lambda store: store.scoped("pool/h").delete_prefix(""),
+}
+each_deletion = pytest.mark.parametrize("how", DELETIONS)
+
+
+async def delete_high(store, how="delete"):
+    await store.put("pool/high", 100, ttl_s=3)
+    await store.put("pool/low", 50)
+    await DELETIONS[how](store)
+
+
+async def compact(store):
+    await trio.sleep(3)
+    await store.compact(await store.put("other", 0))
+    await trio.sleep(3)
+
+
+def assert_kept(cluster, pool=None):
+    pool = pool or cluster.bind("pool/", Pool())
+    assert (50, 100) == (pool.low, pool.high)
+    assert "pool/high: low is above high. The deletion is not in effect" in " ".join(cluster.doctor())
+
+
+@each_deletion
+async def test_a_process_that_binds_after_a_compaction_agrees(autojump_clock, how):
+    async with running() as peers:
+        store, early = peers["a"].store, peers["b"].bind("pool/", Pool())
+        await delete_high(store, how)
+        await compact(store)
+        assert [] == peers["c"].store._keyspace().versions("pool/high", 1)
+        late = peers["c"].bind("pool/", Pool())
+        assert_kept(peers["b"], early)
+        assert_kept(peers["c"], late)
+        await store.put("pool/low", 5)
+        await trio.sleep(1)
+        assert Pool(5, 10) == early == late
+        assert ([], []) == (list(store.keys(LAST_VALID_PREFIX)), peers["c"].doctor())
+
+
+@each_deletion
+@pytest.mark.parametrize("directory", ["original", "restored"])
+async def test_the_value_survives_a_restart_or_a_restore(autojump_clock, tmp_path, how, directory):
+    (tmp_path / "backups").mkdir()
+    options = {"backup": tmp_path / "backups", "settings": {"cluster_name": "shop"}}
+    async with mixed_cluster(tmp_path, "a") as hosts:
+        await hosts.start("a", data_dir=tmp_path / "original", **options)
+        hosts["a"].bind("pool/", Pool())
+        await delete_high(hosts["a"].store, how)
+        await compact(hosts["a"].store)
+        await hosts["a"].snapshot()
+        await hosts.stop("a")
+        await hosts.start("a", data_dir=tmp_path / directory, **options)
+        assert_kept(hosts["a"])
+
+
+@pytest.mark.parametrize("by_snapshot", [False, True])
+@pytest.mark.parametrize("high", [None, 20, 70])
+async def test_a_process_that_catches_up_agrees(autojump_clock, high, by_snapshot):
+    async with running(trailing_entries=1) as peers:
+        leader, (behind, _) = await peers.leader(), await peers.followers()
+        _, pool = leader.bind("pool/", Pool()), behind.bind("pool/", Pool())
+        await behind.store.put("pool/high", high or 30)
+        if high is None:
+            await behind.store.delete("pool/high")
+        keyspace = behind.store._keyspace()
+        peers.network.isolate(behind.status().node_id)
+        await trio.sleep(5)
+        await delete_high(leader.store)
+        if by_snapshot:
+            await compact(leader.store)
+            await leader.snapshot()
+        peers.network.heal()
+        await trio.sleep(10)
+        assert by_snapshot == (keyspace is not behind.store._keyspace())
+        assert_kept(behind, pool)
+
+
+async def test_a_process_that_starts_before_the_copy_is_saved_adopts_it(autojump_clock):
+    async with running() as peers:
+        leader, (witness, _) = await peers.leader(), await peers.followers()
+        witness.bind("pool/", Pool())
+        await witness.store.update({"pool/low": 50, "pool/high": 100})
+        peers.network.isolate(witness.status().node_id)
+        await leader.store.delete("pool/high")
+        await compact(leader.store)
+        assert Pool() == (late := leader.bind("pool/", Pool()))
+        assert "pool/low: low is above high" in " ".join(leader.doctor())
+        peers.network.heal()
+        await trio.sleep(10)
+        assert_kept(leader, late)
+
+
+async def test_the_value_outlasts_many_changes_to_another_field(autojump_clock):
+    async with Cluster("a") as cluster:
+        cluster.bind("pool/", Pool())
+        await delete_high(cluster.store)
+        for offset in reversed(range(VERSIONS_MAX + 1)):
+            await cluster.store.put("pool/low", 50 + offset)
+        await trio.sleep(1)
+        assert_kept(cluster)
+
+
+async def test_clearing_the_map_restores_the_defaults_and_removes_the_copy(autojump_clock):
+    async with Cluster("a") as cluster:
+        pool = cluster.bind("pool/", Pool())
+        await delete_high(cluster.store)
+        await compact(cluster.store)
+        await cluster.store.delete_prefix("")
+        await compact(cluster.store)
+        assert Pool() == pool == cluster.bind("pool/", Pool())
+        assert [] == list(cluster.store.keys(LAST_VALID_PREFIX))
+
+
+async def test_a_process_that_accepts_the_deletion_leaves_the_copy(autojump_clock):
+    async with running() as peers:
+        store, lenient = peers["a"].store, peers["a"].bind("pool/", Pool(high=60))
+        peers["b"].bind("pool/", Pool())
+        await delete_high(store)
+        await store.put("pool/name", "main")
+        await compact(store)
+        assert (60, store.entry("other").mod_revision) == (lenient.high, store.revision)
+        assert_kept(peers["c"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("leader", "abc")
+async def test_a_copy_that_an_older_release_removes_is_saved_again(autojump_clock, tmp_path, leader):
+    async with mixed_cluster(tmp_path) as hosts:
+        await hosts.start("ab")
+        await hosts.start("c", release("9509c7b"))
+        await hosts.elect(leader)
+        hosts.network.set_faults(delay_s=(0.001, 0.03))
+        store, _ = hosts["a"].store, hosts["a"].bind("pool/", Pool())
+        await delete_high(store)
+        await compact(store)
+        await hosts.kill("c")
+        await hosts.start("c", release("9509c7b"))
+        await hosts["c"].store.barrier()
+        assert_kept(hosts["c"])
+        for name in "xyz":
+            await store.put("pool/name", name)
+            await compact(store)
+            assert store.entry("other").mod_revision == store.revision
+        assert_kept(hosts["b"])
+
+
+@pytest.mark.parametrize("writes", [{"high": 5, "low": 50}, {"low": "invalid", "high": 100}])
+async def test_a_rejected_value_stays_rejected_after_the_other_field_changes(autojump_clock, writes):
+    async with running() as peers:
+        store, early = peers["a"].store.scoped("pool/"), peers["b"].bind("pool/", Pool())
+        for key, value in [("high", 100), ("low", 50), *writes.items()]:
+            await store.put(key, value)
+            await trio.sleep(1)
+        await compact(peers["a"].store)
+        assert Pool(50, 100) == early == peers["c"].bind("pool/", Pool())
+
+
+@pytest.mark.parametrize("seed", range(10))
+async def test_processes_agree_after_random_changes(autojump_clock, seed):
+    rng = random.Random(seed)
+    async with running() as peers:
+        store, pools, steps = peers["a"].store, [peers["b"].bind("pool/", Pool())], []
+        for _ in range(20):
+            key, value = rng.choice(["pool/low", "pool/high"]), rng.choice([None, None, 0, 5, 50, 100, 200, "x"])
+            await (store.delete(key) if value is None else store.put(key, value))
+            steps.append((key, value, compacts := rng.random() < 0.3))
+            await (compact(store) if compacts else trio.sleep(1))
+            pools.append(peers["c"].bind("pool/", Pool()))
+            assert [pools[0]] * len(pools) == pools, steps
+
+
+async def test_incrementing_an_unset_setting_starts_from_zero(autojump_clock):
+    async with Cluster("a") as cluster:
+        store, pool = cluster.store, cluster.bind("pool/", Pool())
+        assert 5 == await store.increment("pool/high", 5) == pool.high
+        await store.delete("pool/high")
+        await store.setdefault("pool/high", pool.high)
+        assert 15 == await store.increment("pool/high", 5) == pool.high
