@@ -18,6 +18,7 @@ from replikv.machine.record import Record, unpack_record
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.machine.values import decode_value
 from replikv.store.arguments import check_count, check_text
+from replikv.store.claim_keys import is_named_after
 from replikv.store.inspection import records
 from replikv.store.leadership import PREFIX as LEADING
 from replikv.store.store import Store
@@ -51,7 +52,8 @@ def describe_record(key: str, record: Record) -> dict[str, Any]:
     value, created, modified, version, lease = unpack_record(record)
     if value is None:
         gone = {"key": key, "kind": "expire" if lease else "delete", "revision": modified}
-        return gone | ({"released": True} if lease and key.startswith(tuple(KINDS.values())) else {})
+        was_claim = key.startswith(LEADING) or (key.startswith(tuple(KINDS.values())) and is_named_after(key, lease))
+        return gone | ({"released": True} if lease and was_claim else {})
     found = {"key": key, "kind": "put", "revision": modified, "created": created == modified, "version": version}
     found |= {"lease": lease or None, "bytes": len(value)}
     return found | ({"value": to_json(decode_value(value))} if len(value) <= INLINE_VALUE_BYTES else {})

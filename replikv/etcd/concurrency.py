@@ -169,8 +169,9 @@ class _WaitQueue:
         self._contenders = Contenders(self._store, self.prefix, ORPHAN_TTL_S)
 
     def _counts(self, key: str) -> bool:
-        """Return whether a key is a contender. A client may name its key as it likes, but always gives it a lease."""
-        return bool(self._store.entry(key).lease) or self._store._is_claim(key)
+        """Return whether a key is a contender. A client may name its key as it likes, but always grants it a lease."""
+        lease = self._store.entry(key).lease
+        return (lease is not None and not self._store._is_key_lease(lease)) or self._store._is_claim(key)
 
     def first(self) -> Entry | None:
         """Return the contender at the front of the queue, according to the local replica."""

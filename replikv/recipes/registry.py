@@ -13,7 +13,7 @@ import dataclasses
 import itertools
 import re
 from collections.abc import AsyncGenerator, Iterator
-from typing import Any
+from typing import Any, Final
 
 import trio
 
@@ -38,6 +38,11 @@ from replikv.recipes.changes import wait_changed
 from replikv.recipes.names import check_store, recipe_prefix
 
 __all__ = ["Balancer", "Endpoint", "EndpointWatch", "NoEndpointError", "Registration", "ServiceRegistry"]
+
+_NETWORK_ADDRESS: Final = re.compile(
+    r"(\w{1,32}://)?(\d{1,3}(\.\d{1,3}){3}(:\d{1,5})?|([A-Za-z][\w.-]{0,252}|\[[\w:.%]{2,64}\]):\d{1,5})/?"
+)
+"""Matches an IPv4 address or ``HOST:PORT``, with an optional scheme."""
 
 
 class NoEndpointError(ReplikvError, LookupError):
@@ -148,12 +153,13 @@ class ServiceRegistry:
     def _endpoints(self, service: str, prefix: str, start: str | None = None) -> Iterator[Endpoint]:
         name = str.__str__(service)
         for entry in self._store.entries(prefix, start=start):
-            if _is_endpoint(entry):
+            if _is_endpoint(self._store, entry):
                 yield Endpoint(name, entry.key[len(prefix) :], entry.value, entry.lease or 0)
 
     def services(self) -> list[str]:
         """Return the names of all services that have endpoints, according to the local replica."""
-        return sorted({entry.key.split("/")[1] for entry in self._store.entries("services/") if _is_endpoint(entry)})
+        entries = self._store.entries("services/")
+        return sorted({entry.key.split("/")[1] for entry in entries if _is_endpoint(self._store, entry)})
 
     def watch(self, service: str) -> EndpointWatch:
         """Return an iterator that yields a service's current list of endpoints, and a new list after each change.
@@ -456,17 +462,23 @@ class Balancer:
             return False
 
 
-def _is_endpoint(entry: Entry) -> bool:
+def _is_endpoint(store: Store, entry: Entry) -> bool:
     """Return whether a key under ``services/`` is an endpoint, as opposed to the application's own data.
 
     A registration has a lease and a dict, which an etcd client may store as text. etcd clients can also register
     without a lease, and are then recognized by a port or URL in the key, by empty metadata, or by the ``Addr`` field of
-    etcd's gRPC resolver.
+    etcd's gRPC resolver. A key written with ``ttl_s`` needs the same evidence, or a network address as its name or
+    value, because a program can register by rewriting such a key.
     """
     address, value = entry.key.split("/", 2)[2:], entry.value
-    return bool(address) and (
-        (entry.lease is not None and isinstance(value, dict | str | bytes))
-        or re.search(r":\d+(/|$)|://", address[0]) is not None
+    if not address:
+        return False
+    if entry.lease is not None and isinstance(value, dict | str | bytes):
+        texts = (each for each in (address[0], value) if isinstance(each, str))
+        if not store._may_be_ttl(entry.lease) or any(map(_NETWORK_ADDRESS.fullmatch, texts)):
+            return True
+    return (
+        re.search(r":\d+(/|$)|://", address[0]) is not None
         or (isinstance(value, dict) and (not value or "Addr" in value))
         or (isinstance(value, str) and '"Addr"' in value)
     )

@@ -13,6 +13,7 @@ from replikv.machine.record import Record, value_of
 from replikv.machine.reserved_keys import visible_parts
 from replikv.machine.value_cache import fill_cell, reserve_cell
 from replikv.machine.values import decode_value
+from replikv.peer.leases.blocks import PEER_CHOSEN_IDS
 from replikv.process.forks import ProcessLocal
 from replikv.store.arguments import RAISE, check_count, check_key, range_of
 from replikv.store.claim_keys import is_claim, survives_clear
@@ -267,6 +268,18 @@ class LocalReads(Hints, ProcessLocal):
 
     def _survives_clear(self, key: str) -> bool:
         return survives_clear(self._replicator.replica, self._prefix + key)
+
+    def _is_key_lease(self, lease: int) -> bool:
+        """Return whether a write with ``ttl_s`` created this lease, at command version 5 or later. Thread-safe.
+
+        A lease that has ended since the caller read its key counts too, because its kind is no longer known.
+        """
+        leases = self._replicator.replica.map.leases
+        return lease in leases.key_leases or lease not in leases.table
+
+    def _may_be_ttl(self, lease: int) -> bool:
+        """Like :meth:`_is_key_lease`, but include TTLs from before version 5, which look like lazy leases."""
+        return lease in PEER_CHOSEN_IDS or self._is_key_lease(lease)
 
     def _is_claim(self, key: str) -> bool:
         return is_claim(self._replicator.replica, self._prefix + key)

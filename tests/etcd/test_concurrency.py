@@ -17,10 +17,11 @@ from replikv.etcd.rpc import (
     LeaseRevokeRequest,
     LockRequest,
     ProclaimRequest,
+    PutRequest,
     ResignRequest,
     UnlockRequest,
 )
-from replikv.recipes import Election, Lock
+from replikv.recipes import Election, Lock, ServiceRegistry
 
 
 async def grant(client, ttl=60):
@@ -153,3 +154,17 @@ async def test_clearing_the_map_spares_locks_and_elections_of_any_name(autojump_
         await client.call("Election/Campaign", CampaignRequest(name=b"leaseless", value=b"a"))
         await client.call("Lock/Lock", LockRequest(name=b"backup", lease=await grant(client)))
         assert (0, 3) == (await cluster.store.delete_prefix(""), len(cluster.store))
+
+
+async def test_an_expiring_key_of_the_application_is_not_a_contender(autojump_clock):
+    async with Cluster("a") as cluster, connected(cluster) as client:
+        await cluster.store.put("locks/job/last-run", "yesterday", ttl_s=600)
+        with pytest.raises(GrpcError, match="no leader"):
+            await client.call("Election/Leader", LeaderRequest(name=b"locks/job"))
+        await client.call("Lock/Lock", LockRequest(name=b"locks/job", lease=await grant(client)), grpc_timeout="1S")
+
+
+async def test_any_key_with_a_clients_lease_is_an_endpoint(autojump_clock):
+    async with Cluster("a") as cluster, connected(cluster) as client:
+        await client.call("KV/Put", PutRequest(key=b"services/pay/web", value=b"up", lease=await grant(client)))
+        assert ["web"] == [endpoint.address for endpoint in ServiceRegistry(cluster.store).resolve("pay")]

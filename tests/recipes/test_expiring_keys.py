@@ -1,0 +1,91 @@
+"""Recipes do not mistake the application's own expiring keys for registrations or claims."""
+
+import pytest
+import trio
+from support.clusters import running
+
+from replikv import KEEP, Cluster
+from replikv.control.inspection import describe_record, holders
+from replikv.recipes import Barrier, Election, Lock, ReadWriteLock, Semaphore, ServiceRegistry
+from replikv.store.inspection import newest_changes
+
+VALUES = ["back at 5", "17:30", "https://example.org/status", "", b"token", {"until": 5}, 7, None]
+
+# A member that has never connected keeps the cluster on command version 2.
+both_versions = pytest.mark.parametrize(("version", "absent"), [(5, ""), (2, "c")])
+
+
+def addresses(endpoints):
+    return [endpoint.address for endpoint in endpoints]
+
+
+@both_versions
+async def test_the_registry_ignores_expiring_keys(autojump_clock, version, absent):
+    async with running(absent=absent) as peers:
+        store = peers["a"].store.scoped("shop/")
+        registry = ServiceRegistry(store)
+        async with registry.register("pay", "here", metadata={"zone": "b"}):
+            watch, balancer = registry.watch("pay"), registry.balancer("pay")
+            assert ["here"] == addresses(await anext(watch))
+            for number, value in enumerate(VALUES):
+                await store.put(f"services/pay/{number}", value, ttl_s=600)
+                await store.setdefault(f"services/other/{number}", value, ttl_s=600)
+            await store.put("services/pay/0", "back at 6", lease=KEEP)
+            await store.keep_alive(store.entry("services/pay/1").lease)
+            assert version == peers["a"].status().commands_version
+            assert (["pay"], ["here"]) == (registry.services(), addresses(registry.resolve("pay")))
+            assert ["here"] * 3 == addresses(balancer.pick() for _ in range(3))
+            with pytest.raises(trio.TooSlowError), trio.fail_after(1):
+                await anext(watch)
+
+
+async def test_an_expiring_key_is_still_ignored_after_an_upgrade(autojump_clock):
+    async with running(absent="c") as peers:
+        await peers["a"].store.put("services/pay/banner", "back at 5", ttl_s=600)
+        late = await peers.start("c")
+        await trio.sleep(5)
+        await late.store.put("other", 1, ttl_s=600)
+        assert (5, []) == (late.status().commands_version, ServiceRegistry(late.store).resolve("pay"))
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        *((name, {"zone": "b"}) for name in ("web:80", "https://web", "10.0.0.1")),
+        *(("web", value) for value in ({}, {"Addr": "web"}, "10.0.0.1", "web:80", "http://web:80/", "[::1]:80")),
+    ],
+)
+async def test_an_expiring_key_with_an_address_is_an_endpoint(autojump_clock, name, value):
+    async with Cluster("a") as cluster:
+        await cluster.store.put(f"services/pay/{name}", value, ttl_s=60)
+        assert [name] == addresses(ServiceRegistry(cluster.store).resolve("pay"))
+
+
+@both_versions
+async def test_locks_and_their_listing_ignore_expiring_keys(autojump_clock, version, absent):
+    async with running(absent=absent) as peers:
+        store, number = peers["a"].store, 0
+        for recipe in ("locks", "read-write-locks", "semaphores", "elections", "barriers"):
+            for value in VALUES:
+                number += 1  # with sequential lease IDs, each key would be named after its lease
+                await store.put(f"{recipe}/x/{number}", value, ttl_s=600)
+        assert version == peers["a"].status().commands_version
+        assert ([], None) == (await holders(store), await Election(store, "x").leader())
+        async with (
+            Lock(store, "x").acquire_nowait(),
+            ReadWriteLock(store, "x").write_nowait(),
+            Semaphore(store, "x", 1).acquire_nowait(),
+        ):
+            assert [(1, 0)] * 3 == [(len(each["holders"]), each["waiting"]) for each in await holders(store)]
+        with pytest.raises(trio.TooSlowError), trio.fail_after(1):
+            await Barrier(store, "x", 2).wait()
+        assert number == await store.delete_prefix("")
+
+
+async def test_an_expired_key_is_not_shown_as_a_released_lock(autojump_clock):
+    async with Cluster("a") as cluster:
+        async with Lock(cluster.store, "x"):
+            await cluster.store.put("locks/x/last-run", 1, ttl_s=2)
+        await trio.sleep(3)
+        expired, released = (describe_record(*change) for change in newest_changes(cluster.store, 2))
+        assert ("expire", None, True) == (expired["kind"], expired.get("released"), released["released"])
