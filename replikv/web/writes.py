@@ -9,6 +9,7 @@ from starlette.responses import Response
 from replikv.control.edits import change_settings_keeping_ttl, put_keeping_ttl
 from replikv.control.lookalikes import ineffective_writes
 from replikv.errors import ConfigurationError
+from replikv.store.bound.secrets import HIDDEN
 from replikv.web.encoding import encode_record, json_response, parse_json
 from replikv.web.peers import Client, call_with
 
@@ -56,6 +57,8 @@ def put(peer: Client, body: Body) -> Response:
     key, value, revision = body.take("key", str), body.take("value", str), body.take("revision", int)
     is_permanent = body.take("permanent", bool, default=False)
     body.finish()
+    if HIDDEN in value and _is_masked(peer, key):
+        raise ConfigurationError("the asterisks stand for a hidden credential; enter the real one")
     if is_permanent or revision <= 0:
         is_applied = peer.call("put", key=key, value=parse_json(value), if_revision=revision) is not None
     else:
@@ -66,6 +69,12 @@ def put(peer: Client, body: Body) -> Response:
     if is_applied and (warnings := ineffective_writes(peer.call, [key])):
         return json_response({"warning": f"The key was saved, but {warnings[0]}"})
     return _key_outcome(is_applied)
+
+
+def _is_masked(peer: Client, key: str) -> bool:
+    """Return whether the dashboard shows a key with asterisks in place of its credentials."""
+    shown, stored = call_with(peer, "get", {"masked": True}, key=key), peer.call("get", key=key)
+    return bool(shown and stored and shown["mod_revision"] == stored["mod_revision"] and shown != stored)
 
 
 def delete(peer: Client, body: Body) -> Response:

@@ -180,6 +180,15 @@ def test_an_edited_item_with_asterisks_is_refused(client, cluster):
     assert "enter the real one" in response.json()["errors"]["t/servers"]
 
 
+def test_the_key_editor_does_not_replace_a_credential_with_its_asterisks(client, cluster):
+    cluster.bind("t/", Service())
+    for key, value, status in ("t/database", {"password": "hunter1"}, 400), ("s/banner", "*" * 20, 200):
+        revision = cluster.store.put(key, value)
+        shown = client.get("api/key", params={"key": key}).json()["entry"]["value"]
+        response = client.post("api/put", json={"key": key, "value": shown, "revision": revision})
+        assert (status, value) == (response.status_code, cluster.store[key])
+
+
 def test_text_that_the_class_splits_is_edited_as_text(client, cluster):
     service = cluster.bind("t/", Service())
     for old, new in ("bc", "cd"):
