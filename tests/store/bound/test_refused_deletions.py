@@ -23,8 +23,12 @@ class Pool:
             raise ValueError("low is above high")
 
 
+async def wait_for_expiry(store):
+    await trio.sleep(4)
+
+
 DELETIONS = {
-    "expiry": lambda store: trio.sleep(4),
+    "expiry": wait_for_expiry,
     "revocation": lambda store: store.revoke_lease(store.entry("pool/high").lease),
     "delete": lambda store: store.delete("pool/high"),
     "clear": lambda store: store.scoped("pool/h").delete_prefix(""),
@@ -112,7 +116,8 @@ async def test_a_process_that_starts_before_the_copy_is_saved_adopts_it(autojump
         peers.network.isolate(witness.status().node_id)
         await leader.store.delete("pool/high")
         await compact(leader.store)
-        assert Pool() == (late := leader.bind("pool/", Pool()))
+        late = leader.bind("pool/", Pool())
+        assert Pool() == late
         assert "pool/low: low is above high" in " ".join(leader.doctor())
         peers.network.heal()
         await trio.sleep(10)
@@ -127,6 +132,15 @@ async def test_the_value_outlasts_many_changes_to_another_field(autojump_clock):
             await cluster.store.put("pool/low", 50 + offset)
         await trio.sleep(1)
         assert_kept(cluster)
+
+
+async def test_fields_with_one_lease_expire_together(autojump_clock):
+    async with Cluster("a") as cluster:
+        pool, lease = cluster.bind("pool/", Pool()), await cluster.store.grant_lease(3)
+        await cluster.store.put("pool/high", 100, lease=lease)
+        await cluster.store.put("pool/low", 50, lease=lease)
+        await trio.sleep(4)
+        assert (Pool(), []) == (pool, cluster.doctor())
 
 
 async def test_clearing_the_map_restores_the_defaults_and_removes_the_copy(autojump_clock):
@@ -193,7 +207,9 @@ async def test_processes_agree_after_random_changes(autojump_clock, seed):
             key, value = rng.choice(["pool/low", "pool/high"]), rng.choice([None, None, 0, 5, 50, 100, 200, "x"])
             await (store.delete(key) if value is None else store.put(key, value))
             steps.append((key, value, compacts := rng.random() < 0.3))
-            await (compact(store) if compacts else trio.sleep(1))
+            await trio.sleep(1)
+            if compacts:
+                await compact(store)
             pools.append(peers["c"].bind("pool/", Pool()))
             assert [pools[0]] * len(pools) == pools, steps
 
