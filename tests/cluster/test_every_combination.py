@@ -53,6 +53,7 @@ retry      old   new       new        old      old           new      ready     
 lock       old   gone      new        old      old           new      gone          new    new
 semaphore  old   gone      new        old      old           new      gone          new    new
 election   old   gone      new        old      old           new      gone          new    new
+barrier    old   gone      new        old      old           new      gone          new    new
 service    old   gone      new        old      old           new      new           new    new
 
            to_new  from_disk  to_same  to_other  ttl_to_new  ttl_to_same  ttl_to_other
@@ -80,6 +81,7 @@ retry      ready   ready      new      ready     ready       new          ready
 lock       gone    gone       new      gone      gone        new          gone
 semaphore  gone    gone       new      gone      gone        new          gone
 election   gone    gone       new      gone      gone        new          gone
+barrier    gone    gone       new      gone      gone        new          gone
 service    gone    gone       new      gone      gone        new          gone
 
            keys_max  bytes_max  leases_max  ttls_max  cli     dashboard  gateway
@@ -107,6 +109,7 @@ retry      new       new        new         new       edit    edit       edit
 lock       full      full       full        new       edit    edit       edit
 semaphore  full      full       full        new       edit    edit       edit
 election   full      full       full        new       edit    edit       edit
+barrier    full      full       full        new       edit    edit       edit
 service    full      full       full        new       edit    edit       edit
 """
 

@@ -1,11 +1,13 @@
 """The rows for locks and other things that a process holds."""
 
+import contextlib
 from typing import ClassVar
 
 import pytest
 import trio
 
-from replikv.recipes import Election, Lock, Semaphore, ServiceRegistry
+from replikv import ClusterClosedError, LeaseExpiredError
+from replikv.recipes import Barrier, Election, Lock, Semaphore, ServiceRegistry
 from support.combinations.features.base import Feature
 from support.polling import until
 
@@ -68,6 +70,41 @@ class Elections(Locks, row="election"):
 
     async def read(self, worker):
         return [leader.value for name in "ab" if (leader := await Election(worker.store, name).leader())]
+
+
+class Barriers(Feature, row="barrier"):
+    """The number of parties that wait at a barrier for two. One has been waiting since before the backup."""
+
+    states: ClassVar = {"old": 1, "new": 1, "edit": 1, "gone": 0}
+
+    async def wait(self):
+        with contextlib.suppress(LeaseExpiredError, ClusterClosedError):
+            self.passed.append((await Barrier(self.store, "start", 2).wait()).index)
+        self.has_left = True
+
+    async def create(self):
+        self.passed, self.has_left = [], False
+        self.site.nursery.start_soon(self.wait)
+        await until(lambda: self.store.count("barriers/"))
+
+    async def change(self):
+        await Barrier(self.store, "other", 1).wait()
+
+    def edit(self):
+        return min(self.store.items("barriers/"))
+
+    async def read(self, worker):
+        return worker.store.count("barriers/")
+
+    async def use(self, state):
+        """A dead party disappears, and the barrier opens only for two."""
+        if self.has_left:
+            await until(lambda: not self.store.count("barriers/"), 12)
+            self.site.nursery.start_soon(self.wait)
+        await trio.sleep(0.5)
+        assert [] == self.passed
+        await self.wait()
+        await until(lambda: [0, 1] == sorted(self.passed) and not self.store.count("barriers/"), 1)
 
 
 class Registrations(Feature, row="service"):
