@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection
+from typing import Final
 
 import trio
 
@@ -24,6 +25,9 @@ from replikv.store.bound.effective import LAST_VALID_PREFIX, EffectiveValues
 from replikv.store.replicator import Replicator
 
 __all__ = ["LastValidCopies"]
+
+RETRY_MAX_S: Final = 10.0
+"""The longest pause between attempts to save a copy in a full map."""
 
 
 class LastValidCopies:
@@ -42,11 +46,13 @@ class LastValidCopies:
                 self._writing = True
 
     async def _write(self) -> None:
+        retry_s = 0.5
         with contextlib.suppress(ReplikvError):
             while (write := self._next_write()) is not None:
                 with contextlib.suppress(UnavailableError, OutcomeUnknownError):
                     if (await self._replicator.propose(CommandKind.MAP, encode_transact(write)))[0]:
-                        break  # the map is full; retry on the next change to a setting
+                        await trio.sleep(retry_s)  # the map is full
+                        retry_s = min(2 * retry_s, RETRY_MAX_S)
                 if self._next_write() is None:
                     # Releases up to 0.4.0 remove the copy of a deleted key until they see it gone. Let them finish.
                     await trio.sleep(self._replicator.settings.heartbeat_interval_s)
