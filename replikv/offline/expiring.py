@@ -47,11 +47,11 @@ def _is_lock(replica: Replica, key: str, lease: int) -> bool:
 
 
 def _is_held(leases: Leases, key: str, lease: int) -> bool:
-    if RESERVED_PREFIX in key or _QUEUE_CONSUMER.search(key):
+    if key.startswith(RESERVED_PREFIX) or _QUEUE_CONSUMER.search(key):
         return True
     if lease in leases.key_leases:
         return False
-    return leases.table[lease] <= RENEWED_TTL_MS_MAX or bool(_REGISTRATION.search(key))
+    return leases.table[lease] <= RENEWED_TTL_MS_MAX or RESERVED_PREFIX in key or bool(_REGISTRATION.search(key))
 
 
 def _left_ms(leases: Leases, lease: int) -> int:

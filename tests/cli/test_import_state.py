@@ -137,14 +137,28 @@ async def test_an_interrupted_import_of_a_queue_can_be_finished(running, export,
         await Queue(old.store, "mails").put_many(range(12))
         header, *lines = (await export(old)).splitlines()
     text = "\n".join([header, *reversed(lines)])
-    async with running(operations_per_command_max=10, keys_max=20) as cluster:
+    async with running(operations_per_command_max=10, keys_max=22) as cluster:
         await cluster.store.update({f"filler/{n}": n for n in range(10)})
-        assert "at least 10 of 13 keys were written" in await load(text, code=1)
+        assert "at least 11 of 13 keys were written" in await load(text, code=1)
         await cluster.store.delete_prefix("filler/")
+        queue = Queue(cluster.store, "mails", max_deliveries=1)
+        assert await queue.put(12) == 13
+        with contextlib.suppress(KeyError):
+            async with queue.take():
+                raise KeyError
         assert "skipped" not in await load(text)
-        queue = Queue(cluster.store, "mails")
-        await queue.put(12)
-        assert list(range(13)) == await drain(queue)
+        assert await drain(queue) == list(range(13))
+        assert cluster.store.count("_replikv/") == 0
+        assert "skipped  queue 'mails'" in await load(text)
+
+
+async def test_an_export_can_raise_a_key_that_looks_like_a_queue_counter(running, export, load):
+    async with running() as cluster:
+        await cluster.store.put("call_queues/help/number", 4100)
+        text = await export(cluster)
+        await cluster.store.put("call_queues/help/number", 0)
+        await load(text)
+        assert cluster.store["call_queues/help/number"] == 4100
 
 
 async def test_an_import_stops_if_a_producer_starts_to_use_the_queue(running, tmp_path):
@@ -152,7 +166,7 @@ async def test_an_import_stops_if_a_producer_starts_to_use_the_queue(running, tm
 
     def import_beside_producer():
         with ControlClient(tmp_path / "live" / "control.sock") as peer:
-            live = LiveState(peer, items, (), is_export=True)
+            live = LiveState(peer, items, (), (), is_export=True)
             trio.from_thread.run(queue.put, "produced")
             write(peer, items, {}, peer.call("limits"), live)
 
@@ -170,7 +184,7 @@ async def test_a_job_keeps_its_runs_and_stays_resumed(running, export, load):
         text = await export(cluster)
         await steer_job(store, "bill", "resume")
         await until(lambda: not store[JOB.state]["resumed"])
-        assert "skipped  job 'bill'" in await load(text)
+        assert "skipped  job 'bill', which is paused only in the file" in await load(text)
         assert not store[JOB.state]["paused"]
         await schedule.run_now("bill")
         text = await export(cluster)

@@ -1,23 +1,32 @@
 """Keeps an import from rewinding the jobs and queues of a running cluster.
 
-The keys of a job or queue are consistent only with each other, so they are imported together or skipped together. Its
-*marker*, which is a job's state or a queue's counter, shows whether the cluster has used it. The marker is written
-last, so that the remains of an interrupted import are not mistaken for the cluster's own state.
+The keys of a job or queue are consistent only with each other, so they are imported together or skipped together.
+
+A queue's counter is written before its items, and only if it has not changed, so producers continue above the file's
+numbers. A marker exists until the import is complete, so that the remains of an interrupted import are not mistaken for
+the cluster's own queue.
 """
 
 from __future__ import annotations
 
+import contextlib
+import hashlib
 import itertools
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from replikv.control.client import ControlClient
 from replikv.errors import ReplikvError
 from replikv.jobs.state import PREFIX, JobKeys, JobState
 from replikv.machine.json_values import from_json
+from replikv.machine.reserved_keys import RESERVED_PREFIX
+from replikv.machine.values import decode_value
 
-__all__ = ["LiveState"]
+__all__ = ["MARKER_PREFIX", "LiveState"]
+
+MARKER_PREFIX: Final = RESERVED_PREFIX + "importing/"
+"""Followed by a queue's prefix. The value is a digest of the names of that queue's keys in the file."""
 
 _QUEUE_KEY: Final = re.compile(
     r"(.*)queues/([^/]+)/(?:number|(?:items|claims|deliveries|dead|failures)/[0-9]{20})", re.DOTALL
@@ -30,66 +39,116 @@ class _Owner(NamedTuple):
 
     label: str
     prefix: str
-    marker: str
+
+
+class _Reservation(NamedTuple):
+    """The numbers of a queue that is imported."""
+
+    digest: str
+    highest: int
+    revision: int | None
+    """The revision of the cluster's counter, 0 if it is missing, or None if an earlier attempt has already set it."""
 
 
 def _owner_of(key: str) -> _Owner | None:
     if key.startswith(PREFIX):
-        keys = JobKeys(name := JobKeys.job_of(key))
-        return _Owner(f"job {name!r}", keys.prefix, keys.state)
+        name = JobKeys.job_of(key)
+        return _Owner(f"job {name!r}", JobKeys(name).prefix)
     if match := _QUEUE_KEY.fullmatch(key):
         scope, name = match.groups()
-        prefix = f"{scope}queues/{name}/"
-        return _Owner(f"queue {name!r}" + (f" in scope {scope!r}" if scope else ""), prefix, prefix + "number")
+        return _Owner(f"queue {name!r}" + (f" in scope {scope!r}" if scope else ""), f"{scope}queues/{name}/")
     return None
 
 
 class LiveState:
-    """Decides which of a file's jobs and queues to import. ``same`` has the keys that already match the file."""
+    """Decides which of a file's jobs and queues to import.
 
-    def __init__(self, peer: ControlClient, keys: Iterable[str], same: Collection[str], *, is_export: bool) -> None:
-        self._peer = peer
+    ``same`` and ``changed`` are the file's keys that exist in the cluster, with an equal or a different value.
+    """
+
+    def __init__(
+        self,
+        peer: ControlClient,
+        items: Mapping[str, bytes],
+        same: Collection[str],
+        changed: Collection[str],
+        *,
+        is_export: bool,
+    ) -> None:
+        self._peer, self._items, self._same, self._changed, self._is_export = peer, items, same, changed, is_export
+        self._reservations: dict[_Owner, _Reservation] = {}
         self.skipped: dict[str, list[str]] = {}
         """Maps a description of each job or queue that the cluster keeps to the keys that must not be written."""
-        self.markers: dict[str, int] = {}
-        """The marker of each job or queue to import, with its revision in the cluster (0 if it is missing)."""
-        differing: dict[_Owner, list[str]] = {}
-        for key in keys:
-            if key not in same and (owner := _owner_of(key)):
-                differing.setdefault(owner, []).append(key)
-        for owner, owned in differing.items():
-            marker = peer.call("get", key=owner.marker)
+        owners: dict[_Owner, list[str]] = {}
+        for key in items:
+            if owner := _owner_of(key):
+                owners.setdefault(owner, []).append(key)
+        for owner, keys in owners.items():
             if owner.prefix.startswith(PREFIX):
-                is_used = marker is not None and not _is_only_declared(marker)
+                self._plan_job(owner, keys)
             else:
-                # In a handwritten file, a lone queues/NAME/number is more likely to be the application's own key.
-                has_counter = marker is not None and type(marker["value"]) is int
-                is_used = (has_counter and (is_export or owned != [owner.marker])) or self._has_own_items(owner, same)
-            if is_used:
-                self.skipped[owner.label] = owned
-            else:
-                self.markers[owner.marker] = _revision(marker)
+                self._plan_queue(owner, keys)
+        self.counters = {queue.prefix + "number" for queue in self._reservations}
+        """The keys that :meth:`reserving_numbers` writes, and the caller must not."""
 
-    def _has_own_items(self, queue: _Owner, same: Collection[str]) -> bool:
+    def _skip(self, label: str, keys: list[str]) -> None:
+        if differing := [key for key in keys if key not in self._same]:
+            self.skipped[label] = differing
+
+    def _value_in_file(self, key: str) -> Any:
+        return decode_value(self._items[key]) if key in self._items else None
+
+    def _plan_job(self, job: _Owner, keys: list[str]) -> None:
+        name = JobKeys(JobKeys.job_of(job.prefix)).state
+        if (entry := self._peer.call("get", key=name)) is None:
+            return
+        state = JobState.of(from_json(entry["value"]))
+        is_only_declared = entry["version"] == 1 and state == JobState(when=state.when, next=state.next)
+        if not is_only_declared:
+            loses_pause = JobState.of(self._value_in_file(name)).paused and not state.paused
+            self._skip(job.label + (", which is paused only in the file" if loses_pause else ""), keys)
+
+    def _plan_queue(self, queue: _Owner, keys: list[str]) -> None:
+        name = queue.prefix + "number"
+        entry, in_file = self._peer.call("get", key=name), self._value_in_file(name)
+        counter = entry["value"] if entry and type(entry["value"]) is int else None
+        if keys == [name]:
+            # This may be the application's own key, especially in a handwritten file. Raising a counter is harmless.
+            if self._is_export and counter is not None and not (type(in_file) is int and in_file > counter):
+                self._skip(queue.label, keys)
+            return
+        highest = max(in_file if type(in_file) is int else 0, *(int(key[-20:]) for key in keys if key != name))
+        digest = hashlib.sha256("\n".join(sorted(keys)).encode()).hexdigest()
+        if counter is None and not self._has_own_items(queue):
+            self._reservations[queue] = _Reservation(digest, highest, entry["mod_revision"] if entry else 0)
+        elif counter is not None and counter >= highest and self._can_resume(queue, keys, digest):
+            self._reservations[queue] = _Reservation(digest, highest, None)
+        else:
+            self._skip(queue.label, keys)
+
+    def _can_resume(self, queue: _Owner, keys: list[str], digest: str) -> bool:
+        marker = self._peer.call("get", key=MARKER_PREFIX + queue.prefix)
+        payloads = (key for key in keys if key.startswith((queue.prefix + "items/", queue.prefix + "dead/")))
+        return marker is not None and marker["value"] == digest and not any(key in self._changed for key in payloads)
+
+    def _has_own_items(self, queue: _Owner) -> bool:
         for part in ("items/", "dead/"):
             pages = self._peer.items("list", prefix=queue.prefix + part, values=False)
             keys = [entry["key"] for entry in itertools.chain.from_iterable(pages)]
-            if any(key not in same and _owner_of(key) == queue for key in keys):
+            if any(key not in self._same and _owner_of(key) == queue for key in keys):
                 return True
         return False
 
-    def check_unused(self, keys: Iterable[str]) -> None:
-        """Raise ReplikvError if the cluster has started to use a job or queue that one of these keys belongs to."""
-        for owner in set(filter(None, map(_owner_of, keys))):
-            if _revision(self._peer.call("get", key=owner.marker)) != self.markers[owner.marker]:
-                raise ReplikvError(f"the cluster started to use {owner.label} during the import, and keeps its state")
-
-
-def _is_only_declared(entry: dict[str, Any]) -> bool:
-    """Return whether nothing has happened to a job since its first run was planned, as in a new cluster."""
-    state = JobState.of(from_json(entry["value"]))
-    return entry["version"] == 1 and state == JobState(when=state.when, next=state.next)
-
-
-def _revision(entry: dict[str, Any] | None) -> int:
-    return 0 if entry is None else int(entry["mod_revision"])
+    @contextlib.contextmanager
+    def reserving_numbers(self) -> Iterator[None]:
+        """Surround the writes. Raise ReplikvError if a producer has started to use one of the imported queues."""
+        call = self._peer.call
+        for queue, (digest, highest, revision) in self._reservations.items():
+            if revision is not None:
+                call("put", key=MARKER_PREFIX + queue.prefix, value=digest)
+                if call("put", key=queue.prefix + "number", value=highest, if_revision=revision) is None:
+                    call("delete", key=MARKER_PREFIX + queue.prefix)
+                    raise ReplikvError(f"the cluster has just started to use {queue.label}, and keeps its own state")
+        yield
+        for queue in self._reservations:
+            call("delete", key=MARKER_PREFIX + queue.prefix)

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
-from replikv.cli.importing.live_state import LiveState
+from replikv.cli.importing.live_state import MARKER_PREFIX, LiveState
 from replikv.control.client import ControlClient
 from replikv.control.protocol import LINE_BYTES_MAX
 from replikv.errors import ConfigurationError, EncodingError, ReplikvError, ValueTooLargeError
@@ -75,7 +75,7 @@ def fit_to_settings(
     fields = {key for each in bindings for key in each["keys"]}
     spellings = {name: key for each in bindings for name, key in each["spellings"].items()}
     prefixes = tuple(each["prefix"] for each in bindings)
-    left_out = (HISTORY_PREFIX, *(LAST_VALID_PREFIX + key for key in fields))
+    left_out = (HISTORY_PREFIX, MARKER_PREFIX, *(LAST_VALID_PREFIX + key for key in fields))
     fitted: dict[str, bytes] = {}
     names: dict[str, str] = {}
     for name, value in items.items():
@@ -149,16 +149,17 @@ def write(
     Each batch is atomic and as large as the limits allow. All batches are built before the first one is written, so an
     oversized item raises ReplikvError before anything changes. Keys with a TTL follow, each in one write with its TTL.
     """
-    permanent = {key: items[key] for key in sorted(items, key=live.markers.__contains__) if key not in ttls_ms}
+    names = sorted(items, key=lambda key: not key.startswith(RESERVED_PREFIX))  # jobs go first, before they can run
+    permanent = {key: items[key] for key in names if key not in ttls_ms and key not in live.counters}
     expiring = {key: value for key, value in items.items() if key in ttls_ms}
     written = 0
     try:
         batches, expiring_batches = list(_batches(permanent, limits)), list(_batches(expiring, limits))
-        for batch in batches:
-            values = {key: to_json(decode_value(items[key])) for key in batch}
-            live.check_unused(batch)
-            peer.call("update", values=values)
-            written += len(batch)
+        with live.reserving_numbers():
+            written += len(live.counters.intersection(items))
+            for batch in batches:
+                peer.call("update", values={key: to_json(decode_value(items[key])) for key in batch})
+                written += len(batch)
         for key in itertools.chain.from_iterable(expiring_batches):
             _put_with_ttl(peer, key, items[key], ttls_ms[key] / 1000)
             written += 1
