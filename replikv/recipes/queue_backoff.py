@@ -32,13 +32,13 @@ async def delay_retry(store: Store, claim: Claim, deliveries: int, delay_s: floa
     with contextlib.suppress(QuotaExceededError):
         await attach(await store.grant_lease(delay_s))
         return
-    with contextlib.suppress(QuotaExceededError):  # keys with a TTL have a quota of their own
-        await store.replace(claim.key, deliveries, revision=revision, ttl_s=delay_s)
-        return
     if shared := _lease_to_share(store, claim.key):
         with contextlib.suppress(QuotaExceededError, LeaseExpiredError):
             await attach(shared)
             return
+    with contextlib.suppress(QuotaExceededError):  # keys with a TTL have a quota of their own
+        await store.replace(claim.key, deliveries, revision=revision, ttl_s=delay_s)
+        return
     claim.lease._abandon()  # the last resort, because the next consumer may need this lease's place in the quota
     await attach(claim.lease.id)
 

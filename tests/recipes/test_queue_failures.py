@@ -199,6 +199,7 @@ async def test_retries_back_off_when_more_items_fail_than_the_quotas_allow(autoj
         await trio.sleep(12)
         assert [tries.pauses(item) for item in range(15)] == [[3, 6]] * 15
         assert queue.statistics() == QueueStatistics(waiting=0, held=0, dead=0, delayed=15)
+        await peers["a"].store.put("session", 1, ttl_s=5)
         nursery.cancel_scope.cancel()
 
 
