@@ -39,10 +39,10 @@ from replikv.recipes.names import check_store, recipe_prefix
 
 __all__ = ["Balancer", "Endpoint", "EndpointWatch", "NoEndpointError", "Registration", "ServiceRegistry"]
 
-_NETWORK_ADDRESS: Final = re.compile(
-    r"(\w{1,32}://)?(\d{1,3}(\.\d{1,3}){3}(:\d{1,5})?|([A-Za-z][\w.-]{0,252}|\[[\w:.%]{2,64}\]):\d{1,5})/?"
-)
-"""Matches an IPv4 address or ``HOST:PORT``, with an optional scheme."""
+_NETWORK_ADDRESS: Final = re.compile(r"\w+://\S+|[\w-]+(\.[\w-]+){2,}|(?!\d+:)[\w.:%\[\]-]+:\d+(/\S*)?")
+"""Matches a URL, an IPv4 address, a qualified host name or ``HOST:PORT``, but not a time of day."""
+
+_ADDRESS_FIELDS: Final = frozenset({"addr", "address", "endpoint", "host", "hostname", "ip", "port", "uri", "url"})
 
 
 class NoEndpointError(ReplikvError, LookupError):
@@ -467,18 +467,16 @@ def _is_endpoint(store: Store, entry: Entry) -> bool:
 
     A registration has a lease and a dict, which an etcd client may store as text. etcd clients can also register
     without a lease, and are then recognized by a port or URL in the key, by empty metadata, or by the ``Addr`` field of
-    etcd's gRPC resolver. A key written with ``ttl_s`` needs the same evidence, or a network address as its name or
+    etcd's gRPC resolver. A key written with ``ttl_s`` needs the same evidence, or a network address in its name or
     value, because a program can register by rewriting such a key.
     """
     address, value = entry.key.split("/", 2)[2:], entry.value
     if not address:
         return False
-    if entry.lease is not None and isinstance(value, dict | str | bytes):
-        texts = (each for each in (address[0], value) if isinstance(each, str))
-        if not store._may_be_ttl(entry.lease) or any(map(_NETWORK_ADDRESS.fullmatch, texts)):
-            return True
+    is_leased = entry.lease is not None and isinstance(value, dict | str | bytes)
     return (
-        re.search(r":\d+(/|$)|://", address[0]) is not None
+        (is_leased and (not store._may_be_ttl(entry.lease or 0) or _has_address(address[0]) or _has_address(value)))
+        or re.search(r":\d+(/|$)|://", address[0]) is not None
         or (isinstance(value, dict) and (not value or "Addr" in value))
         or (isinstance(value, str) and '"Addr"' in value)
     )
@@ -486,3 +484,10 @@ def _is_endpoint(store: Store, entry: Entry) -> bool:
 
 def _name(endpoint: Endpoint) -> tuple[str, int]:
     return endpoint.address, endpoint.registration
+
+
+def _has_address(value: dict[Any, Any] | str | bytes) -> bool:
+    if isinstance(value, dict):
+        return any(isinstance(field, str) and field.lower() in _ADDRESS_FIELDS for field in value)
+    text = value[:512].decode(errors="replace") if isinstance(value, bytes) else value[:512]
+    return bool(_NETWORK_ADDRESS.fullmatch(text)) or any(f'"{field}":' in text for field in _ADDRESS_FIELDS)

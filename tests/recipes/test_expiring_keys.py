@@ -9,7 +9,7 @@ from replikv.control.inspection import describe_record, holders
 from replikv.recipes import Barrier, Election, Lock, ReadWriteLock, Semaphore, ServiceRegistry
 from replikv.store.inspection import newest_changes
 
-VALUES = ["back at 5", "17:30", "https://example.org/status", "", b"token", {"until": 5}, 7, None]
+VALUES = ["back at 5", "17:30", "see https://example.org/status", "", b"token", {"until": 5}, 7, None]
 
 # A member that has never connected keeps the cluster on command version 2.
 both_versions = pytest.mark.parametrize(("version", "absent"), [(5, ""), (2, "c")])
@@ -51,8 +51,10 @@ async def test_an_expiring_key_is_still_ignored_after_an_upgrade(autojump_clock)
 @pytest.mark.parametrize(
     ("name", "value"),
     [
-        *((name, {"zone": "b"}) for name in ("web:80", "https://web", "10.0.0.1")),
+        *((name, {"zone": "b"}) for name in ("web:80", "https://web", "10.0.0.1", "web1.example.org")),
         *(("web", value) for value in ({}, {"Addr": "web"}, "10.0.0.1", "web:80", "http://web:80/", "[::1]:80")),
+        *(("web", value) for value in ("https://example.org/v1", "3fa2b1c4:8080", b"10.0.0.1:80")),
+        *(("web", value) for value in ({"host": "web", "port": 80}, '{"host": "web"}')),
     ],
 )
 async def test_an_expiring_key_with_an_address_is_an_endpoint(autojump_clock, name, value):
