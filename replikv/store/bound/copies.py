@@ -72,9 +72,13 @@ class LastValidCopies:
                 changed = last_change if valid or not stored else stored  # 0 if all keys are deleted and compacted
                 if 0 < changed <= copied or not (valid or copied):
                     continue
+                if not changed and (copied > keyspace.floor or keyspace.count(binding.range)):
+                    continue  # a class with more fields may need the copy, and would keep writing it again
+                others = sorted(binding.paths.keys() - {key}, key=self._revision, reverse=True)
+                room = max(0, self._replicator.replica.cluster_settings.limits.operations - 3)
                 unchanged = [
-                    Comparison(Target.UNCHANGED, binding.range, Relation.EQUAL, keyspace.revision),
-                    Comparison(Target.MOD_REVISION, name, Relation.EQUAL, copied),
+                    Comparison(Target.MOD_REVISION, each, Relation.EQUAL, self._revision(each))
+                    for each in (key, name, *others[:room])
                 ]
                 return RawTxn(unchanged, [Put(name, valid.data, 0) if valid else Delete(name)], ())
         return None

@@ -194,12 +194,23 @@ class EffectiveValues:
             revisions.pop(0, None)  # replayed before its time, a copy could make an old value of another key valid
         for revision in sorted(revisions):
             yield revisions.pop(revision), revision in new
-        # An incomplete history may have let a rejected change through, or lack the value that made a copy valid. A last
-        # valid value that the replay did find is kept, because the copy may come from a stricter class.
-        unsure = [] if earlier else [key for key, value in self._stored.items() if self.used(key) in (None, value)]
-        if copies := {**self._current_copies(keyspace, unsure), **self._copies}:
+        if copies := {**({} if earlier else self._corrections(keyspace)), **self._copies}:
             yield copies, True
         yield self._stored, True
+
+    def _corrections(self, keyspace: Keyspace) -> StoredValues:
+        """Return the copies that override the result of a first replay.
+
+        An incomplete history may have let a rejected change through, or lack the value that made a copy valid. However,
+        a copy may come from a stricter class, so it does not override a last valid value that the replay found, a
+        complete history, or a result that the other copies confirm.
+        """
+        copies = self._current_copies(keyspace, list(self._stored))
+        is_confirmed = all(key in copies and copies[key] == self.used(key) for key in self._differences(self._stored))
+        is_complete = not self._copies and all(_is_retained(keyspace, *one) for one in self._stored.items() if one[1])
+        if is_confirmed or is_complete:
+            return {}
+        return {key: copy for key, copy in copies.items() if self.used(key) in (None, self._stored[key])}
 
 
 def _is_retained(keyspace: Keyspace, key: str, value: Stored | None) -> bool:

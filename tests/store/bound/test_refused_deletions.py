@@ -165,6 +165,48 @@ async def test_a_process_that_accepts_the_deletion_leaves_the_copy(autojump_cloc
         assert_kept(peers["c"])
 
 
+async def test_a_class_with_fewer_fields_leaves_the_copy(autojump_clock):
+    async with Cluster("a") as cluster:
+        store = cluster.store
+        cluster.bind("pool/", Pool())
+        cluster.bind("pool/", dataclasses.make_dataclass("Ceiling", [("high", int, 10)])())
+        await delete_high(store)
+        await compact(store)
+        await store.put("pool/name", "main")
+        await compact(store)
+        assert store.revision == store.entry("other").mod_revision
+        assert_kept(cluster)
+
+
+@pytest.mark.parametrize("compacts", [False, True])
+async def test_a_new_process_does_not_adopt_the_values_of_a_stricter_class(autojump_clock, compacts):
+    class StrictPool(Pool):
+        def __post_init__(self):
+            if self.low > min(self.high, 40):
+                raise ValueError("low is too high")
+
+    async with running() as peers:
+        store, early = peers["a"].store, peers["b"].bind("pool/", Pool())
+        peers["c"].bind("pool/", StrictPool())
+        for key, value in [("high", 100), ("low", 5), ("low", 50), ("high", 20)]:
+            await store.put(f"pool/{key}", value)
+            await trio.sleep(1)
+        if compacts:
+            await compact(store)
+        assert peers["a"].bind("pool/", Pool()) == early == Pool(50, 100)
+
+
+async def test_a_busy_key_under_the_prefix_does_not_hold_up_the_copy(autojump_clock):
+    async with running() as peers:
+        leader, (follower, _) = await peers.leader(), await peers.followers()
+        follower.bind("pool/", Pool())
+        peers.network.set_faults(delay_s=(0.01, 0.01))
+        await delete_high(leader.store)
+        for _ in range(30):
+            await leader.store.increment("pool/requests")
+        assert leader.store[LAST_VALID_PREFIX + "pool/high"] == 100
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("leader", "abc")
 async def test_a_copy_that_an_older_release_removes_is_saved_again(autojump_clock, tmp_path, leader):
