@@ -34,7 +34,7 @@ from sortedcontainers import SortedSet
 from replikv.errors import InternalError
 from replikv.machine.chunks import pack_chunks
 
-__all__ = ["ID_MAX", "NUMBERS", "TTL_MS_MAX", "Leases", "LeasesRestorer"]
+__all__ = ["ID_MAX", "NO_SUCH_LEASE", "NUMBERS", "TTL_MS_MAX", "Leases", "LeasesRestorer"]
 
 TTL_MS_MAX: Final = 2**32 - 1
 """The longest TTL that fits in four bytes, which is about 49 days."""
@@ -51,6 +51,9 @@ NUMBERS: Final = range(1 << 48, (1 << 48) + (1 << 40))
 At a thousand leases per second, the range would take 35 years to exhaust. A randomly chosen lease id has a 1 in 2**23
 chance of falling within it.
 """
+
+NO_SUCH_LEASE: Final = NUMBERS[-1]
+"""An ID that no client can choose and that takes decades to reach. A put with it makes replicas reject the command."""
 
 _HEADER: Final = struct.Struct(">BQ")
 """The layout of the first chunk: format number, and the next id to grant."""

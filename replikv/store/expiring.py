@@ -17,7 +17,7 @@ from replikv.errors import EncodingError, OutcomeUnknownError, ReplikvError, Una
 from replikv.machine import commands
 from replikv.machine.envelope import CommandKind, ResultStatus
 from replikv.machine.keyvalue import no_operation
-from replikv.machine.leases import NUMBERS
+from replikv.machine.leases import NO_SUCH_LEASE
 from replikv.machine.record import lease_of, mod_revision_of, value_of
 from replikv.machine.txn import Comparison, Put, RawTxn, Relation, Target, encode_transact
 from replikv.machine.values import decode_value, encode_value
@@ -30,8 +30,6 @@ from replikv.store.link import Run
 __all__ = ["increment_with_ttl", "write_with_ttl"]
 
 _NOT_ENABLED: Final = bytes([ResultStatus.FAILED]) + no_operation(commands.Operation.WITH_TTL).encode()
-_NO_SUCH_LEASE: Final = NUMBERS[-1]
-"""A lease ID that no client can choose, and that a cluster would take decades to reach."""
 
 
 async def write_with_ttl(run: Run, ttl_ms: int, encode: Callable[[int], bytes]) -> bytes:
@@ -99,7 +97,7 @@ def _encode_if_unchanged(key: str, revision: int, value: bytes, lease: int) -> b
     A command whose comparison merely fails counts as applied, so ``Cluster.outcome`` would confirm a lost increment.
     """
     unchanged = Comparison(Target.MOD_REVISION, key, Relation.EQUAL, revision)
-    return encode_transact(RawTxn([unchanged], [Put(key, value, lease)], [Put(key, value, _NO_SUCH_LEASE)]))
+    return encode_transact(RawTxn([unchanged], [Put(key, value, lease)], [Put(key, value, NO_SUCH_LEASE)]))
 
 
 async def _in_one_command(run: Run, ttl_ms: int, payload: bytes) -> bytes | None:

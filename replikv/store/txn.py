@@ -11,6 +11,7 @@ from replikv.errors import ConfigurationError, DuplicateKeyError, EncodingError,
 from replikv.machine import txn as machine_txn
 from replikv.machine.commands import encode_key
 from replikv.machine.keyspace import Keyspace
+from replikv.machine.leases import NO_SUCH_LEASE
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import lease_of
 from replikv.machine.txn import DEPTH_MAX, Comparison, RawKeyValue, RawTxn, Relation, Target, TransactResult
@@ -237,12 +238,6 @@ class TxnResult:
 
 # -- conversion for the state machine ----------------------------------------------------------------------------------
 
-_NO_LEASE: Final = 2**64 - 1
-"""A lease ID that is never granted.
-
-If a put has ``lease=KEEP`` but its key does not exist, this ID is substituted so that every replica rejects the put.
-"""
-
 
 class Lowering:
     """Validates a transaction and prepares it for the state machine by prefixing its keys and encoding its values.
@@ -317,7 +312,7 @@ class Lowering:
         if record is None:
             self.missing.append(name[len(self._scope) :])
             self.kept.append(Comparison(Target.VERSION, name, Relation.EQUAL, 0))
-            return _NO_LEASE
+            return NO_SUCH_LEASE
         lease = lease_of(record)
         self.kept.append(Comparison(Target.LEASE, name, Relation.EQUAL, lease))
         if not lease:  # a missing key also has lease 0

@@ -5,6 +5,7 @@ import itertools
 import pytest
 
 from replikv import KEEP, Cluster, Delete, DeleteRange, DuplicateKeyError, LeaseExpiredError, Put, Txn
+from replikv.machine.commands import encode_grant_chosen
 
 
 def write(target, step, value):
@@ -55,3 +56,11 @@ async def test_txn_refuses_keep_after_another_write_of_the_key(autojump_clock, e
         await cluster.store.put("key", 1, ttl_s=60)
         with pytest.raises(DuplicateKeyError):
             await cluster.store.txn([], [earlier, Put("key", 3, KEEP)])
+
+
+async def test_a_missing_key_is_not_created_if_an_etcd_client_has_chosen_the_largest_lease_id(autojump_clock):
+    async with Cluster("a") as cluster:
+        await cluster.store.put("enables every command version", 1, ttl_s=60)
+        await cluster.store._run(encode_grant_chosen(2**64 - 1, 60_000))  # etcd's lease -1
+        with pytest.raises(LeaseExpiredError):
+            await cluster.store.put("key", 1, lease=KEEP)
