@@ -47,8 +47,8 @@ def _lease_to_share(store: Store, key: str) -> int:
     """Return the lease of the nearby delayed item that is likely to wait the longest, or 0 if there is none."""
     prefix = f"{key.rpartition('/')[0]}/{PADDING}"
     nearby = [
-        *store.keys(prefix, stop=key, reverse=True, limit=NEIGHBORS_MAX),
-        *store.keys(prefix, start=key, limit=NEIGHBORS_MAX),
+        *store.entries(prefix, stop=key, reverse=True, limit=NEIGHBORS_MAX),
+        *store.entries(prefix, start=key, limit=NEIGHBORS_MAX),
     ]
-    delayed = [(entry.value, entry.lease or 0) for entry in map(store.entry, nearby) if type(entry.value) is int]
+    delayed = [(entry.value, entry.lease or 0) for entry in nearby if type(entry.value) is int]
     return max(delayed, default=(0, 0))[1]

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
+from typing import Any, Final
 
 from replikv import Change, Store
 
-__all__ = ["PADDED_BELOW", "PADDING", "FreeItems"]
+__all__ = ["PADDED_BELOW", "PADDING", "FreeItems", "span_of"]
 
 PADDED_BELOW: Final = 10**13
 PADDING: Final = "0" * 7
@@ -15,6 +15,11 @@ PADDING: Final = "0" * 7
 
 PAGE_SIZE: Final = 64
 """How many items a scan examines one by one before it tries to skip ahead."""
+
+
+def span_of(prefix: str, numbers: range) -> dict[str, Any]:
+    """Return the ``start`` and ``stop`` arguments that select these numbers' keys under a prefix."""
+    return {"start": f"{prefix}{numbers.start:020}", "stop": f"{prefix}{numbers.stop:020}"}
 
 
 class FreeItems:
@@ -70,7 +75,6 @@ class FreeItems:
 
     def _all_claimed(self, low: int, high: int) -> bool:
         items, claims = (
-            self._store.count(start=f"{prefix}{low:020}", stop=f"{prefix}{high:020}")
-            for prefix in (self._items, self._claims)
+            self._store.count(**span_of(prefix, range(low, high))) for prefix in (self._items, self._claims)
         )
         return items == claims

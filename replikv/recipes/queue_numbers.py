@@ -21,7 +21,7 @@ from replikv import (
     ValueTooLargeError,
 )
 from replikv.process.logs import get_logger
-from replikv.recipes.queue_items import PADDING
+from replikv.recipes.queue_items import PADDING, span_of
 
 __all__ = ["ItemNumbers"]
 
@@ -77,7 +77,7 @@ class ItemNumbers:
         if not (highest := self._highest_above(numbers.start - 1)):
             return True
         counter = self._store.local.get(self._counter)  # covers the items of producers that overtook this one
-        is_taken = any(self._store.count(**_span(prefix, numbers)) for prefix in self._numbered)
+        is_taken = any(self._store.count(**span_of(prefix, numbers)) for prefix in self._numbered)
         return type(counter) is int and highest <= counter and not is_taken
 
     def _highest_above(self, number: int) -> int:
@@ -93,7 +93,9 @@ class ItemNumbers:
         """Store the items, or return False if one of the numbers is in use."""
         values = {f"{self._items}{number:020}": item for number, item in zip(numbers, items, strict=True)}
         if len(values) + GUARD_OPERATIONS <= self._store._operations_max():
-            unused = [Compare.version(None, "==", 0, **_span(prefix, numbers)) for prefix in (self._items, self._dead)]
+            unused = [
+                Compare.version(None, "==", 0, **span_of(prefix, numbers)) for prefix in (self._items, self._dead)
+            ]
             # A command whose comparison merely fails counts as applied, so Cluster.outcome would confirm a lost put.
             reject = Put(self._counter, 0, NO_SUCH_LEASE)
             try:
@@ -113,7 +115,7 @@ class ItemNumbers:
         """
         revision = await self._store.update(values)
         with contextlib.suppress(ReplikvError):  # the caller's own items are stored
-            if self._store.count(**(span := _span(self._items, numbers)), revision=revision - 1):
+            if self._store.count(**(span := span_of(self._items, numbers)), revision=revision - 1):
                 displaced = list(self._store.values(**span, revision=revision - 1))
                 get_logger("queue").warning(
                     "requeueing items that a full batch overwrote",
@@ -126,7 +128,3 @@ class ItemNumbers:
 
     def _unavailable(self, reason: str) -> UnavailableError:
         return UnavailableError(f"nothing was put into queue {self._name!r}, because {reason}; try again")
-
-
-def _span(prefix: str, numbers: range) -> dict[str, Any]:
-    return {"start": f"{prefix}{numbers.start:020}", "stop": f"{prefix}{numbers.stop:020}"}
