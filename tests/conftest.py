@@ -14,9 +14,11 @@ import pytest
 import structlog
 import trio
 from hypothesis import HealthCheck, settings
+from support.ports import port_block
 from support.systems import LINUX, WINDOWS, WINE
 
 from replikv.bridge.loop import PeerLoop
+from replikv.demo import ports
 from replikv.peer.system import SYSTEM, System
 from replikv.process import threads
 
@@ -48,6 +50,13 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # endless loops.
 settings.register_profile("replikv", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=True)
 settings.load_profile("replikv")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Give each xdist worker its own ports."""
+    if worker := getattr(config, "workerinput", None):
+        index = int(worker["workerid"].removeprefix("gw")) % worker["workercount"]  # replacements get higher numbers
+        ports.CANDIDATES = port_block(index, worker["workercount"]) or ports.CANDIDATES
 
 
 @pytest.hookimpl(tryfirst=True)  # before other plugins reorder the tests

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import socket
 import subprocess
 import sys
 
 import pytest
+from support.ports import port_block
 
+from replikv.cluster.workers.slots import SPARE_PORTS
 from replikv.demo.ports import HOST, free_ports
 
 
@@ -28,6 +31,19 @@ def test_ports_in_use_are_left_out() -> None:
             with contextlib.suppress(OSError):  # another process has it
                 stack.enter_context(socket.socket()).bind((HOST, port))
         assert set(bound).isdisjoint(free_ports(5))
+
+
+@pytest.mark.parametrize("count", [3, 4])
+def test_the_fallback_ports_of_workers_stay_out_of_other_test_processes_ports(count):
+    blocks = [port_block(index, count) for index in range(count)]
+    assert all(lower[-1] + 5 * SPARE_PORTS < upper[0] for lower, upper in itertools.pairwise(blocks))
+
+
+def test_a_test_process_chooses_from_its_own_ports(request):
+    worker = getattr(request.config, "workerinput", None)
+    if not (worker and port_block(0, count := worker["workercount"])):
+        pytest.skip("needs up to four xdist workers")
+    assert set(free_ports(20)) <= set(port_block(int(worker["workerid"].removeprefix("gw")) % count, count))
 
 
 @pytest.mark.slow
