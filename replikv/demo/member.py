@@ -125,8 +125,9 @@ class Member:
 def send_line(line: Line) -> None:
     """Send a line to the parent, if it is still running. This never blocks, because the parent keeps reading."""
     try:
-        sys.stdout.buffer.write(encode_line(line))
-        sys.stdout.buffer.flush()
+        # With PYTHONUNBUFFERED, sys.stdout would drop the rest of a write that a pause or io_uring interrupts.
+        with open(sys.stdout.fileno(), "wb", closefd=False) as output:
+            output.write(encode_line(line))
     except OSError:  # a broken pipe, which Windows reports as EINVAL
         # The parent is gone, so stdin is closed too, which will make this process exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -7,6 +7,9 @@ a descriptor readable.
 A process that is killed during a write keeps its locks until the write completes. As with threaded writes, the next
 process to open the data directory therefore never sees a write in progress.
 
+The kernel completes a write in the thread that submitted it, which interrupts a blocking system call there as a signal
+would. docs/host-process.md describes the consequence for applications.
+
 Many containers forbid io_uring. In that case, as on other platforms, :meth:`IoUring.open` returns None and writes are
 done in a thread.
 """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
 import subprocess
 import sys
@@ -102,6 +103,43 @@ def test_a_killed_process_keeps_its_lock_while_the_kernel_writes(tmp_path: Path)
             size = (tmp_path / "file").stat().st_size
             time.sleep(0.2)  # real time, because the kernel would write
             assert size == (tmp_path / "file").stat().st_size
+
+
+PRINTING = """
+import json, os, sys, threading
+from replikv.storage.uring import IoUring
+
+{setup}
+
+ring, file = IoUring(), os.open(sys.argv[1], os.O_RDWR | os.O_CREAT)
+ring.begin(file, bytearray(32 << 20), 0)
+send({{"text": "x" * (1 << 18)}})
+"""
+
+PRINT_IN_THREAD = """
+def send(message):
+    thread = threading.Thread(target=print, args=[json.dumps(message)])
+    thread.start()
+    thread.join()
+"""
+
+
+@pytest.mark.usefixtures("ring")
+@pytest.mark.parametrize(
+    ("setup", "unbuffered"),
+    [
+        pytest.param("def send(message): print(json.dumps(message), flush=True)", "", id="buffered"),
+        pytest.param(PRINT_IN_THREAD, "1", id="thread"),
+        pytest.param("from replikv.demo.member import send_line as send", "1", id="demo"),
+        pytest.param("from replikv.testing.chaos.member import send", "1", id="chaos"),
+    ],
+)
+def test_a_long_line_reaches_a_pipe_whole_while_a_write_completes(tmp_path, setup, unbuffered):
+    command = [sys.executable, "-c", PRINTING.format(setup=setup), tmp_path / "file"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env=os.environ | {"PYTHONUNBUFFERED": unbuffered}) as child:
+        child.stdout.peek(1)
+        time.sleep(0.5)  # real time, in which the kernel completes the write while the pipe is full
+        assert 1 << 18 == len(json.loads(child.stdout.read())["text"])
 
 
 @pytest.mark.usefixtures("ring")

@@ -126,8 +126,9 @@ class Member:
 
 def send(message: dict[str, object]) -> None:
     """Write a message to the parent."""
-    sys.stdout.write(json.dumps(message) + "\n")
-    sys.stdout.flush()
+    # With PYTHONUNBUFFERED, sys.stdout would drop the rest of a write that a pause or io_uring interrupts.
+    with open(sys.stdout.fileno(), "wb", closefd=False) as output:
+        output.write(json.dumps(message).encode() + b"\n")
 
 
 async def serve(arguments: dict[str, Any]) -> None:

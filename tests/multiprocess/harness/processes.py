@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import shutil
 import signal
 import subprocess
@@ -18,7 +19,7 @@ from programs.pipes import read_lines
 from programs.workload import read_histories
 from support.polling import until
 
-from harness import PROGRAMS_DIR
+from harness import BUFFERED, PROGRAMS_DIR
 from replikv.demo.ports import HOST, free_ports
 from replikv.offline.restore import restore
 from replikv.testing.linearizability import Operation, check, check_revisions
@@ -43,6 +44,7 @@ class Process:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=stderr,
+                env=os.environ | BUFFERED,
             )
         assert self._process.stdin is not None
         assert self._process.stdout is not None

@@ -17,7 +17,7 @@ from programs.reporting import ANSWER, EVENT
 from support.polling import wait_until
 
 import replikv
-from harness import PROGRAMS_DIR
+from harness import BUFFERED, PROGRAMS_DIR
 
 CURRENT = Path(replikv.__file__).parents[1]
 
@@ -46,7 +46,7 @@ class ReleaseProcess:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             cwd=cwd,
-            env={**os.environ, **(variables or {}), "PYTHONPATH": str(source)},
+            env={**os.environ, **BUFFERED, **(variables or {}), "PYTHONPATH": str(source)},
         )
         self._greeting: dict[str, Any] | None = None
         self._answers: queue.SimpleQueue[dict[str, Any] | None] = queue.SimpleQueue()
