@@ -26,8 +26,11 @@ from replikv.store.replicator import Replicator
 
 __all__ = ["LastValidCopies"]
 
+RETRY_S: Final = 1.0
+"""The pause between attempts to save a copy in a full map that keeps changing."""
+
 RETRY_MAX_S: Final = 10.0
-"""The longest pause between attempts to save a copy in a full map."""
+"""The pause if no key changes, in which case only a higher limit can make room."""
 
 
 class LastValidCopies:
@@ -46,17 +49,22 @@ class LastValidCopies:
                 self._writing = True
 
     async def _write(self) -> None:
-        retry_s = 0.5
         with contextlib.suppress(ReplikvError):
             while (write := self._next_write()) is not None:
+                revision = self._replicator.replica.keyspace.revision
                 with contextlib.suppress(UnavailableError, OutcomeUnknownError):
                     if (await self._replicator.propose(CommandKind.MAP, encode_transact(write)))[0]:
-                        await trio.sleep(retry_s)  # the map is full
-                        retry_s = min(2 * retry_s, RETRY_MAX_S)
+                        await self._wait_for_room(revision)
                 if self._next_write() is None:
                     # Releases up to 0.4.0 remove the copy of a deleted key until they see it gone. Let them finish.
                     await trio.sleep(self._replicator.settings.heartbeat_interval_s)
         self._writing = False
+
+    async def _wait_for_room(self, full_at_revision: int) -> None:
+        with trio.move_on_after(RETRY_MAX_S):
+            await trio.sleep(RETRY_S)
+            while self._replicator.replica.keyspace.revision == full_at_revision:  # noqa: ASYNC110  # limits the rate
+                await trio.sleep(RETRY_S)
 
     def _next_write(self) -> RawTxn | None:
         keyspace = self._replicator.replica.keyspace

@@ -8,7 +8,7 @@ import trio
 from support.clusters import running
 from support.mixed_releases import mixed_cluster, release
 
-from replikv import Cluster
+from replikv import Cluster, Settings
 from replikv.store.bound.effective import LAST_VALID_PREFIX, VERSIONS_MAX
 
 
@@ -263,3 +263,16 @@ async def test_incrementing_an_unset_setting_starts_from_zero(autojump_clock):
         await store.delete("pool/high")
         await store.setdefault("pool/high", pool.high)
         assert 15 == await store.increment("pool/high", 5) == pool.high
+
+
+async def test_a_copy_is_saved_promptly_once_a_map_that_was_full_for_long_has_room(autojump_clock):
+    async with Cluster("a", settings=Settings(keys_max=10)) as cluster:
+        store = cluster.store
+        await store.put("pool/high", 100)
+        await store.update({"pool/high": 0} | {f"filler/{n}": n for n in range(9)})
+        cluster.bind("pool/", Pool())
+        await trio.sleep(17)
+        assert LAST_VALID_PREFIX + "pool/high" not in store
+        await store.delete_prefix("filler/")
+        await trio.sleep(1.5)
+        assert 100 == store[LAST_VALID_PREFIX + "pool/high"]
