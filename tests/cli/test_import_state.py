@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import json
+from decimal import Decimal
 
 import pytest
 import trio
@@ -20,6 +21,7 @@ from replikv.offline.restore import export_map
 from replikv.recipes import Counter, Queue, Schedule
 
 JOB = JobKeys("bill")
+MARKER_KEY = "queues/mails/replikv-import"
 
 
 @pytest.fixture
@@ -148,17 +150,95 @@ async def test_an_interrupted_import_of_a_queue_can_be_finished(running, export,
                 raise KeyError
         assert "skipped" not in await load(text)
         assert await drain(queue) == list(range(13))
-        assert cluster.store.count("_replikv/") == 0
+        assert MARKER_KEY not in cluster.store
         assert "skipped  queue 'mails'" in await load(text)
 
 
-async def test_an_export_can_raise_a_key_that_looks_like_a_queue_counter(running, export, load):
+@pytest.fixture
+def interrupted(running, export, load):
+    """Yields a cluster with the first 10 of these 12 items, and the lines of their export without the header."""
+
+    @contextlib.asynccontextmanager
+    async def interrupted(items):
+        async with running("old") as old:
+            await Queue(old.store, "mails").put_many(items)
+            lines = (await export(old)).splitlines()[1:]
+        async with running(operations_per_command_max=10, keys_max=22) as cluster:
+            await cluster.store.update({f"filler/{n}": n for n in range(10)})
+            await load(as_export(lines), code=1)
+            await cluster.store.delete_prefix("filler/")
+            assert 10 == Queue(cluster.store, "mails").size
+            yield cluster, lines
+
+    return interrupted
+
+
+def as_export(lines):
+    return "\n".join([json.dumps({"format": "replikv-export", "format-version": 1}), *lines])
+
+
+async def test_an_interrupted_import_can_be_finished_with_fewer_items_and_with_nan(interrupted, load):
+    async with interrupted([Decimal("NaN"), *range(1, 12)]) as (cluster, lines):
+        assert "skipped" not in await load(as_export(line for line in lines if f"{11:020}" not in line))
+        assert [*range(1, 10), 11] == (await drain(Queue(cluster.store, "mails")))[1:]
+
+
+@pytest.mark.parametrize("number", [1, 13])
+async def test_another_file_does_not_continue_an_interrupted_import(interrupted, load, number):
+    text = as_export([json.dumps({"key": f"queues/mails/items/{number:020}", "value": "other"})])
+    async with interrupted(range(12)) as (cluster, _):
+        queue = Queue(cluster.store, "mails")
+        await queue.put("own")
+        assert f"the key {MARKER_KEY!r} to keep it" in await load(text, code=1)
+        await cluster.store.delete(MARKER_KEY)
+        assert "skipped  queue 'mails'" in await load(text)
+        assert [*range(10), "own"] == await drain(queue)
+
+
+async def test_a_purge_ends_an_interrupted_import(interrupted, load):
+    async with interrupted(range(12)) as (cluster, lines):
+        await cluster.store.delete_prefix("")
+        queue = Queue(cluster.store, "mails")
+        for _ in range(13):
+            await queue.put("own")
+            await drain(queue)
+        assert "skipped  queue 'mails'" in await load(as_export(lines))
+        assert not queue.size
+
+
+async def test_an_exported_marker_is_not_imported(running, load):
     async with running() as cluster:
-        await cluster.store.put("call_queues/help/number", 4100)
+        await load(as_export(json.dumps({"key": key, "value": 5}) for key in (MARKER_KEY, "tasks/replikv-import")))
+        assert ["tasks/replikv-import"] == list(cluster.store)
+
+
+@pytest.mark.parametrize(
+    ("scope", "live", "expected"), [("", 0, 4100), ("", 9000, 9000), ("call_", 0, 4100), ("call_", 9000, 4100)]
+)
+async def test_an_export_of_a_key_that_looks_like_a_queue_counter(running, export, load, scope, live, expected):
+    async with running() as cluster:
+        await cluster.store.put(key := f"{scope}queues/help/number", 4100)
         text = await export(cluster)
-        await cluster.store.put("call_queues/help/number", 0)
+        await cluster.store.put(key, live)
         await load(text)
-        assert cluster.store["call_queues/help/number"] == 4100
+        assert expected == cluster.store[key]
+
+
+@pytest.mark.parametrize(("produced", "following"), [(2, 4), (10, 11)])
+async def test_an_empty_queue_in_the_file_does_not_rewind_a_producer(running, tmp_path, produced, following):
+    items = {"queues/mails/number": encode_value(3, 100)}
+
+    def import_beside_producer():
+        with ControlClient(tmp_path / "live" / "control.sock") as peer:
+            live = LiveState(peer, items, (), (), is_export=True)
+            trio.from_thread.run(queue.put_many, range(produced))
+            write(peer, items, {}, peer.call("limits"), live)
+
+    async with running() as cluster:
+        queue = Queue(cluster.store, "mails")
+        await trio.to_thread.run_sync(import_beside_producer)
+        assert list(range(produced)) == await drain(queue)
+        assert following == await queue.put("next")
 
 
 async def test_an_import_stops_if_a_producer_starts_to_use_the_queue(running, tmp_path):

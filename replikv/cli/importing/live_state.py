@@ -4,13 +4,12 @@ The keys of a job or queue are consistent only with each other, so they are impo
 
 A queue's counter is written before its items, and only if it has not changed, so producers continue above the file's
 numbers. A marker exists until the import is complete, so that the remains of an interrupted import are not mistaken for
-the cluster's own queue.
+the cluster's own queue. The marker is under the queue's prefix, so a purge deletes it together with those remains.
 """
 
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import itertools
 import re
 from collections.abc import Collection, Iterator, Mapping
@@ -19,14 +18,16 @@ from typing import Any, Final, NamedTuple
 from replikv.control.client import ControlClient
 from replikv.errors import ReplikvError
 from replikv.jobs.state import PREFIX, JobKeys, JobState
-from replikv.machine.json_values import from_json
-from replikv.machine.reserved_keys import RESERVED_PREFIX
+from replikv.machine.json_values import from_json, to_json
 from replikv.machine.values import decode_value
 
-__all__ = ["MARKER_PREFIX", "LiveState"]
+__all__ = ["LiveState", "is_marker"]
 
-MARKER_PREFIX: Final = RESERVED_PREFIX + "importing/"
-"""Followed by a queue's prefix. The value is a digest of the names of that queue's keys in the file."""
+MARKER: Final = "replikv-import"
+"""The marker's name under a queue's prefix. Its value is the highest number that the import has reserved."""
+
+CONFLICTS_MAX: Final = 20
+"""How often to try to raise a counter that producers keep incrementing."""
 
 _QUEUE_KEY: Final = re.compile(
     r"(.*)queues/([^/]+)/(?:number|(?:items|claims|deliveries|dead|failures)/[0-9]{20})", re.DOTALL
@@ -44,10 +45,14 @@ class _Owner(NamedTuple):
 class _Reservation(NamedTuple):
     """The numbers of a queue that is imported."""
 
-    digest: str
     highest: int
     revision: int | None
     """The revision of the cluster's counter, 0 if it is missing, or None if an earlier attempt has already set it."""
+
+
+def is_marker(key: str) -> bool:
+    """Return whether a key marks an unfinished import, which concerns only the cluster that it is in."""
+    return key.endswith(MARKER) and re.search(rf"queues/[^/]+/{MARKER}\Z", key) is not None
 
 
 def _owner_of(key: str) -> _Owner | None:
@@ -77,6 +82,7 @@ class LiveState:
     ) -> None:
         self._peer, self._items, self._same, self._changed, self._is_export = peer, items, same, changed, is_export
         self._reservations: dict[_Owner, _Reservation] = {}
+        self._raised: dict[str, int] = {}  # the counters of queues that are empty in the file
         self.skipped: dict[str, list[str]] = {}
         """Maps a description of each job or queue that the cluster keeps to the keys that must not be written."""
         owners: dict[_Owner, list[str]] = {}
@@ -88,7 +94,7 @@ class LiveState:
                 self._plan_job(owner, keys)
             else:
                 self._plan_queue(owner, keys)
-        self.counters = {queue.prefix + "number" for queue in self._reservations}
+        self.counters = {queue.prefix + "number" for queue in self._reservations} | self._raised.keys()
         """The keys that :meth:`reserving_numbers` writes, and the caller must not."""
 
     def _skip(self, label: str, keys: list[str]) -> None:
@@ -113,23 +119,31 @@ class LiveState:
         entry, in_file = self._peer.call("get", key=name), self._value_in_file(name)
         counter = entry["value"] if entry and type(entry["value"]) is int else None
         if keys == [name]:
-            # This may be the application's own key, especially in a handwritten file. Raising a counter is harmless.
-            if self._is_export and counter is not None and not (type(in_file) is int and in_file > counter):
+            # This may be the application's own key, as in a handwritten file or under a name like "call_queues".
+            if not self._is_export or (
+                re.search(r"\wqueues/[^/]+/\Z", queue.prefix) and not self._has_own_items(queue)
+            ):
+                return
+            if type(in_file) is int and (counter is None or in_file > counter):
+                self._raised[name] = in_file
+            elif counter is not None:
                 self._skip(queue.label, keys)
             return
         highest = max(in_file if type(in_file) is int else 0, *(int(key[-20:]) for key in keys if key != name))
-        digest = hashlib.sha256("\n".join(sorted(keys)).encode()).hexdigest()
         if counter is None and not self._has_own_items(queue):
-            self._reservations[queue] = _Reservation(digest, highest, entry["mod_revision"] if entry else 0)
-        elif counter is not None and counter >= highest and self._can_resume(queue, keys, digest):
-            self._reservations[queue] = _Reservation(digest, highest, None)
-        else:
+            self._reservations[queue] = _Reservation(highest, entry["mod_revision"] if entry else 0)
+        elif (marker := self._peer.call("get", key=queue.prefix + MARKER)) is None:
             self._skip(queue.label, keys)
-
-    def _can_resume(self, queue: _Owner, keys: list[str], digest: str) -> bool:
-        marker = self._peer.call("get", key=MARKER_PREFIX + queue.prefix)
-        payloads = (key for key in keys if key.startswith((queue.prefix + "items/", queue.prefix + "dead/")))
-        return marker is not None and marker["value"] == digest and not any(key in self._changed for key in payloads)
+        else:
+            payloads = (key for key in keys if key.startswith((queue.prefix + "items/", queue.prefix + "dead/")))
+            is_reserved = type(marker["value"]) is int and highest <= min(marker["value"], counter or 0)
+            if not is_reserved or any(key in self._changed for key in payloads):
+                raise ReplikvError(
+                    f"an earlier import of {queue.label} was interrupted, and this file does not match what the queue"
+                    f" holds; delete the prefix {queue.prefix!r} to replace the queue, or the key"
+                    f" {queue.prefix + MARKER!r} to keep it as it is, and import the file again"
+                )
+            self._reservations[queue] = _Reservation(highest, None)
 
     def _has_own_items(self, queue: _Owner) -> bool:
         for part in ("items/", "dead/"):
@@ -143,12 +157,24 @@ class LiveState:
     def reserving_numbers(self) -> Iterator[None]:
         """Surround the writes. Raise ReplikvError if a producer has started to use one of the imported queues."""
         call = self._peer.call
-        for queue, (digest, highest, revision) in self._reservations.items():
+        for queue, (highest, revision) in self._reservations.items():
             if revision is not None:
-                call("put", key=MARKER_PREFIX + queue.prefix, value=digest)
+                call("put", key=queue.prefix + MARKER, value=highest)
                 if call("put", key=queue.prefix + "number", value=highest, if_revision=revision) is None:
-                    call("delete", key=MARKER_PREFIX + queue.prefix)
+                    call("delete", key=queue.prefix + MARKER)
                     raise ReplikvError(f"the cluster has just started to use {queue.label}, and keeps its own state")
+        for name, number in self._raised.items():
+            self._raise_counter(name, number)
         yield
         for queue in self._reservations:
-            call("delete", key=MARKER_PREFIX + queue.prefix)
+            call("delete", key=queue.prefix + MARKER)
+
+    def _raise_counter(self, name: str, number: int) -> None:
+        """Set a counter, unless producers have taken it past that number in the meantime."""
+        for _ in range(CONFLICTS_MAX):
+            entry = self._peer.call("get", key=name) or {"value": None, "mod_revision": 0}
+            if type(entry["value"]) is int and entry["value"] >= number:
+                return
+            if self._peer.call("put", key=name, value=to_json(number), if_revision=entry["mod_revision"]) is not None:
+                return
+        raise ReplikvError(f"{name!r} keeps changing, so stop the queue's producers")

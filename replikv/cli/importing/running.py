@@ -9,9 +9,10 @@ import itertools
 import json
 import sys
 from collections.abc import Callable, Iterator, Mapping
+from decimal import Decimal
 from typing import Any, Final
 
-from replikv.cli.importing.live_state import MARKER_PREFIX, LiveState
+from replikv.cli.importing.live_state import LiveState, is_marker
 from replikv.control.client import ControlClient
 from replikv.control.protocol import LINE_BYTES_MAX
 from replikv.errors import ConfigurationError, EncodingError, ReplikvError, ValueTooLargeError
@@ -75,11 +76,11 @@ def fit_to_settings(
     fields = {key for each in bindings for key in each["keys"]}
     spellings = {name: key for each in bindings for name, key in each["spellings"].items()}
     prefixes = tuple(each["prefix"] for each in bindings)
-    left_out = (HISTORY_PREFIX, MARKER_PREFIX, *(LAST_VALID_PREFIX + key for key in fields))
+    left_out = (HISTORY_PREFIX, *(LAST_VALID_PREFIX + key for key in fields))
     fitted: dict[str, bytes] = {}
     names: dict[str, str] = {}
     for name, value in items.items():
-        if name.startswith(left_out):
+        if name.startswith(left_out) or is_marker(name):
             continue
         key = spellings.get(name.lower(), name) if name.startswith(prefixes) and name not in fields else name
         if key in fitted:
@@ -138,7 +139,9 @@ def _identical(left: Any, right: Any) -> bool:
         return len(left) == len(right) and all(map(_identical, left, right))
     if type(left) is dict:
         return left.keys() == right.keys() and all(_identical(value, right[key]) for key, value in left.items())
-    return bool(left == right) or repr(left) == repr(right) == "nan"
+    return (type(left) in (float, Decimal) and str(left) == str(right)) or bool(
+        left == right
+    )  # NaN is unequal to itself
 
 
 def write(
