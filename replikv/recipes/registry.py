@@ -39,11 +39,14 @@ from replikv.recipes.names import check_store, recipe_prefix
 
 __all__ = ["Balancer", "Endpoint", "EndpointWatch", "NoEndpointError", "Registration", "ServiceRegistry"]
 
-_NETWORK_ADDRESS: Final = re.compile(r"[\w+.-]+://\S+|[\w-]+(\.[\w-]+){2,}|(?!\d+:)[\w.:%\[\]-]+:\d+(/\S*)?")
+_NETWORK_ADDRESS: Final = re.compile(r"[\w+.:-]+:/\S+|[\w-]+(\.[\w-]+){2,}|(?!\d+:)[\w.:%\[\]-]+:\d+(/\S*)?")
 """Matches a URL, an IPv4 address, a qualified host name or ``HOST:PORT``, but not a time of day."""
 
 _ADDRESS_FIELDS: Final = frozenset({"addr", "address", "endpoint", "host", "hostname", "ip", "port", "uri", "url"})
 _ADDRESS_FIELD_IN_JSON: Final = re.compile(rf'"({"|".join(sorted(_ADDRESS_FIELDS))})"\s*:', re.IGNORECASE)
+
+_SEARCHED_MAX: Final = 4096
+"""How much of a text is searched for an address field. Every lookup repeats the search, in the event loop."""
 
 
 class NoEndpointError(ReplikvError, LookupError):
@@ -490,5 +493,5 @@ def _name(endpoint: Endpoint) -> tuple[str, int]:
 def _has_address(value: dict[Any, Any] | str | bytes) -> bool:
     if isinstance(value, dict):
         return any(isinstance(field, str) and field.lower() in _ADDRESS_FIELDS for field in value)
-    text = value.decode(errors="replace") if isinstance(value, bytes) else value
+    text = value[:_SEARCHED_MAX].decode(errors="replace") if isinstance(value, bytes) else value[:_SEARCHED_MAX]
     return bool(_NETWORK_ADDRESS.fullmatch(text[:512]) or _ADDRESS_FIELD_IN_JSON.search(text))

@@ -58,7 +58,8 @@ async def test_an_expiring_key_is_still_ignored_after_an_upgrade(autojump_clock)
         *(("web", value) for value in ("https://example.org/v1", "3fa2b1c4:8080", b"10.0.0.1:80")),
         *(("web", value) for value in ({"host": "web", "port": 80}, '{"host": "web"}')),
         *(("web", value) for value in ("grpc+tls://web:443", '{"Host": "web"}', b'{"host" : "web"}')),
-        pytest.param("web", json.dumps({"about": "x" * 600, "host": "web"}), id="late field"),
+        *(("web", value) for value in ("jdbc:postgresql://db/app", "unix:/run/web.sock")),
+        pytest.param("web", json.dumps({"about": "x" * 4000, "host": "web"}), id="late field"),
     ],
 )
 async def test_an_expiring_key_with_an_address_is_an_endpoint(autojump_clock, name, value):
