@@ -141,7 +141,7 @@ async def test_an_interrupted_import_of_a_queue_can_be_finished(running, export,
     text = "\n".join([header, *reversed(lines)])
     async with running(operations_per_command_max=10, keys_max=22) as cluster:
         await cluster.store.update({f"filler/{n}": n for n in range(10)})
-        assert "at least 11 of 13 keys were written" in await load(text, code=1)
+        assert "at least 10 of 13 keys were written" in await load(text, code=1)
         await cluster.store.delete_prefix("filler/")
         queue = Queue(cluster.store, "mails", max_deliveries=1)
         assert await queue.put(12) == 13
@@ -183,15 +183,17 @@ async def test_an_interrupted_import_can_be_finished_with_fewer_items_and_with_n
         assert [*range(1, 10), 11] == (await drain(Queue(cluster.store, "mails")))[1:]
 
 
-@pytest.mark.parametrize("number", [1, 13])
-async def test_another_file_does_not_continue_an_interrupted_import(interrupted, load, number):
-    text = as_export([json.dumps({"key": f"queues/mails/items/{number:020}", "value": "other"})])
+@pytest.mark.parametrize(
+    "items", [{1: 0}, {13: 12}, {n + 1: "other" for n in range(12)}, {n + 1: n for n in range(2, 12)}]
+)
+async def test_another_file_does_not_continue_an_interrupted_import(interrupted, load, items):
+    text = as_export(json.dumps({"key": f"queues/mails/items/{n:020}", "value": item}) for n, item in items.items())
     async with interrupted(range(12)) as (cluster, _):
         queue = Queue(cluster.store, "mails")
         await queue.put("own")
         assert f"the key {MARKER_KEY!r} to keep it" in await load(text, code=1)
         await cluster.store.delete(MARKER_KEY)
-        assert "skipped  queue 'mails'" in await load(text)
+        await load(text)
         assert [*range(10), "own"] == await drain(queue)
 
 
@@ -204,6 +206,30 @@ async def test_a_purge_ends_an_interrupted_import(interrupted, load):
             await drain(queue)
         assert "skipped  queue 'mails'" in await load(as_export(lines))
         assert not queue.size
+
+
+async def test_settings_named_like_a_queue_counter_are_imported_together(running, load):
+    @dataclasses.dataclass
+    class Desk:
+        number: int = 0
+        limit: int = 0
+
+        def __post_init__(self):
+            if self.number != self.limit:
+                raise ValueError("they must be equal")
+
+    async with running() as cluster:
+        desk = cluster.bind("app/queues/desk/", Desk())
+        for value in (20, 5):
+            await load(as_export(json.dumps({"key": f"app/queues/desk/{key}", "value": value}) for key in vars(Desk())))
+            assert (value, value) == (desk.number, desk.limit)
+
+
+async def test_a_rejected_import_leaves_the_counter_of_an_empty_queue_alone(running, load):
+    async with running(keys_max=2) as cluster:
+        await cluster.store.put("queues/desk/number", 3)
+        await load(as_export(json.dumps({"key": key, "value": 7}) for key in ("queues/desk/number", "a", "b")), code=1)
+        assert {"queues/desk/number": 3} == dict(cluster.store.items())
 
 
 async def test_an_exported_marker_is_not_imported(running, load):

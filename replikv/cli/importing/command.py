@@ -155,7 +155,8 @@ def _import_running(options: argparse.Namespace) -> None:
         attach_comment(peer, options.comment, found)
         difference = compare(peer, found, ttls_ms)
         is_export = isinstance(items, ExportReader)
-        live = LiveState(peer, found, difference.same, difference.changed, is_export=is_export)
+        fields = {key for each in bindings for key in each["keys"]}
+        live = LiveState(peer, found, difference.same, difference.changed, is_export=is_export, settings=fields)
         difference.skip({key for keys in live.skipped.values() for key in keys})
         for label in live.skipped:
             print(f"skipped  {printable(label)}: the cluster keeps its own state")

@@ -69,6 +69,7 @@ class LiveState:
     """Decides which of a file's jobs and queues to import.
 
     ``same`` and ``changed`` are the file's keys that exist in the cluster, with an equal or a different value.
+    ``settings`` are the keys of bound fields, which belong to no queue, whatever their names.
     """
 
     def __init__(
@@ -79,6 +80,7 @@ class LiveState:
         changed: Collection[str],
         *,
         is_export: bool,
+        settings: Collection[str] = (),
     ) -> None:
         self._peer, self._items, self._same, self._changed, self._is_export = peer, items, same, changed, is_export
         self._reservations: dict[_Owner, _Reservation] = {}
@@ -87,7 +89,7 @@ class LiveState:
         """Maps a description of each job or queue that the cluster keeps to the keys that must not be written."""
         owners: dict[_Owner, list[str]] = {}
         for key in items:
-            if owner := _owner_of(key):
+            if key not in settings and (owner := _owner_of(key)):
                 owners.setdefault(owner, []).append(key)
         for owner, keys in owners.items():
             if owner.prefix.startswith(PREFIX):
@@ -119,39 +121,47 @@ class LiveState:
         entry, in_file = self._peer.call("get", key=name), self._value_in_file(name)
         counter = entry["value"] if entry and type(entry["value"]) is int else None
         if keys == [name]:
-            # This may be the application's own key, as in a handwritten file or under a name like "call_queues".
-            if not self._is_export or (
-                re.search(r"\wqueues/[^/]+/\Z", queue.prefix) and not self._has_own_items(queue)
-            ):
-                return
-            if type(in_file) is int and (counter is None or in_file > counter):
-                self._raised[name] = in_file
-            elif counter is not None:
-                self._skip(queue.label, keys)
+            self._plan_empty_queue(queue, name, counter, in_file)
             return
         highest = max(in_file if type(in_file) is int else 0, *(int(key[-20:]) for key in keys if key != name))
         if counter is None and not self._has_own_items(queue):
             self._reservations[queue] = _Reservation(highest, entry["mod_revision"] if entry else 0)
         elif (marker := self._peer.call("get", key=queue.prefix + MARKER)) is None:
             self._skip(queue.label, keys)
-        else:
-            payloads = (key for key in keys if key.startswith((queue.prefix + "items/", queue.prefix + "dead/")))
-            is_reserved = type(marker["value"]) is int and highest <= min(marker["value"], counter or 0)
-            if not is_reserved or any(key in self._changed for key in payloads):
-                raise ReplikvError(
-                    f"an earlier import of {queue.label} was interrupted, and this file does not match what the queue"
-                    f" holds; delete the prefix {queue.prefix!r} to replace the queue, or the key"
-                    f" {queue.prefix + MARKER!r} to keep it as it is, and import the file again"
-                )
+        elif marker["value"] == highest <= (counter or 0) and self._holds_only_part_of_file(queue, keys, highest):
             self._reservations[queue] = _Reservation(highest, None)
+        else:
+            raise ReplikvError(
+                f"an earlier import of {queue.label} was interrupted, and this file does not match what the queue"
+                f" holds; delete the prefix {queue.prefix!r} to replace the queue, or the key"
+                f" {queue.prefix + MARKER!r} to keep it as it is, and import the file again"
+            )
+
+    def _plan_empty_queue(self, queue: _Owner, name: str, counter: int | None, in_file: Any) -> None:
+        # A lone counter may be the application's own key, as in a handwritten file or under a name like "call_queues".
+        ends_another_word = re.search(r"\wqueues/[^/]+/\Z", queue.prefix)
+        if not self._is_export or (ends_another_word and not self._has_own_items(queue)):
+            return
+        if type(in_file) is int and (counter is None or in_file > counter):
+            self._raised[name] = in_file
+        elif counter is not None:
+            self._skip(queue.label, [name])
+
+    def _holds_only_part_of_file(self, queue: _Owner, keys: list[str], highest: int) -> bool:
+        """Return whether the items in the reserved numbers are the file's. Consumers may have dead-lettered some."""
+        return not (
+            any(key in self._changed for key in keys if key.startswith(queue.prefix + "dead/"))
+            or any(int(key[-20:]) <= highest for key in self._own_keys(queue, "items/"))
+        )
 
     def _has_own_items(self, queue: _Owner) -> bool:
-        for part in ("items/", "dead/"):
-            pages = self._peer.items("list", prefix=queue.prefix + part, values=False)
-            keys = [entry["key"] for entry in itertools.chain.from_iterable(pages)]
-            if any(key not in self._same and _owner_of(key) == queue for key in keys):
-                return True
-        return False
+        return bool(self._own_keys(queue, "items/") or self._own_keys(queue, "dead/"))
+
+    def _own_keys(self, queue: _Owner, part: str) -> list[str]:
+        """Return the keys in one part of the cluster's queue that the file lacks, or has with a different value."""
+        pages = self._peer.items("list", prefix=queue.prefix + part, values=False)
+        keys = (entry["key"] for entry in itertools.chain.from_iterable(pages))
+        return [key for key in keys if key not in self._same and _owner_of(key) == queue]
 
     @contextlib.contextmanager
     def reserving_numbers(self) -> Iterator[None]:
@@ -163,11 +173,11 @@ class LiveState:
                 if call("put", key=queue.prefix + "number", value=highest, if_revision=revision) is None:
                     call("delete", key=queue.prefix + MARKER)
                     raise ReplikvError(f"the cluster has just started to use {queue.label}, and keeps its own state")
-        for name, number in self._raised.items():
-            self._raise_counter(name, number)
         yield
         for queue in self._reservations:
             call("delete", key=queue.prefix + MARKER)
+        for name, number in self._raised.items():  # last, so that a rejected batch leaves these unchanged too
+            self._raise_counter(name, number)
 
     def _raise_counter(self, name: str, number: int) -> None:
         """Set a counter, unless producers have taken it past that number in the meantime."""

@@ -159,10 +159,10 @@ def write(
     try:
         batches, expiring_batches = list(_batches(permanent, limits)), list(_batches(expiring, limits))
         with live.reserving_numbers():
-            written += len(live.counters.intersection(items))
             for batch in batches:
                 peer.call("update", values={key: to_json(decode_value(items[key])) for key in batch})
                 written += len(batch)
+        written += len(live.counters.intersection(items))
         for key in itertools.chain.from_iterable(expiring_batches):
             _put_with_ttl(peer, key, items[key], ttls_ms[key] / 1000)
             written += 1
