@@ -198,7 +198,10 @@ class Binding:
         """Return the exception for a refused write. It shares parts of the value, so that must not be used again."""
         key = refusal.keys[0]
         value = refusal.values[key].plain if key in refusal.values else None
-        return SchemaError(self.explain(refusal), key, ".".join(refusal.path), self.masked(key, value))
+        masked = self.masked(key, value)
+        if masked is value or masked == value:  # it has no secrets, so do not search a large value a second time
+            refusal = refusal._replace(values={each: one for each, one in refusal.values.items() if each != key})
+        return SchemaError(self.explain(refusal), key, ".".join(refusal.path), masked)
 
     def masked(self, key: str, value: Any) -> Any:
         """Return a key's plain value with placeholders for the secrets and credentials in it."""

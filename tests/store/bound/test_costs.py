@@ -14,7 +14,7 @@ from support.clusters import running
 from support.costs import counting_calls
 from support.tiers import slow
 
-from replikv import Cluster
+from replikv import Cluster, SchemaError
 from replikv.control.operations import Operations
 from replikv.store.bound.secrets import HIDDEN
 
@@ -141,6 +141,15 @@ async def test_replaying_all_changes_gives_the_same_result_as_replaying_each(aut
             await peers["b"].store.scoped("s/").update(values)
             await trio.sleep(0.3)
         assert expected == early == peers["b"].bind("s/", Limits())
+
+
+async def test_a_rejected_table_is_searched_for_credentials_once(autojump_clock):
+    rows = {f"tenant-{n}": {"limit": n} for n in range(100)}
+    async with Cluster("a") as cluster:
+        cluster.bind("s/", Model())
+        with counting_calls() as calls, pytest.raises(SchemaError, match="valid dictionary"):
+            await cluster.store.put("s/table", rows | {"last": 0})
+    assert len(rows) <= calls["_is_harmless_row"] < 2 * len(rows)
 
 
 async def test_only_the_latest_invalid_value_is_tried_again(autojump_clock):
