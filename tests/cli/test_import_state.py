@@ -151,6 +151,7 @@ async def test_an_interrupted_import_of_a_queue_can_be_finished(running, export,
         assert "skipped" not in await load(text)
         assert await drain(queue) == list(range(13))
         assert MARKER_KEY not in cluster.store
+        assert cluster.store.count("_replikv/") == 0
         assert "skipped  queue 'mails'" in await load(text)
 
 
@@ -193,7 +194,8 @@ async def test_another_file_does_not_continue_an_interrupted_import(interrupted,
         await queue.put("own")
         assert f"the key {MARKER_KEY!r} to keep it" in await load(text, code=1)
         await cluster.store.delete(MARKER_KEY)
-        await load(text)
+        is_already_there = items == {1: 0}
+        assert is_already_there != ("skipped  queue 'mails'" in await load(text))
         assert [*range(10), "own"] == await drain(queue)
 
 

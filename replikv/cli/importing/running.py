@@ -139,9 +139,9 @@ def _identical(left: Any, right: Any) -> bool:
         return len(left) == len(right) and all(map(_identical, left, right))
     if type(left) is dict:
         return left.keys() == right.keys() and all(_identical(value, right[key]) for key, value in left.items())
-    return (type(left) in (float, Decimal) and str(left) == str(right)) or bool(
-        left == right
-    )  # NaN is unequal to itself
+    if type(left) in (float, Decimal) and str(left) == str(right):  # NaN is unequal to itself
+        return True
+    return bool(left == right)
 
 
 def write(
