@@ -5,14 +5,14 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import sys
 import threading
-import traceback
 from collections.abc import Iterator
 from time import monotonic
 from typing import Final
 
 import trio
+
+from replikv.process.main_thread import current_frames
 
 __all__ = ["STALL_S", "StallDetector", "current_stall_detector", "recent_stall"]
 
@@ -80,12 +80,9 @@ class StallDetector(trio.abc.Instrument):
 
     def _stack_location(self) -> str:
         """Describe the code that the loop's thread is currently executing, if called from another thread."""
-        if threading.get_ident() == self._thread or not hasattr(sys, "_current_frames"):
+        if threading.get_ident() == self._thread or (frame := current_frames().get(self._thread)) is None:
             return ""
-        if (frame := sys._current_frames().get(self._thread)) is None:
-            return ""
-        (last,) = traceback.StackSummary.extract(traceback.walk_stack(frame), limit=1, lookup_lines=False)
-        return f", in {last.name}() at {last.filename}:{last.lineno}"
+        return f", in {frame.f_code.co_name}() at {frame.f_code.co_filename}:{frame.f_lineno}"
 
 
 _stall_detector: Final = trio.lowlevel.RunVar[StallDetector]("the pulse of the event loop")
