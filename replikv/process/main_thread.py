@@ -8,7 +8,7 @@ import itertools
 import operator
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import TypeVar, cast
 
@@ -43,14 +43,12 @@ def _module(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__"))
 
 
-def _main_frames() -> list[FrameType]:
-    """Return the frames of the main thread, innermost first."""
-    if (innermost := current_frames().get(threading.main_thread().ident or 0)) is None:
-        return []
-    frames = [innermost]
-    callers = itertools.takewhile(bool, map(operator.attrgetter("f_back"), frames))  # sees each frame that is appended
-    _call_without_gc(frames.extend, callers)
-    return frames
+def _main_frames() -> Iterator[FrameType]:
+    """Yield the frames of the main thread, innermost first."""
+    frame = current_frames().get(threading.main_thread().ident or 0)
+    while frame is not None:
+        yield frame
+        frame = _call_without_gc(getattr, frame, "f_back")
 
 
 def current_frames() -> dict[int, FrameType]:
@@ -58,19 +56,23 @@ def current_frames() -> dict[int, FrameType]:
 
     Outside this module, only read the ``f_code``, ``f_globals`` and ``f_lineno`` of these frames.
     """
-    return _call_without_gc(getattr(sys, "_current_frames", dict))
+    read: Callable[[], dict[int, FrameType]] = getattr(sys, "_current_frames", dict)
+    # Before Python 3.11.9, a garbage collection inside sys._current_frames can deadlock (CPython issue 106883).
+    return _call_without_gc(read) if sys.version_info < (3, 11, 9) else read()
 
 
 def _call_without_gc(function: Callable[..., T], *args: object) -> T:
-    """Call a built-in function that accesses another thread's frames. It must not run any Python code.
+    """Call a built-in function that accesses another thread's frame.
 
     On Python 3.11, any allocation can start a garbage collection, whose finalizers let other threads run. If one of
-    them returns from the frame in question, ``sys._current_frames``, ``f_back`` and ``f_locals`` use freed memory.
-    Before 3.11.9, the first of these can also deadlock (CPython issue 106883).
+    them returns from the frame in question, ``f_back`` and ``f_locals`` go on to use freed memory.
     """
-    if sys.version_info >= (3, 12) or not gc.isenabled():
+    if sys.version_info >= (3, 12):
         return function(*args)
-    calls: list[Callable[[], object]] = [gc.disable, functools.partial(function, *args), gc.enable]
-    # The loop and every call run in C, so no other thread can fork while the collector is disabled.
-    _, result, _ = map(operator.call, calls)
-    return cast("T", result)
+    results: list[object] = []
+    calls: list[Callable[[], object]] = [gc.isenabled, gc.disable, functools.partial(function, *args)]
+    restore = itertools.compress([gc.enable], results)  # evaluated last: enables the collector if it was enabled
+    # The loop and every call run in C, so no other thread can fork or toggle the collector in between.
+    results.extend(map(operator.call, itertools.chain(calls, restore)))
+    # The result can refer to this frame. Left in a local, it would form a cycle that keeps every thread's locals alive.
+    return cast("T", results.pop(2))

@@ -1,7 +1,9 @@
 """Another thread can read the main thread's stack, whatever the main thread does in the meantime."""
 
 import gc
+import operator
 import threading
+import weakref
 
 import pytest
 from support.programs import run_program
@@ -66,12 +68,33 @@ def test_a_garbage_collection_does_not_invalidate_the_frames(read, tmp_path):
     assert "100 True" == run_program(RACE.replace("READ", read), tmp_path).strip()
 
 
+def call_in_thread(function):
+    thread = threading.Thread(target=function)
+    thread.start()
+    thread.join()
+
+
 def test_the_garbage_collector_stays_disabled_if_the_application_disabled_it():
     gc.disable()
     try:
-        reader = threading.Thread(target=MainStack)
-        reader.start()
-        reader.join()
+        call_in_thread(MainStack)
         assert not gc.isenabled()
     finally:
         gc.enable()
+
+
+@pytest.mark.parametrize("call", [operator.call, call_in_thread], ids=["main thread", "other thread"])
+def test_reading_the_stack_keeps_no_local_variable_alive(call):
+    """Otherwise a file or a lock that a function closes by returning would stay open until a garbage collection."""
+
+    def use_resource():
+        resource = threading.Event()
+        call(MainStack)
+        return weakref.ref(resource)
+
+    threshold = gc.get_threshold()
+    gc.set_threshold(0)  # no collection, although the collector counts as enabled
+    try:
+        assert use_resource()() is None
+    finally:
+        gc.set_threshold(*threshold)
