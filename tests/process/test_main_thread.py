@@ -17,20 +17,19 @@ import gc, queue, threading
 from replikv.process.main_thread import MainStack, outermost_self
 from replikv.process.stalls import StallDetector
 
-requests, replies, results, kept = queue.SimpleQueue(), queue.SimpleQueue(), [], []
+requests, replies, results = queue.SimpleQueue(), queue.SimpleQueue(), []
 detector = StallDetector()
 
 def on_collection(phase, info):
     if threading.current_thread() is reader and phase == "stop":
         requests.put(True)
         replies.get()
-        kept.append([{} for _ in range(100)])  # a dict from the free list would not start a collection
 
 def read():
     replies.get()
     gc.callbacks.append(on_collection)
     try:
-        for threshold in range(100, 200):
+        for threshold in range(1, 101):
             gc.set_threshold(threshold)
             gc.collect(0)
             results.append(READ)
