@@ -12,6 +12,7 @@ import sys
 import pytest
 from support.ports import port_block
 
+from replikv.cluster.workers.local import RANGES
 from replikv.cluster.workers.slots import SPARE_PORTS
 from replikv.demo.ports import HOST, free_ports
 
@@ -39,10 +40,14 @@ def test_the_fallback_ports_of_workers_stay_out_of_other_test_processes_ports(co
     assert all(lower[-1] + 5 * SPARE_PORTS < upper[0] for lower, upper in itertools.pairwise(blocks))
 
 
+def test_local_clusters_cannot_take_the_ports_of_a_test():
+    assert RANGES[-1] + RANGES.step <= port_block(0, 4)[0]
+
+
 def test_a_test_process_chooses_from_its_own_ports(request):
     worker = getattr(request.config, "workerinput", None)
     if not (worker and port_block(0, count := worker["workercount"])):
-        pytest.skip("needs up to four xdist workers")
+        pytest.skip("needs up to five xdist workers")
     assert set(free_ports(20)) <= set(port_block(int(worker["workerid"].removeprefix("gw")) % count, count))
 
 

@@ -3,8 +3,8 @@
 from replikv.cluster.workers.slots import SPARE_PORTS
 from replikv.demo.ports import free_ports
 
-TEST_PORTS = range(11_000, 20_000)
-"""The ports that test processes divide among themselves. The demo and the benchmarks choose higher ones."""
+TEST_PORTS = range(20_000, 32_000)
+"""The ports that test processes divide among themselves: above those of local clusters, below the ephemeral ones."""
 
 HEADROOM = 5 * SPARE_PORTS + 100
 """How far above its highest port a cluster of five hosts may listen, if the hosts have adjacent ports."""
