@@ -5,13 +5,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import importlib
+import inspect
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
 import trio
+from support import awaited_calls
+from support.operation_calls import RunningCell, ordinary_rows
+from support.operation_table import Row
 
-from replikv import StateMachine
+from replikv import StateMachine, aio
 from replikv.aio import ABSENT, Cluster, Compare, Contenders, OutcomeUnknownError, Put, Store, Transaction, TypedStore
 from replikv.aio.recipes import (
     Barrier,
@@ -48,6 +53,7 @@ class Scene:
 
     cluster: Cluster
     directory: Path
+    cell: RunningCell | None = None
 
     @property
     def store(self) -> Store:
@@ -61,6 +67,15 @@ class Case:
     call: Callable[[Scene], Awaitable[None]]
     cancelled: bool
     """Whether it may be cancelled anywhere, and be called again with the same cluster."""
+    row: Row | None = None
+
+    async def prepare(self, scene: Scene) -> None:
+        """Store what the case's row expects, if it has one."""
+        if self.row:
+            if scene.cell and scene.cell.lease:
+                await scene.store.revoke_lease(scene.cell.lease)
+            scene.cell = RunningCell(self.row, scene.cluster, scene.directory, aio)
+            await scene.cell.prepare()
 
 
 CASES: list[Case] = []
@@ -94,12 +109,11 @@ async def plain_reads(s: Scene) -> None:
     assert 0 == len(store.scoped("c/"))
 
 
-@case("Store.put", "Store.get", "Store.barrier")
+@case("Store.put", "Store.get")
 async def put(s: Scene) -> None:
     revision = await s.store.put("a", 5)
     assert 5 == s.store["a"] == await s.store.get("a")
     assert 1 == await s.store.get("a", revision=revision - 1)
-    await s.store.barrier()
 
 
 @case("Store.delete", "Store.pop", "Store.setdefault", "Store.delete_prefix", "Store.update")
@@ -459,3 +473,39 @@ async def services(s: Scene) -> None:
         balancer.report_success(endpoint)
         async with balancer.endpoint() as found:
             assert endpoint == found
+
+
+# -- all other calls, from the operation table -------------------------------------------------------------------------
+
+ELSEWHERE = {
+    # Declarations, which the tests of bound settings use on every face
+    *("Cluster.bind", "Cluster.on_change"),
+    # tests/recipes/test_schedule_control.py, tests/cluster/test_connect.py and test_both_apis.py
+    *("Schedule.start", "Schedule.stop", "Schedule.run_now", "Cluster.connect", "Cluster.blocking"),
+    # test_short_forms.py
+    *("Cluster.from_env", "Cluster.lifespan", "Cluster.lead", "Cluster.lock"),
+    # A peer's life: test_asyncio_clusters.py
+    *("Cluster.run", "Cluster.start", "Cluster.shutdown", "Cluster.shutdown_all", "Cluster.__aenter__"),
+    # It listens at a port: test_asyncio_clusters.py
+    *("EtcdGateway.__aenter__", "EtcdGateway.address", "EtcdGateway.run"),
+}
+
+
+def public_names() -> Iterator[str]:
+    """``Class.member`` of everything that ``replikv.aio`` adds to the names of ``replikv``."""
+    for package in ("replikv.aio", "replikv.aio.recipes", "replikv.aio.etcd"):
+        module = importlib.import_module(package)
+        for cls in (getattr(module, name) for name in module.__all__):
+            if inspect.isclass(cls) and cls.__module__.startswith("replikv.aio"):
+                for member in dir(cls):
+                    if not member.startswith("_") or member in ("__aenter__", "__anext__"):
+                        yield f"{cls.__name__}.{member}"
+
+
+def cases_from_rows() -> list[Case]:
+    awaited = set(awaited_calls.public_names())
+    rows = ordinary_rows(set(public_names()) - ELSEWHERE - {name for case in CASES for name in case.covers})
+    return [Case(name, (name,), lambda s: s.cell.run(), name in awaited, row) for name, row in rows.items()]
+
+
+CASES += cases_from_rows()

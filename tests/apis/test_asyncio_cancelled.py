@@ -58,10 +58,11 @@ async def call_cancelled(scene: Scene, case: Case, step: int, times: int) -> boo
     return task.cancelled()
 
 
-async def begin(scene: Scene) -> None:
+async def begin(scene: Scene, case: Case) -> None:
     """Make the state that each case starts with."""
     await scene.store.txn([], [DeleteRange()])
     await scene.store.update({"a": 1, "b": 2})
+    await case.prepare(scene)
 
 
 async def cancel_everywhere(scene: Scene, case: Case, stride: int) -> int:
@@ -69,16 +70,18 @@ async def cancel_everywhere(scene: Scene, case: Case, stride: int) -> int:
 
     Returns how often it was cancelled.
     """
-    await begin(scene)
+    await begin(scene, case)
     await case.call(scene)
-    await begin(scene)
+    await begin(scene, case)
     await asyncio.sleep(0.01)
     before = peer_tables(scene.cluster)
+    if case.row:
+        stride = 1  # a single call can take fewer steps than the stride
     step = 1 + random.Random(case.name).randrange(min(stride, 4))
     cancelled = 0
     while await call_cancelled(scene, case, step, times=1 + cancelled % 2):
         cancelled += 1
-        await begin(scene)
+        await begin(scene, case)
         try:
             await aio_until(lambda: before == peer_tables(scene.cluster))
         except TimeoutError:

@@ -19,7 +19,9 @@ import pytest
 import trio
 from api_names import CLASSES, api_class, public
 from mapping_steps import outcome, steps
+from support.operation_calls import NEEDS_A_CASE, RunningCell, ordinary_rows, without_missing_rows
 
+from replikv import blocking
 from replikv.blocking import (
     ABSENT,
     Cluster,
@@ -77,7 +79,6 @@ def use_store(cluster: Cluster) -> None:
     store = cluster.store.scoped("store/")
     assert store.put("a", 1) == store.revision
     assert (1, 1, None) == (store["a"], store.get("a"), store.get("b"))
-    store.barrier()
     assert store.compare_and_set("a", 1, 2)
     assert not store.compare_and_set("a", ABSENT, 3)
     assert store.replace("a", 3, revision=store.entry("a").mod_revision)
@@ -101,7 +102,6 @@ def use_typed_store(cluster: Cluster) -> None:
     users = cluster.store.typed("", User).scoped("users/")
     ann, bob = User("Ann"), User("Bob")
     assert users.put("ann", ann) == users.revision
-    users.barrier()
     assert ann == users.get("ann") == users["ann"] == users.entry("ann").value == users.local["ann"]
     assert users.compare_and_set("ann", ann, bob)
     assert users.replace("ann", ann, revision=users.entry("ann").mod_revision)
@@ -184,7 +184,6 @@ def use_cluster(cluster: Cluster) -> None:
     assert not cluster.lost.is_set()
     assert 5 == int(cluster.propose(b"5"))
     assert 1 == cluster.machine_version
-    cluster.snapshot()
     assert 64 == len(cluster.digest()[1])
     with pytest.raises(ConfigurationError, match="not a command token"):
         cluster.outcome((0, 0))
@@ -357,8 +356,8 @@ def use_gateway(cluster: Cluster) -> None:
     thread.join()
 
 
-def test_every_public_method_can_be_called() -> None:
-    """Each use runs without an error, and together they call every public function of the face."""
+def test_every_public_method_can_be_called(tmp_path: Path) -> None:
+    """Each use runs without an error, and the operation table supplies a call of every other public function."""
     called: set[CodeType] = set()
 
     def note(frame: FrameType, event: str, argument: object) -> None:
@@ -371,16 +370,21 @@ def test_every_public_method_can_be_called() -> None:
         try:
             for use in uses:
                 use(cluster)
+            for row in ordinary_rows(not_called(called)).values():
+                RunningCell(row, cluster, tmp_path, blocking).run_blocking()
         finally:
             sys.setprofile(None)
             threading.setprofile(None)  # type: ignore[arg-type]
-    missing = {
+    assert set() == without_missing_rows(not_called(called)), NEEDS_A_CASE
+
+
+def not_called(called: set[CodeType]) -> set[str]:
+    return {
         f"{name}.{member}"
         for name in CLASSES
         for member in public(api_class("blocking", name))
         if isinstance(code := code_of(api_class("blocking", name), member), CodeType) and code not in called
     }
-    assert set() == missing
 
 
 def code_of(cls: type, member: str) -> CodeType | None:

@@ -7,17 +7,21 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.operation_calls import without_missing_rows
+from support.operation_table import OK, ROWS
 
 pytestmark = pytest.mark.posix("forks")
 
 PATIENCE_S = 60.0
 """No program here takes so long, however busy the machine is."""
 
+RAISE_WHEN_USED = {"Election.observe", "ServiceRegistry.watch"}
+"""These calls do not need the peer, but the child also uses their results."""
+
 SILENT = {
     *("Cluster.close", "Cluster.shutdown", "Cluster.shutdown_all"),  # nothing to end
-    *("Cluster.store", "Store.scoped", "Store.typed", "TypedStore.scoped", "TypedStore.untyped"),
-    *("Semaphore.limit", "Barrier.parties", "Counter.key", "Queue.name", "Queue.__iter__", "ServiceRegistry.balancer"),
-    *("Lease.id", "Lease.ttl_s", "Lease.lost", "Cluster.lost", "Lease.cleanup"),
+    *(row.name for row in ROWS if row.outcomes["forked"] == OK and row.name not in RAISE_WHEN_USED),
+    "Queue.__iter__",
 }
 """What does not need the peer."""
 
@@ -37,7 +41,7 @@ def run(api: str, program: str) -> str:
 @pytest.mark.parametrize("api", ["aio", "blocking"])
 def test_every_call_in_a_forked_child_raises_with_advice(api: str) -> None:
     """This includes plain reads, and blocks, watches and recipes that were made before the fork."""
-    assert set() == {*run(api, "calls").split()} - SILENT
+    assert set() == without_missing_rows(run(api, "calls").split()) - SILENT
 
 
 @pytest.mark.parametrize("api", ["aio", "blocking"])

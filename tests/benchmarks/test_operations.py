@@ -2,12 +2,14 @@
 
 import dataclasses
 import re
+from functools import partial
 
 import pytest
-from support.operation_table import ADMINISTRATION, LIFECYCLE, PLAIN, ROWS, STOPPING
+from support.operation_calls import RunningCell, ordinary_rows
+from support.operation_table import ALL_ROWS, PLAIN, ROWS
 
 from benchmarks.operations.report import SCENARIOS, excesses, measure_operations
-from benchmarks.operations.scenario import Cost
+from benchmarks.operations.scenario import Case, Cost, Scenario, run
 
 EXEMPT = {
     "reads a field or sets a flag": (
@@ -29,9 +31,32 @@ def named_in(texts):
     return {f"{owner}.{member}" for owner, members in found for member in members.split("+")}
 
 
+def growing_with_the_map(rows, directory):
+    """Return the operations whose counts grow with the number of unrelated keys, when called as in their rows."""
+
+    async def step(cell):
+        await cell.store.delete_prefix("")
+        await cell.prepare()
+        await cell.run()
+
+    async def cases(site, size):
+        for first in range(0, size, 100):
+            await site.cluster.store.update({f"unrelated/{n}": n for n in range(first, first + 100)})
+        for name, row in rows.items():
+            yield Case(name, partial(step, RunningCell(row, site.cluster, directory)))
+
+    scenario = Scenario("keys", 100, cases, large=3000)
+    usual, large = (run(scenario, size) for size in scenario.sizes)
+    return [name for (name, growth), cost in usual.items() if set(excesses(cost, large[name, growth], 1)) - {"CPU"}]
+
+
+def test_a_row_is_flagged_if_it_reads_the_whole_map(tmp_path):
+    assert ["Cluster.digest"] == growing_with_the_map(ordinary_rows({"Cluster.digest", "Store.pop"}), tmp_path)
+
+
 @pytest.mark.slow
 @pytest.mark.posix("kills process groups")
-def test_every_public_operation_is_measured_or_exempt():
+def test_every_public_operation_is_measured_or_exempt(tmp_path):
     tiny = [dataclasses.replace(scenario, usual=2, large=2) for scenario in SCENARIOS]
 
     *sections, summary = measure_operations(tiny, rounds=1)
@@ -40,8 +65,10 @@ def test_every_public_operation_is_measured_or_exempt():
     measured, exempt = named_in(row["operation"] for row in rows), named_in(EXEMPT.values())
     # Starts, stops and membership changes belong to the startup and failover benchmarks.
     required = {row.name for row in ROWS if row.outcomes != PLAIN}
-    assert required - measured == exempt
-    assert set() == measured - {row.name for row in ROWS + ADMINISTRATION + LIFECYCLE + STOPPING}
+    from_table = ordinary_rows(required - measured - exempt)
+    assert [] == growing_with_the_map(from_table, tmp_path), "if that is expected, add a case to benchmarks/operations"
+    assert required - measured - from_table.keys() == exempt
+    assert set() == measured - {row.name for row in ALL_ROWS}
     assert "1, 1" == next(row["commands"] for row in rows if row["operation"] == "Store.put")
     assert any(row["frames"] != "0, 0" for row in rows)
     assert f"of {len(rows)} rows" in summary.notes[0]

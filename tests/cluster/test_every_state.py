@@ -3,7 +3,6 @@
 The expectations are in operation_table.py. Each case puts one peer in a state, and checks every row on it.
 """
 
-import inspect
 import itertools
 import multiprocessing
 import signal
@@ -12,11 +11,13 @@ from functools import partial
 
 import pytest
 import trio
-from support.api_drivers import Asyncio, Entered, Threads, Trio, driving, in_thread
+from support.api_drivers import Asyncio, Threads, Trio, driving, in_thread
 from support.clusters import QuickDisk, call_at_once, peer_of
 from support.disks import use_disk
+from support.operation_calls import BaseCell, operations_of, public_operations
 from support.operation_table import (
     ADMINISTRATION,
+    ALL_ROWS,
     CLAIM,
     CLOSED,
     DATA,
@@ -31,7 +32,6 @@ from support.operation_table import (
     SUBJECTS,
     TTL_S,
     WAITS,
-    Of,
 )
 from support.polling import until
 from support.workers import MEMBERS, Total
@@ -44,34 +44,16 @@ SHORT_S, LONG_S = 0.3, 30.0
 OUTAGES = ("waiting_host", "waiting_worker", "partitioned", "stalled")
 MONITORING = ("Cluster.status", "Cluster.metrics")
 """These wait only one election timeout for the peer's loop, which hundreds of concurrent threads can starve."""
-ASYNC_NAMES = {"__aenter__": "__enter__", "__anext__": "__next__"}
-MAP_METHODS = {"__contains__", "__getitem__", "__iter__", "__len__", "__reversed__"}
-
-
-def operations_of(driver):
-    """Return the names of an API's operations. Classes that all APIs share are plain data, apart from Subscription."""
-    found = set()
-    for path in (lambda package: package, lambda package: package.recipes):
-        module, modules = path(driver.package), [path(each.package) for each in (Trio, Threads)]
-        for name in module.__all__:
-            cls = getattr(module, name)
-            if inspect.isclass(cls) and (name in SUBJECTS or len({getattr(each, name, cls) for each in modules}) > 1):
-                special = (
-                    {"__enter__", "__next__", "__setitem__", "__delitem__"} if driver is Threads else {*ASYNC_NAMES}
-                )
-                special |= MAP_METHODS if hasattr(cls, "__getitem__") else set()
-                members = (member for member in dir(cls) if not member.startswith("_") or member in special)
-                found |= {f"{name}.{ASYNC_NAMES.get(member, member)}" for member in members}
-    return found - {"Watch.__enter__"}  # the rows of Store.watch enter it
 
 
 def test_every_public_operation_has_a_row():
-    rows = {row.name for row in ROWS + ADMINISTRATION + LIFECYCLE + STOPPING}
-    assert rows == operations_of(Trio) | operations_of(Asyncio) | operations_of(Threads)
+    rows, operations = {row.name for row in ALL_ROWS}, public_operations()
+    assert set() == operations - rows, "add a row for each of these operations to tests/support/operation_table.py"
+    assert set() == rows - operations, "these operations have a row, but no longer exist"
 
 
-class Cell:
-    """One call of an operation, in its own scope of the map."""
+class Cell(BaseCell):
+    """A call in the site's current state."""
 
     def __init__(self, site, row, name, timeout_s):
         self.site, self.row, self.name, self.timeout_s = site, row, name, timeout_s
@@ -80,10 +62,6 @@ class Cell:
 
     def __getattr__(self, name):
         return getattr(self.site, name)
-
-    @property
-    def store(self):
-        return self.cluster.store.scoped(f"{self.name}/")
 
     def declare(self):
         if self.row.owner in DECLARED:
@@ -99,29 +77,6 @@ class Cell:
         if CLAIM in self.row.args:
             self.claim = await self.hold(partial(HELD["Claim"], self))
 
-    def resolve(self, value):
-        return value.compute(self) if isinstance(value, Of) else value
-
-    @property
-    def takes_timeout(self):
-        """Whether the call is in the threads API, and enforces the caller's timeout."""
-        if not self.timeout or self.row.member in ("every", "cron", "connect"):  # theirs have other meanings
-            return False
-        member = getattr(type(self.subject), self.row.member, None)
-        return callable(member) and "timeout_s" in inspect.signature(member).parameters
-
-    def call(self):
-        row = self.row
-        if row.member == "__enter__":
-            return Entered(self.subject)
-        if row.member == "__next__":
-            return (next if self.timeout else anext)(self.subject)
-        value = getattr(self.subject, row.member)
-        if inspect.isroutine(value):
-            kwargs = {name: self.resolve(each) for name, each in row.kwargs.items()}
-            value = value(*map(self.resolve, row.args), **kwargs, **(self.timeout if self.takes_timeout else {}))
-        return Entered(value) if row.enter else value
-
     async def check(self):
         allowed, gives, began = self.allowed(self.row), self.resolve(self.row.gives), trio.current_time()
         if self.timeout_s == SHORT_S:
@@ -133,8 +88,7 @@ class Cell:
             if type(error) not in allowed:
                 self.problems.append(f"{self.row} raised {error!r}")
         else:
-            matches = isinstance(value, gives) if isinstance(gives, type) else gives in (type(value).__name__, value)
-            if not (allowed >= OK and matches):
+            if not (allowed >= OK and self.matches(value)):
                 self.problems.append(f"{self.row} returned {value!r}")
         limit_s = self.timeout_s if allowed >= WAITS else REQUEST_TIMEOUT_S
         if (took_s := trio.current_time() - began) > limit_s + self.slack_s:

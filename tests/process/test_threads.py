@@ -5,17 +5,22 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import itertools
 import sys
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
+from support.api_drivers import finish
 from support.awaited_calls import OTHERWHERE, public_names
 from support.cancelling import Tally
 from support.clusters import peer_of
+from support.operation_calls import RunningCell, row_name, without_missing_rows
+from support.operation_table import ALL_ROWS, DECLARED, SUBJECTS, Row
 
 from replikv import (
     Cluster,
@@ -34,13 +39,6 @@ PATIENCE_S = 20.0
 """No call takes so long, however busy the machine is."""
 
 
-@dataclasses.dataclass(frozen=True)
-class Plain:
-    """A record of a typed map."""
-
-    number: int
-
-
 @dataclasses.dataclass
 class Held:
     """A cluster of one, and objects that its calls have returned."""
@@ -50,6 +48,7 @@ class Held:
     watch: Any = None
     subscription: Any = None
     claim: Any = None
+    leadership: Any = None
     elected: Any = None
     registration: Any = None
     delivery: Any = None
@@ -57,10 +56,6 @@ class Held:
     @property
     def store(self) -> Any:
         return self.cluster.store
-
-    @property
-    def typed(self) -> Any:
-        return self.store.typed("typed/", Plain)
 
     @property
     def contenders(self) -> Contenders:
@@ -74,114 +69,31 @@ class Held:
     def registry(self) -> recipes.ServiceRegistry:
         return recipes.ServiceRegistry(self.store)
 
-    def lock(self) -> recipes.Lock:
-        return recipes.Lock(self.store, "job")
 
-    def table(self) -> recipes.ReadWriteLock:
-        return recipes.ReadWriteLock(self.store, "table")
-
-    def barrier(self) -> recipes.Barrier:
-        return recipes.Barrier(self.store, "phase", 2)
-
-    def counter(self) -> recipes.Counter:
-        return recipes.Counter(self.store, "visits")
-
-
-async def enter(block: contextlib.AbstractAsyncContextManager[Any]) -> None:
-    async with block:
-        pass
-
-
-CALLS: dict[str, Callable[[Held], Awaitable[Any]]] = {
-    "Balancer.endpoint": lambda h: enter(h.registry.balancer("web").endpoint()),
-    "Barrier.__aenter__": lambda h: enter(h.barrier()),
-    "Barrier.wait": lambda h: h.barrier().wait(),
-    "Cluster.add_member": lambda h: h.cluster.add_member("b", "memory-b"),
-    "Cluster.backup": lambda h: h.cluster.backup("/nowhere"),
-    "Cluster.change_members": lambda h: h.cluster.change_members(remove=["b"]),
-    "Cluster.leading": lambda h: enter(h.cluster.leading("job")),
-    "Cluster.outcome": lambda h: h.cluster.outcome((1, 1)),
-    "Cluster.promote": lambda h: h.cluster.promote("b"),
-    "Cluster.propose": lambda h: h.cluster.propose(b"command"),
-    "Cluster.remove_member": lambda h: h.cluster.remove_member("b"),
+SPECIAL_CALLS: dict[str, Callable[[Held], Awaitable[Any]]] = {
     "Cluster.shutdown": lambda h: h.cluster.shutdown(),
-    "Cluster.snapshot": lambda h: h.cluster.snapshot(),
     "Cluster.transfer_leadership": lambda h: h.cluster.transfer_leadership("a"),
-    "Cluster.wait_leader": lambda h: h.cluster.wait_leader(),
-    "Cluster.wait_ready": lambda h: h.cluster.wait_ready(),
-    "Contenders.guard": lambda h: enter(h.contenders.guard(h.claim)),
-    "Contenders.join": lambda h: enter(h.contenders.join()),
-    "Contenders.wait_gone": lambda h: h.contenders.wait_gone(["rooms/1"]),
-    "Contenders.wait_turn": lambda h: h.contenders.wait_turn(h.claim),
-    "Counter.get": lambda h: h.counter().get(),
-    "Counter.increment": lambda h: h.counter().increment(),
-    "Counter.reset": lambda h: h.counter().reset(),
-    "Delivery.acknowledge": lambda h: h.delivery.acknowledge(),
-    "Elected.proclaim": lambda h: h.elected.proclaim(2),
-    "Elected.resign": lambda h: h.elected.resign(),
-    "Election.campaign": lambda h: enter(recipes.Election(h.store, "other").campaign()),
-    "Election.leader": lambda h: recipes.Election(h.store, "other").leader(),
-    "EndpointWatch.__anext__": lambda h: h.registry.watch("web").__anext__(),
-    "Leaders.__anext__": lambda h: recipes.Election(h.store, "other").observe().__anext__(),
-    "Lease.revoke": lambda h: h.lease.revoke(),
-    "Lock.__aenter__": lambda h: enter(h.lock()),
-    "Lock.acquire_nowait": lambda h: enter(h.lock().acquire_nowait()),
-    "Lock.wait_released": lambda h: h.lock().wait_released(),
-    "Queue.__anext__": lambda h: h.queue.__anext__(),
-    "Queue.discard": lambda h: h.queue.discard(1),
-    "Queue.put": lambda h: h.queue.put("item"),
-    "Queue.put_many": lambda h: h.queue.put_many(["item"]),
-    "Queue.receive": lambda h: enter(h.queue.receive()),
-    "Queue.receive_nowait": lambda h: enter(h.queue.receive_nowait()),
-    "Queue.revive": lambda h: h.queue.revive(1),
-    "Queue.take": lambda h: enter(h.queue.take()),
-    "Queue.take_nowait": lambda h: enter(h.queue.take_nowait()),
-    "ReadWriteLock.read": lambda h: enter(h.table().read()),
-    "ReadWriteLock.read_nowait": lambda h: enter(h.table().read_nowait()),
-    "ReadWriteLock.write": lambda h: enter(h.table().write()),
-    "ReadWriteLock.write_nowait": lambda h: enter(h.table().write_nowait()),
-    "Registration.update": lambda h: h.registration.update({"load": 1}),
-    "Semaphore.__aenter__": lambda h: enter(recipes.Semaphore(h.store, "slots", 2)),
-    "Semaphore.acquire_nowait": lambda h: enter(recipes.Semaphore(h.store, "slots", 2).acquire_nowait()),
-    "ServiceRegistry.register": lambda h: enter(h.registry.register("web", "10.0.0.1:80")),
-    "Store.attach": lambda h: h.store.attach("key", 1),
-    "Store.barrier": lambda h: h.store.barrier(),
-    "Store.compact": lambda h: h.store.compact(1),
-    "Store.compare_and_set": lambda h: h.store.compare_and_set("key", 1, 2),
-    "Store.delete": lambda h: h.store.delete("key"),
-    "Store.delete_prefix": lambda h: h.store.delete_prefix(""),
-    "Store.detach": lambda h: h.store.detach("key"),
-    "Store.get": lambda h: h.store.get("key"),
     "Store.get of a revision": lambda h: h.store.get("key", revision=1),
-    "Store.grant_lease": lambda h: h.store.grant_lease(5.0),
-    "Store.increment": lambda h: h.store.increment("key"),
-    "Store.keep_alive": lambda h: h.store.keep_alive(h.lease),
-    "Store.lease": lambda h: enter(h.store.lease(5.0)),
-    "Store.pop": lambda h: h.store.pop("key"),
-    "Store.put": lambda h: h.store.put("key", 2),
-    "Store.replace": lambda h: h.store.replace("key", 2, revision=1),
-    "Store.revoke_lease": lambda h: h.store.revoke_lease(h.lease),
-    "Store.setdefault": lambda h: h.store.setdefault("new", 1),
-    "Store.time_to_live": lambda h: h.store.time_to_live(h.lease),
-    "Store.transact": lambda h: h.store.transact(lambda tx: tx.put("key", 2)),
-    "Store.txn": lambda h: h.store.txn([], [Put("key", 2)]),
-    "Store.update": lambda h: h.store.update({"key": 2}),
     "Store.update of nothing": lambda h: h.store.update({}),
-    "Store.watch": lambda h: enter(h.store.watch()),
     "Subscription._run": lambda h: h.subscription._run(),
-    "TypedStore.barrier": lambda h: h.typed.barrier(),
-    "TypedStore.compare_and_set": lambda h: h.typed.compare_and_set("key", Plain(1), Plain(2)),
-    "TypedStore.delete": lambda h: h.typed.delete("key"),
-    "TypedStore.delete_prefix": lambda h: h.typed.delete_prefix(""),
-    "TypedStore.get": lambda h: h.typed.get("key"),
-    "TypedStore.pop": lambda h: h.typed.pop("key"),
-    "TypedStore.put": lambda h: h.typed.put("key", Plain(2)),
-    "TypedStore.replace": lambda h: h.typed.replace("key", Plain(2), revision=1),
-    "TypedStore.setdefault": lambda h: h.typed.setdefault("key", Plain(2)),
-    "TypedStore.update": lambda h: h.typed.update({"key": Plain(2)}),
-    "TypedStore.watch": lambda h: enter(h.typed.watch()),
-    "Watch.__anext__": lambda h: h.watch.__anext__(),
+    "Store.keep_alive of a held lease": lambda h: h.store.keep_alive(h.lease),
+    "Store.revoke_lease of a held lease": lambda h: h.store.revoke_lease(h.lease),
+    "Store.time_to_live of a held lease": lambda h: h.store.time_to_live(h.lease),
 }
+
+
+async def call_row(row: Row, held: Held) -> Any:
+    cell = RunningCell(row, held.cluster, Path("/nowhere"))
+    cell.lease, cell.claim = held.lease.id, held.claim
+    cell.subject = SUBJECTS[row.owner](cell) if row.owner in DECLARED else getattr(held, row.owner.lower())
+    return await finish(cell.call())
+
+
+CALLS = {
+    f"{name} {number}" if number else name: functools.partial(call_row, row)
+    for name in sorted(set(public_names()) - OTHERWHERE - {"Cluster.__aenter__"})
+    for number, row in enumerate(row for row in ALL_ROWS if row.name == row_name(name))
+} | SPECIAL_CALLS
 
 
 @contextlib.asynccontextmanager
@@ -195,6 +107,7 @@ async def holding() -> AsyncIterator[Held]:
         held.watch = await stack.enter_async_context(store.watch("nothing/"))
         held.subscription = store.subscribe(print, prefix="nothing/")
         held.claim = await stack.enter_async_context(held.contenders.join())
+        held.leadership = await stack.enter_async_context(cluster.leading("boss"))
         held.elected = await stack.enter_async_context(recipes.Election(store, "boss").campaign(1))
         held.registration = await stack.enter_async_context(held.registry.register("web", "10.0.0.2:80"))
         await held.queue.put("mail")
@@ -206,7 +119,8 @@ def test_the_cases_cover_every_public_call() -> None:
     """The cases cover exactly the public calls."""
     left = {"Barrier.__aexit__", "Lock.__aexit__", "Semaphore.__aexit__"}
     own = {"Cluster.__aenter__", "Cluster.__aexit__", "Cluster.run", "Cluster.shutdown", "Subscription._run"}
-    assert set(public_names()) - left - own - OTHERWHERE == {name.split(" ")[0] for name in CALLS} - own
+    required = without_missing_rows(public_names()) - left - own - OTHERWHERE
+    assert required == {name.split(" ")[0] for name in CALLS} - own
 
 
 def by_trio(call: Callable[[Held], Awaitable[Any]], held: Held) -> Any:

@@ -1,4 +1,4 @@
-"""Every awaited call of the map, its leases and watches, and of the cluster, as cases for cancelling.py."""
+"""Cases for cancelling.py: calls from the operation table, and special cases for the map and the cluster."""
 
 from __future__ import annotations
 
@@ -12,9 +12,25 @@ import replikv
 from replikv import ABSENT, Put, Transaction, TypedStore, UnavailableError
 from support.cancelling import TTL_S, Case, Scene, Tally, registering, stay
 from support.clusters import id_of, open_sessions, peer_of
+from support.operation_calls import RunningCell
+from support.operation_table import Row
 
 CASES: list[Case] = []
 case = registering(CASES)
+
+
+def case_from_row(name: str, row: Row) -> Case:
+    async def prepare(s: Scene) -> RunningCell:
+        cell = RunningCell(row, s.cluster, s.directory)
+        await cell.prepare()
+        return cell
+
+    async def tidy(s: Scene) -> None:
+        if s.given.lease:
+            await s.store.revoke_lease(s.given.lease)
+
+    prefix = {"Cluster": "", "Store": "", "TypedStore": "typed_"}.get(row.owner, f"{row.owner.lower()}_")
+    return Case(prefix + row.member, (name,), lambda s: s.given.run(), prepare, tidy=tidy)
 
 
 # -- the map -----------------------------------------------------------------------------------------------------------
@@ -27,31 +43,6 @@ async def put(s: Scene) -> None:
 
 async def some_keys(s: Scene) -> None:
     await s.store.update({"key": 1, "more/1": 1, "more/2": 2})
-
-
-@case("Store.delete", prepare=some_keys)
-async def delete(s: Scene) -> None:
-    await s.store.delete("key")
-
-
-@case("Store.pop", prepare=some_keys)
-async def pop(s: Scene) -> None:
-    assert 1 == await s.store.pop("key")
-
-
-@case("Store.setdefault")
-async def setdefault(s: Scene) -> None:
-    assert 5 == await s.store.setdefault("key", 5)
-
-
-@case("Store.increment", prepare=some_keys)
-async def increment(s: Scene) -> None:
-    assert 2 == await s.store.increment("key")
-
-
-@case("Store.compare_and_set", prepare=some_keys)
-async def compare_and_set(s: Scene) -> None:
-    assert await s.store.compare_and_set("key", 1, 2)
 
 
 @case("Store.replace", prepare=some_keys)
@@ -92,11 +83,6 @@ async def transact_reading(s: Scene) -> None:
 async def get(s: Scene) -> None:
     assert 1 == await s.store.get("key")
     assert 1 == await s.store.get("key", revision=s.store.revision)
-
-
-@case("Store.barrier")
-async def barrier(s: Scene) -> None:
-    await s.store.barrier()
 
 
 @case("Store.compact", prepare=some_keys)
@@ -259,34 +245,9 @@ async def typed_reads(s: Scene) -> None:
         assert ANN == (await anext(changes)).value
 
 
-@case("TypedStore.delete", prepare=ann)
-async def typed_delete(s: Scene) -> None:
-    assert await users_of(s).delete("ann")
-
-
-@case("TypedStore.delete_prefix", prepare=ann)
-async def typed_delete_prefix(s: Scene) -> None:
-    assert 1 == await users_of(s).delete_prefix("a")
-
-
-@case("TypedStore.pop", prepare=ann)
-async def typed_pop(s: Scene) -> None:
-    assert ANN == await users_of(s).pop("ann")
-
-
-@case("TypedStore.setdefault")
-async def typed_setdefault(s: Scene) -> None:
-    assert BOB == await users_of(s).setdefault("bob", BOB)
-
-
 @case("TypedStore.compare_and_set")
 async def typed_compare_and_set(s: Scene) -> None:
     assert await users_of(s).compare_and_set("bob", ABSENT, BOB)
-
-
-@case("TypedStore.replace")
-async def typed_replace(s: Scene) -> None:
-    assert await users_of(s).replace("bob", BOB, revision=0)
 
 
 @case("TypedStore.update", prepare=ann)
@@ -295,16 +256,6 @@ async def typed_update(s: Scene) -> None:
 
 
 # -- the cluster -------------------------------------------------------------------------------------------------------
-
-
-@case("Cluster.wait_leader")
-async def wait_leader(s: Scene) -> None:
-    await s.cluster.wait_leader()
-
-
-@case("Cluster.wait_ready")
-async def wait_ready(s: Scene) -> None:
-    await s.cluster.wait_ready()
 
 
 @case("Cluster.snapshot", prepare=some_keys)

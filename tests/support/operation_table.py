@@ -1,7 +1,10 @@
-"""The documented behaviour of every public operation in every state of a cluster, for test_every_state.py.
+"""The documented behaviour of every public operation in every state of a cluster.
 
 A row gives an operation's kind, its arguments and its result. The kind says what happens in each state: the call
 returns that result (``OK``), raises one of some errors, or waits until the caller's timeout (``WAITS``).
+
+test_every_state.py checks every row. The other tests that cover all operations also take their ordinary calls from
+here, through operation_calls.py. Most of them use only an operation's first row.
 """
 
 import dataclasses
@@ -143,6 +146,9 @@ class Row:
         self.name, self.outcomes, self.args, self.kwargs = name, outcomes, args, kwargs
         self.gives, self.enter = gives, enter
         self.owner, self.member = name.split(".")
+
+    def uses(self, argument):
+        return argument in (*self.args, *self.kwargs.values())
 
     def __repr__(self):
         return f"{self.name}({', '.join(self.kwargs)})"
@@ -370,3 +376,5 @@ STOPPING = [
     Row("Cluster.shutdown", STOP | {"forked": by_api(trio=CLOSED, others=OK)}),
     Row("Cluster.shutdown_all", STOP),
 ]
+
+ALL_ROWS = ROWS + ADMINISTRATION + LIFECYCLE + STOPPING
