@@ -39,6 +39,7 @@ def run(api: str, program: str) -> str:
 
 
 @pytest.mark.parametrize("api", ["aio", "blocking"])
+@pytest.mark.completeness
 def test_every_call_in_a_forked_child_raises_with_advice(api: str) -> None:
     """This includes plain reads, and blocks, watches and recipes that were made before the fork."""
     assert set() == without_missing_rows(run(api, "calls").split()) - SILENT

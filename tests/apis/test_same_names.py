@@ -67,6 +67,7 @@ def parameters(function, *, without=()):
 
 @pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("name", CLASSES)
+@pytest.mark.completeness
 def test_an_api_has_the_same_names(api, name):
     """Each public name of trio's class is in the face, and no other, except for those listed above."""
     there, here = public(generator.trio_class(name)), public(api_class(api, name))

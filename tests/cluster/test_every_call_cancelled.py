@@ -33,6 +33,7 @@ def long_except(*names: str) -> list[object]:
     return [slow(case) if case.name in names else long(case) for case in CASES]
 
 
+@pytest.mark.completeness
 def test_the_cases_cover_every_public_call() -> None:
     """The cases cover exactly the public calls."""
     tested = {name for case in CASES for name in case.covers}

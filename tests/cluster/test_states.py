@@ -70,6 +70,7 @@ def test_an_isolated_cluster_keeps_running_without_users():
     assert (lifecycle.state, lifecycle.mode) == (State.STOPPED, Mode.MEMBER)
 
 
+@pytest.mark.completeness
 def test_the_architecture_page_shows_every_state_mode_and_user():
     section = (ROOT / "docs/architecture.md").read_text("utf-8").partition("## The lifecycle")[2].partition("\n## ")[0]
     assert {each.name for each in (*State, *Mode, *Use)} == set(re.findall(r"\b[A-Z]{3,}\b", section)) - {"API"}

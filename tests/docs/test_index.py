@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+import pytest
 from support import pages
 from support.pages import ROOT
 
@@ -18,6 +19,7 @@ def test_the_contents_list_every_page_once():
     )
 
 
+@pytest.mark.completeness
 def test_pages_that_the_code_mentions_exist():
     sources = [path for directory in ("replikv", "examples", "tools") for path in (ROOT / directory).rglob("*.py")]
     mentioned = {name for path in sources for name in re.findall(r"\bdocs/([\w-]+\.md)", path.read_text("utf-8"))}

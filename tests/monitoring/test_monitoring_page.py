@@ -51,6 +51,7 @@ def named(cell: str) -> list[str]:
     return re.findall(r"`([^`]+)`", cell)
 
 
+@pytest.mark.completeness
 def test_every_log_event_is_on_the_page() -> None:
     """Each has its level. Operators search for these texts, so a changed one is changed here, too."""
     listed: dict[str, set[str]] = {}
@@ -62,6 +63,7 @@ def test_every_log_event_is_on_the_page() -> None:
     assert logged_events() == listed
 
 
+@pytest.mark.completeness
 def test_every_metric_is_on_the_page() -> None:
     """With its type."""
     listed = {name: kind for names, kind, _ in rows("Metrics") + rows("Job metrics") for name in named(names)}

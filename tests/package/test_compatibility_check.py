@@ -1,6 +1,7 @@
 """tools/compatibility.py, run on a miniature project with one release, and the handling of missing releases."""
 
 import os
+import re
 import shutil
 import subprocess
 import sysconfig
@@ -8,8 +9,9 @@ import venv
 from pathlib import Path
 
 import pytest
+from support import inventory
 from support.releases import ROOT, check_out
-from support.tiers import slow
+from support.tiers import long, slow
 
 pytestmark = [
     pytest.mark.posix("uses the POSIX layout of a virtualenv"),
@@ -30,7 +32,28 @@ def test_child(flags):
     subprocess.run([sys.executable, flags, "import replikv; assert 1 == replikv.ANSWER"], check=True)
 
 """
-CONFIGURATION = 'slow = ["tests/test_old.py"]\n[excused.v1]\n'
+RELEASED_LISTS = """
+import pytest, replikv
+
+@pytest.mark.parametrize("case", [1, 2])
+def test_list(case):
+    assert not hasattr(replikv, "added")
+
+def test_calls_and_list():
+    assert not hasattr(replikv, "broken")
+    assert not hasattr(replikv, "added")
+
+@pytest.mark.completeness
+def test_marked_in_the_release(): 1 / 0
+"""
+CURRENT_LISTS = """
+@pytest.mark.completeness
+def test_list(): ...
+
+@pytest.mark.completeness(last_assertion=True)
+def test_calls_and_list(): ...
+"""
+CONFIGURATION = 'inventory = "support.inventory"\nslow = ["tests/test_old.py"]\n[excused.v1]\n'
 ANSWER_EXCUSED = '"tests/test_old.py::test_answer".wrong-result = "It is 2."\n'
 CHILD_EXCUSED = '"tests/test_old.py::test_child".wrong-result = "It is 2."\n'
 MODULE_EXCUSED = '"tests/test_old.py".internals = "ANSWER is private."\n'
@@ -41,18 +64,22 @@ def project(tmp_path):
     """A repository whose tests exist only in its release, with an editable install."""
     files = {
         "replikv/__init__.py": "ANSWER = 1",
-        "pytest.ini": "[pytest]\nmarkers =\n slow\n long",
+        "replikv/names.py": "print('kept\\nold')",
+        "pytest.ini": "[pytest]\nmarkers =\n slow\n long\n completeness",
+        "tests/support/inventory.py": "import replikv.names",
+        "tests/test_lists.py": RELEASED_LISTS,
         "tests/releases.txt": "v0 0.1\nv1 0.2\n",
         "tests/test_old.py": RELEASED_TESTS,
         "tests/test_other.py": "import pytest\ndef test_other(): pass\n@pytest.mark.slow\ndef test_sweep(): 1 / 0",
         "tools/compatibility.py": (ROOT / "tools/compatibility.py").read_text("utf-8"),
     }
     for name, text in files.items():
-        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text, "utf-8")
     for command in ("init -q", "add .", "-c user.name=Ann -c user.email=ann@example.com commit -qm Release", "tag v1"):
         subprocess.run(["git", *command.split()], cwd=tmp_path, env={"PATH": os.environ["PATH"]}, check=True)
     (tmp_path / "tests/test_old.py").unlink()
+    (tmp_path / "tests/test_lists.py").write_text(CURRENT_LISTS, "utf-8")
     venv.create(tmp_path / ".venv", symlinks=True)
     packages = Path(sysconfig.get_path("purelib", "venv", {"base": tmp_path / ".venv"}))
     (packages / "editable.pth").write_text(f"{tmp_path}\n{Path(pytest.__file__).parents[1]}\n", "utf-8")
@@ -74,7 +101,7 @@ def check(project, *arguments, package="ANSWER = 1", excused="", workers=0):
 
 def test_a_changed_behaviour_fails_the_released_tests_and_their_child_processes(project):
     status, output = check(project, package="ANSWER = 2")
-    assert "3 failed, 1 passed, 1 deselected" in output
+    assert "3 failed, 2 passed, 4 deselected" in output
     assert 1 == status
 
 
@@ -106,6 +133,43 @@ def test_a_stale_or_invalid_entry_is_an_error(project, excused, message):
 def test_a_selection_ignores_the_entries_of_other_tests(project):
     status, output = check(project, "tests/test_other.py", excused=ANSWER_EXCUSED)
     assert 0 == status, output
+
+
+def test_an_addition_needs_no_excuse(project):
+    (project / "replikv/names.py").write_text("print('kept\\nold\\nnew')", "utf-8")
+    status, output = check(project, package="ANSWER = added = 1")
+    assert 0 == status, output
+
+
+@pytest.mark.slow
+def test_the_assertions_before_a_completeness_check_still_count(project):
+    status, output = check(project, package="ANSWER = broken = 1")
+    assert "FAILED tests/test_lists.py::test_calls_and_list" in output
+    assert 1 == status
+
+
+@pytest.mark.parametrize(
+    ("retired", "errors"),
+    [("", ["old"]), slow('old = "Never logged."', []), long('old = ""\nkept = "Never logged."', ["old", "kept"])],
+    ids=["unexplained", "retired", "invalid-entries"],
+)
+def test_a_removed_name_is_an_error_unless_it_is_retired(project, retired, errors):
+    (project / "replikv/names.py").write_text("print('kept\\nrenamed')", "utf-8")
+    status, output = check(project, excused=f"[retired]\n{retired}")
+    assert errors == re.findall(r"ERROR '(\w+)'", output)
+    assert bool(errors) == status
+
+
+@pytest.mark.slow
+def test_the_inventory_has_every_kind_of_name():
+    assert {
+        "replikv.aio.recipes.Lock",
+        "replikv.blocking.Store.__setitem__",
+        "replikv.Store.watch(since=)",
+        "logger backup",
+        "info event snapshot sent",
+        "gauge metric replikv_ready",
+    } <= {*inventory.public_names(), *inventory.monitoring_names()}
 
 
 def test_an_environment_with_a_different_checkout_is_refused(project, tmp_path_factory):

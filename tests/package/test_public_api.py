@@ -148,6 +148,7 @@ def forwarders() -> set[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.completeness
 def test_only_layers_above_the_cluster_import_the_top_level_package() -> None:
     """It exports names from all layers up to the cluster. ``lint-imports`` checks the imports between layers."""
     layer_of = layers()

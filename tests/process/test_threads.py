@@ -115,6 +115,7 @@ async def holding() -> AsyncIterator[Held]:
         yield held
 
 
+@pytest.mark.completeness
 def test_the_cases_cover_every_public_call() -> None:
     """The cases cover exactly the public calls."""
     left = {"Barrier.__aexit__", "Lock.__aexit__", "Semaphore.__aexit__"}

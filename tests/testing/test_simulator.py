@@ -561,6 +561,7 @@ def test_traces_are_written(tmp_path: Path) -> None:
     assert {"BecomeLeader", "Commit", "Replicate", "Ready"} <= {event["name"] for event in events}
 
 
+@pytest.mark.completeness
 def test_the_page_has_every_invariant() -> None:
     """tests/README.md lists every invariant by the name that failures begin with, and the manual counts them."""
     root = Path(__file__).parents[2]

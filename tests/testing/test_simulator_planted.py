@@ -73,6 +73,7 @@ def test_every_replacement_accepts_the_arguments_of_its_original():
     assert [] == outdated
 
 
+@pytest.mark.completeness
 def test_the_catalogue_describes_each_bug() -> None:
     """Each entry has a description and a number of seeds, and the page has the number of entries."""
     page = " ".join((Path(__file__).parents[2] / "docs" / "reliability.md").read_text("utf-8").split())
