@@ -104,7 +104,7 @@ class ClusterCollector(Collector):
 
     - Most metrics describe the host's peer, which has the disk and the vote.
     - The commit latency, both proposal counters and ``replikv_watches`` have one series per ``peer`` label.
-    - ``replikv_problems`` counts the findings of all these peers, plus one for each that does not answer in a second.
+    - ``replikv_problems`` counts the problems of all these peers, plus one for each that does not answer in a second.
     - ``replikv_healthy`` and ``replikv_ready`` describe only the worker that served the scrape.
 
     The collector queries the other processes through their control sockets. If those are disabled, it reports only the
@@ -129,7 +129,9 @@ class ClusterCollector(Collector):
         """Yield a metric family with no samples for each metric, so that the registry can record the metric names."""
         yield _gauge("healthy", "Whether this process is healthy. If not, restart it.")
         yield _gauge("ready", "Whether this peer can serve requests.")
-        yield _gauge("problems", "Number of cluster.doctor() findings, excluding those about scheduled jobs.")
+        yield _gauge(
+            "problems", "Number of cluster.doctor() findings, excluding notices and those about scheduled jobs."
+        )
         yield InfoMetricFamily("replikv_node", "The node id of this peer.")
         yield _histogram("commit_latency", "Time from call to result, measured for the oldest command in each batch.")
         yield _histogram("log_sync", "Time taken to write to the on-disk log, including the sync.")

@@ -318,7 +318,7 @@ class Cluster(ClusterBase):
         """
         return self._for_read().metrics()
 
-    def doctor(self) -> list[str]:
+    def doctor(self, *, notices: bool = True) -> list[str]:
         """Return a message for each problem this peer has detected, most important first, or an empty list.
 
         The findings explain why there is no leader or quorum, and report lagging members, clock jumps, stuck snapshots,
@@ -327,10 +327,13 @@ class Cluster(ClusterBase):
         unreachable for less than ``settings.voter_replace_after_s``, as during a restart. During a slow startup, the
         findings say what the peer is waiting for.
 
+        The list ends with any notices, which report something that may be deliberate, such as an assignment to a live
+        setting. Pass ``notices=False`` to leave them out of a health check or an alert.
+
         Can be called from any thread as soon as startup has begun. Outside the peer's own thread, it also reports when
         the peer's event loop is blocked.
         """
-        return self._for_read().doctor()
+        return self._for_read().doctor(notices=notices)
 
     def propose(self, command: bytes, *, timeout_s: float | None = None) -> bytes:
         """Apply a command to your own StateMachine exactly once, and return the result.

@@ -413,7 +413,7 @@ class Cluster(ClusterBase):
         peer, hub = self._open_peer(), self._runner.hub
         return peer.monitor.metrics(watches=0 if hub is None else hub.watches)
 
-    def doctor(self) -> list[str]:
+    def doctor(self, *, notices: bool = True) -> list[str]:
         """Return a message for each problem this peer has detected, most important first, or an empty list.
 
         The findings explain why there is no leader or quorum, and report lagging members, clock jumps, stuck snapshots,
@@ -422,6 +422,9 @@ class Cluster(ClusterBase):
         unreachable for less than ``settings.voter_replace_after_s``, as during a restart. During a slow startup, the
         findings say what the peer is waiting for.
 
+        The list ends with any notices, which report something that may be deliberate, such as an assignment to a live
+        setting. Pass ``notices=False`` to leave them out of a health check or an alert.
+
         Can be called from any thread as soon as startup has begun. Outside the peer's own thread, it also reports when
         the peer's event loop is blocked.
         """
@@ -429,7 +432,8 @@ class Cluster(ClusterBase):
         if self._runner.peer is not None:
             with contextlib.suppress(ClusterClosedError):
                 findings += job_findings(self.store._pinned(), is_current=self._runner.is_current)
-        return findings + self._runner.registrations.idle_jobs.findings
+        registrations = self._runner.registrations
+        return findings + registrations.idle_jobs.findings + (registrations.notices() if notices else [])
 
     async def propose(self, command: bytes) -> bytes:
         """Apply a command to your own StateMachine exactly once, and return the result.

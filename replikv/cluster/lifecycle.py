@@ -152,7 +152,7 @@ class Lifecycle:
         return unstarted_error(self.api)
 
     def peer_findings(self) -> list[str]:
-        """Return the findings of :meth:`Cluster.doctor`, except for those about jobs."""
+        """Return the findings of :meth:`Cluster.doctor`, except for notices and those about jobs."""
         if not self.is_running or self.runs_in_parent:
             raise self.closed_error()
         return self.runner.findings()

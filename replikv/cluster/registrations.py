@@ -41,5 +41,9 @@ class Registrations:
         self.unstarted_warning.arm()
 
     def problems(self) -> list[str]:
-        """Return the ``doctor()`` findings about settings and callbacks. Thread-safe."""
+        """Return the problems with settings and callbacks, for ``doctor()``. Thread-safe."""
         return self.bindings.problems() + self.callbacks.problems()
+
+    def notices(self) -> list[str]:
+        """Return the findings that are shown, but affect no exit status, metric or alert. Thread-safe."""
+        return list(dict.fromkeys(self.bindings.assignments()))

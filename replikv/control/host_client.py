@@ -68,7 +68,13 @@ class HostClient(ControlClient):
     def call(self, name: str, /, **arguments: Any) -> Any:
         """Implement :meth:`ControlClient.call`."""
         if name == "doctor":
-            return self._doctor(arguments)
+            found = [*read_notices(self._path.parent), *super().call(name, **arguments)]
+            return self._with_worker_findings(found, name, jobs=False)
+        if name == "notices":
+            found = []
+            with contextlib.suppress(ConfigurationError):  # an earlier release, whose findings are all problems
+                found = super().call(name)
+            return self._with_worker_findings(found, name)
         if not self._worker_sockets:
             return super().call(name, **arguments)
         if name in ("bindings", "settings"):
@@ -88,11 +94,10 @@ class HostClient(ControlClient):
                 return self._items(reader, name, arguments)
         return super().items(name, **arguments)
 
-    def _doctor(self, arguments: dict[str, Any]) -> list[str]:
-        found = [*read_notices(self._path.parent), *super().call("doctor", **arguments)]
+    def _with_worker_findings(self, found: list[str], name: str, **arguments: Any) -> list[str]:
         for worker in self._processes[1:] if self._worker_sockets else ():
-            with contextlib.suppress(ReplikvError):  # it has stopped in the meantime
-                found += self._call(worker, "doctor", {"jobs": False})
+            with contextlib.suppress(ReplikvError):  # it has stopped in the meantime, or runs an earlier release
+                found += self._call(worker, name, arguments)
         return list(dict.fromkeys(found))
 
     def _call_for_keys(self, name: str, arguments: dict[str, Any], keys: list[Any]) -> Any:

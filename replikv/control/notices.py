@@ -1,6 +1,7 @@
 """Passes a worker's finding to ``doctor`` through a file, for when its processes share nothing but the data directory.
 
 The worker rewrites its notice for as long as the problem lasts, so the notice of a killed worker expires.
+Despite the file's name, its text counts as a problem, unlike the results of the ``notices`` call.
 """
 
 from __future__ import annotations

@@ -409,7 +409,8 @@ class Operations:
     async def doctor(self, jobs: bool = True) -> Sequence[str]:
         """Return a message for each problem that the peer has detected, optionally without those about jobs.
 
-        At most 10 job problems are listed individually.
+        At most 10 job problems are listed individually. Clients treat every message as a failure, so ``notices`` is a
+        separate call.
         """
         found = self._lifecycle.peer_findings()
         if jobs:
@@ -420,6 +421,10 @@ class Operations:
         if runner.host is not None and runner.data_dir is not None:
             found += [notice for notice in await run_in_thread(read_notices, runner.data_dir) if notice not in found]
         return found
+
+    async def notices(self) -> Sequence[str]:
+        """Return the findings of ``Cluster.doctor`` that are not problems, such as an assignment to a live setting."""
+        return self._lifecycle.registrations.notices()
 
     async def add_member(self, node_id: str, address: str, learner: bool = False, force: bool = False) -> None:
         """See ``Cluster.add_member``."""

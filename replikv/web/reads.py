@@ -76,6 +76,7 @@ class Overview:
                 "status": peer.call("status"),
                 "latency": peer.call("metrics")["commit_latency_s"],
                 "doctor": peer.call("doctor"),
+                "notices": peer.call("notices"),
                 "holders": [
                     each | {"holders": [with_preview(one, "owner") for one in each["holders"]]}
                     for each in peer.call("holders")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import threading
 
 import pytest
@@ -84,3 +85,10 @@ def test_a_failing_call_does_not_stop_the_peer():
         with pytest.raises(replikv.ReplikvError):
             LocalClient(cluster._wrapped).call("update", values=None)
         cluster.store["next"] = 1
+
+
+def test_the_overview_lists_notices_apart_from_problems():
+    with blocking.Cluster("a") as cluster, mounted(cluster) as client:
+        cluster.bind("shop/", dataclasses.make_dataclass("Shop", [("verbose", bool, False)])()).verbose = True
+        overview, (notice,) = client.get("api/overview").json(), cluster.doctor()
+        assert ([], [notice]) == (overview["doctor"], overview["notices"])

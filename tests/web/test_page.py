@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 
 import pytest
@@ -144,6 +145,9 @@ def test_the_page_reports_an_absent_peer_and_reconnects(browser, tmp_path):
             cluster.store["a"] = 1
             browser.until("document.querySelector('#health').innerText.includes('found no problems')")
             browser.until("!!document.querySelector('#keys a')")
+            cluster.bind("shop/", dataclasses.make_dataclass("Shop", [("verbose", bool, False)])()).verbose = True
+            browser.until("document.querySelector('#health').innerText.includes('Notice: shop/verbose')")
+            assert "(!)" not in browser.run("document.title")
             # Without --write, no token is right.
             assert browser.run("document.querySelector('#new').hidden")
             assert ask(address, "POST", "/api/delete", '{"key": "a"}', Authorization=f"Bearer {TOKEN}")[0] == 401

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 import click
@@ -13,7 +14,7 @@ from replikv.cli.client.times import format_time
 from replikv.control.client import ControlClient
 from replikv.transport.addresses import parse_address
 
-__all__ = ["doctor", "member", "member_table", "members", "snapshot", "status", "transfer_leader"]
+__all__ = ["doctor", "member", "member_table", "members", "notice_lines", "snapshot", "status", "transfer_leader"]
 
 
 @command("status", "status", "status --json | jq .leader")
@@ -46,6 +47,13 @@ def status(peer: ControlClient, as_json: bool) -> None:
         )
     for reason in peer.call("doctor"):
         print(f"\n{styled(printable(reason), 'bad')}")
+    for line in notice_lines(peer):
+        print(f"\n{line}")
+
+
+def notice_lines(peer: ControlClient) -> list[str]:
+    """Return the peer's notices, labelled to set them apart from problems."""
+    return [f"notice: {printable(notice)}" for notice in peer.call("notices")]
 
 
 def _last_backup(info: dict[str, Any]) -> str:
@@ -86,8 +94,12 @@ def members(peer: ControlClient, as_json: bool) -> None:
 
 @command("doctor", "doctor", "doctor || alert-somebody")
 def doctor(peer: ControlClient, as_json: bool) -> Exit:
-    """Report problems and how to fix them. The exit code is 1 if there are any."""
-    reasons = peer.call("doctor")
+    """Report problems and how to fix them. The exit code is 1 if there are any.
+
+    Notices, such as an assignment to a live setting, do not affect the exit code. With --json, the list holds only the
+    problems, and notices go to standard error.
+    """
+    reasons, notices = peer.call("doctor"), notice_lines(peer)
     if as_json:
         write_json(reasons)
     elif not reasons:
@@ -95,6 +107,8 @@ def doctor(peer: ControlClient, as_json: bool) -> Exit:
     else:
         for reason in reasons:
             print(printable(reason))
+    for line in notices:
+        print(line, file=sys.stderr if as_json else sys.stdout)
     return Exit.FAILED if reasons else Exit.DONE
 
 

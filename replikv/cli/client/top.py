@@ -16,7 +16,7 @@ from rich.live import Live
 from rich.text import Text
 
 from replikv.cli.client.command import command, seconds
-from replikv.cli.client.members import member_table
+from replikv.cli.client.members import member_table, notice_lines
 from replikv.cli.client.output import console, printable
 from replikv.control.client import ControlClient
 
@@ -37,7 +37,7 @@ def top(peer: ControlClient, every: float) -> None:
     with _cbreak_mode(), Live(console=screen, screen=True, auto_refresh=False) as live:
         rates = "measuring"
         while True:
-            live.update(_view(peer.call("status"), rates, peer.call("doctor")), refresh=True)
+            live.update(_view(peer.call("status"), rates, peer.call("doctor"), notice_lines(peer)), refresh=True)
             if _quit_within(every):
                 return
             current, now = peer.call("metrics"), time.perf_counter()
@@ -55,13 +55,14 @@ def _rates(before: dict[str, Any], current: dict[str, Any], elapsed_s: float) ->
     return ", ".join(texts)
 
 
-def _view(current: dict[str, Any], rates: str, reasons: list[str]) -> RenderableType:
+def _view(current: dict[str, Any], rates: str, reasons: list[str], notices: list[str]) -> RenderableType:
     leader = f"{current['leader']} is the leader" if current["leader"] else "no leader"
     header = Text.assemble(
         (printable(f"{leader}, term {current['term']}"), "bold green" if current["leader"] else "bold red"),
         f"   {current['keys']:,} keys, revision {current['revision']:,}\n{rates}\n",
     )
     texts = [Text(f"\n{printable(reason)}", "red") for reason in reasons] or [Text("\nno problems", "green")]
+    texts += [Text(f"\n{line}", "yellow") for line in notices]
     footer = Text(f"\n{time.strftime('%H:%M:%S')}, seen by {printable(current['node_id'])}. Press q to quit.", "dim")
     return Group(header, member_table(current), *texts, footer)
 

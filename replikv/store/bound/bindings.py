@@ -195,9 +195,12 @@ class Bindings:
     def problems(self) -> list[str]:
         """Return a message for each key or part of an object that is not in effect. This method is thread-safe."""
         found = [problem for problems in list(self._problems.values()) for problem in problems]
-        bound = [binding.settings for binding in self]
-        found += [message for binding in self for message in binding.assignments(bound)]
         return [*found, *filter(None, (binding.limitations() for binding in self))]
+
+    def assignments(self) -> list[str]:
+        """Return a message for each live field that the application has assigned to. This method is thread-safe."""
+        bound = [binding.settings for binding in self]
+        return [message for binding in self for message in binding.assignments(bound)]
 
     def _follow(self) -> None:
         """React to newly applied commands. A Cluster that does not update the objects reads them only on demand."""

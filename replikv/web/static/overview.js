@@ -15,16 +15,19 @@ export function show(found) {
   const { status } = found;
   document.title = `${found.doctor.length ? "(!) " : ""}${visible(status.node_id)} – replikv`;
   update(byId("peer"), status.node_id, (name) => `seen by ${visible(name)}`);
-  update(byId("health"), found.doctor, health);
+  update(byId("health"), [found.doctor, found.notices ?? []], health);
   figures(found);
   update(byId("members"), membersOf(status), members);
   update(byId("holders"), found.holders, holders);
   update(byId("changes"), found.changes, changes);
 }
 
-function health(reasons) {
-  if (!reasons.length) return element("p", { class: "good" }, "This peer has found no problems.");
-  return reasons.map((reason) => element("p", { class: "bad" }, visible(reason)));
+function health([problems, notices]) {
+  return [
+    !problems.length && element("p", { class: "good" }, "This peer has found no problems."),
+    ...problems.map((problem) => element("p", { class: "bad" }, visible(problem))),
+    ...notices.map((notice) => element("p", { class: "busy" }, `Notice: ${visible(notice)}`)),
+  ];
 }
 
 // -- figures ----------------------------------------------------------------------------------------------------------

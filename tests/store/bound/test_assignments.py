@@ -202,7 +202,7 @@ def test_an_update_during_the_check_is_not_reported():
         settings.level = Pausing("INFO")
         put = pool.submit(cluster.store.put, "s/level", "debug")
         assert updated.wait(60)
-        found = cluster._lifecycle.registrations.problems()  # doctor() would first wait for the paused peer
+        found = cluster._lifecycle.registrations.notices()  # doctor() would first wait for the paused peer
         checked.set()
         put.result()
         assert [] == found
@@ -215,6 +215,10 @@ def test_the_cli_reports_the_process_that_it_asks(tmp_path, capsys, monkeypatch)
     with first, second:
         first.bind("first/", Plain()).maintenance = True
         second.bind("second/", Plain()).maintenance = True
-        for path, key in [(tmp_path, "first/"), (tmp_path / "workers/2/control.sock", "second/")]:
-            assert 1 == main(["doctor", "--data-dir", str(path)])
+        for path, key in [
+            (tmp_path, "first/"),
+            (tmp_path, "second/"),
+            (tmp_path / "workers/2/control.sock", "second/"),
+        ]:
+            assert 0 == main(["doctor", "--data-dir", str(path)])
             assert f"{key}maintenance" in capsys.readouterr().out
