@@ -135,7 +135,8 @@ def _snapshot(result: SnapshotReport) -> str:
 
 def _damage_location(error: CorruptionError) -> str:
     """Return the error's first sentence, which describes the corruption and its location but omits the advice."""
-    return str(error).partition(". ")[0]
+    before, path, after = str(error).partition(error.file)  # a full stop in the path does not end the sentence
+    return before + path + after.partition(". ")[0]
 
 
 def _verdict(result: Verification) -> str:

@@ -48,7 +48,7 @@ from replikv.raft.roles import Role
 from replikv.settings import Settings
 from replikv.storage.base import Identity, Storage, StorageFullError
 from replikv.transport.base import Channel, Hello, Transport
-from replikv.transport.refusals import Refused
+from replikv.transport.refusals import Refused, code_of
 
 __all__ = ["Runtime", "core_config"]
 
@@ -279,7 +279,7 @@ class Runtime:
         if reason is None or member is None:
             return
         # An empty peer derives a cluster id from its arguments, which is not the id of a recovered or restored cluster.
-        if reason.startswith(Refused.CLUSTER) and EMPTY in hello.attributes and member.incarnation:
+        if code_of(reason) is Refused.CLUSTER and EMPTY in hello.attributes and member.incarnation:
             reason = f"{Refused.INCARNATION}: {node_id!r} had data, but has restarted without it"
         self._declined[node_id] = trio.current_time(), reason
 

@@ -19,7 +19,7 @@ from replikv.transport.base import Channel, Hello
 from replikv.transport.certificates import Validity
 from replikv.transport.handshake import HANDSHAKE_BYTES_MAX, MAGIC, REFUSAL_WITHOUT_TLS, Handshake
 from replikv.transport.options import enable_keepalive, try_option
-from replikv.transport.refusals import TLS
+from replikv.transport.refusals import TLS, UNVERIFIED
 from replikv.transport.sending import NoSigpipeStream
 from replikv.transport.tls import TlsSession
 from replikv.transport.wire import (
@@ -221,9 +221,7 @@ class Connection(trio.abc.AsyncResource):
         nameless = self._tls is not None and self._tls.names and handshake.theirs is None
         if not (handshake.unauthenticated or nameless):
             return (DeclinedError if handshake.declined else RefusedError)(reason)
-        return UnauthenticatedError(
-            reason if handshake.declined else f"the remote peer rejected us without authenticating itself: {reason}"
-        )
+        return UnauthenticatedError(reason if handshake.declined else UNVERIFIED + reason)
 
     async def _receive_some(self, bytes_max: int) -> bytes:
         if self._tls is None:

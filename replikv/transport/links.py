@@ -17,7 +17,7 @@ from replikv.errors import InternalError
 from replikv.process.logs import get_logger
 from replikv.settings import Settings
 from replikv.transport.base import Hello, Receiver, Transport
-from replikv.transport.refusals import DIALED_AS
+from replikv.transport.refusals import DIALED_AS, UNAUTHENTICATED
 from replikv.transport.wire import DeclinedError, PeerConnectionError, RefusedError, UnauthenticatedError
 
 __all__ = ["NON_MEMBER_CALLS_MAX", "Backoff", "Link", "LinkedTransport", "admit_expected", "admit_non_member"]
@@ -199,7 +199,7 @@ class Link(abc.ABC):
             error = str(exc)
             refused, declined = isinstance(exc, RefusedError | UnauthenticatedError), isinstance(exc, DeclinedError)
             if isinstance(exc, UnauthenticatedError):  # receivers must not mistake this for an authenticated refusal
-                error = f"not authenticated: {exc}"
+                error = f"{UNAUTHENTICATED}{exc}"
         finally:
             was_up = self._up_since is not None
             held_s = self._down()

@@ -2,11 +2,15 @@
 
 A refusal is sent as a single string, and existing releases search it for these phrases. They are therefore part of the
 protocol (``docs/format.md``). Build refusals from the constants here, and never reword them.
+
+A refusal also contains names and addresses, which may themselves contain any of the phrases. Read it only with the
+functions here. In a new refusal, quote every name with ``!r``, which keeps it out of the classification.
 """
 
 from __future__ import annotations
 
 import enum
+import re
 from dataclasses import dataclass
 from typing import Final
 
@@ -19,10 +23,15 @@ __all__ = [
     "FOR_SILENCE",
     "SAME_SECRET",
     "TLS",
+    "UNAUTHENTICATED",
+    "UNVERIFIED",
     "Cause",
     "Refused",
     "Rejection",
+    "code_of",
+    "has_phrase",
     "not_incarnation",
+    "with_force_flag",
 ]
 
 
@@ -53,6 +62,11 @@ TLS: Final = "TLS"
 SAME_SECRET: Final = "same secret"  # noqa: S105
 AUTHENTICATES_BY: Final = "authenticates by"
 
+UNAUTHENTICATED: Final = "not authenticated: "
+"""The prefix that the transport adds to a failed authentication, so that the receiver does not act on its text."""
+UNVERIFIED: Final = "the remote peer rejected us without authenticating itself: "
+"""Follows :data:`UNAUTHENTICATED` if the rest of the text came from the remote peer."""
+
 
 def not_incarnation(incarnation: str) -> str:
     """Return the phrase that a refusal uses to name the rejected incarnation.
@@ -74,14 +88,62 @@ class Cause(enum.Enum):
     OTHER = enum.auto()
 
 
+_QUOTED: Final = r"""(?<!\w)(?:'(?:[^'\\]|\\.)*+(?:'|\\?$)|"(?:[^"\\]|\\.)*+(?:"|\\?$))"""
+"""Matches the ``repr`` of a string. The closing quote is missing if the handshake truncated the reason there."""
+
+_FORMS: Final = {
+    # These start with an unquoted node id, so only their end identifies them.
+    rf" do not know the {SAME_SECRET}: configure both (alike|the same way)$": Cause.SECRET,
+    rf" {AUTHENTICATES_BY} .+': configure both (alike|the same way)$": Cause.SECRET,
+    r"\d: upgrade the older (one|peer)$": Cause.OTHER,
+    r" id of both sides: [a-z, ]+ (its namesake|dial this peer|dials itself)$": Cause.OTHER,
+    r" (purpose|knows no connections for) '[\w-]*'( of a connection)?$": Cause.OTHER,
+    r" has \d+ channels open( already)?$": Cause.OTHER,
+    # These have unquoted names further on.
+    rf"^the address of {_QUOTED} cannot be dialed: ": Cause.OTHER,
+    rf"^{_QUOTED} (sent|has sent|has shown) a {CERTIFICATE} for ": Cause.TLS,
+    # The lookahead excludes a code that is followed by a quoted name.
+    rf"""^(?![\w-]+: [\w ,]*['"]).+ {DIALED_AS} .+ (but|and) is """: Cause.WRONG_ADDRESS,
+}
+"""Patterns for the refusals that have unquoted names and no code, in the wording of every release."""
+
 _PHRASES: Final = {
-    f"{Refused.CLUSTER}:": Cause.WRONG_CLUSTER,
+    DIALED_AS: Cause.WRONG_ADDRESS,
     CERTIFICATE: Cause.TLS,
     TLS: Cause.TLS,
     SAME_SECRET: Cause.SECRET,
     AUTHENTICATES_BY: Cause.SECRET,
-    DIALED_AS: Cause.WRONG_ADDRESS,
 }
+"""Classifies the remaining reasons, which come from the TLS layer, a custom transport or a later release."""
+
+
+def code_of(reason: str) -> Refused | None:
+    """Return the code of a refusal, or None if it has none. A node id at the start is not mistaken for a code."""
+    try:
+        code = Refused(reason.partition(":")[0])
+    except ValueError:
+        return None
+    return None if _cause_by_form(reason) else code
+
+
+def has_phrase(reason: str, phrase: str) -> bool:
+    """Return whether a refusal contains the phrase outside its quoted names."""
+    return phrase in re.sub(_QUOTED, "''", reason)
+
+
+def with_force_flag(reason: str) -> str:
+    """Return the reason for a denied request, with the CLI's ``--force`` in place of the :data:`FORCE` hint."""
+    if reason.endswith(f", or use {FORCE}"):
+        return reason.removesuffix(FORCE) + "--force"
+    return re.sub(rf"^(no change can be committed, (not even with|by)) {FORCE}", r"\1 --force", reason)
+
+
+def _cause_by_form(reason: str) -> Cause | None:
+    return next((cause for pattern, cause in _FORMS.items() if re.search(pattern, reason)), None)
+
+
+def _without_prefixes(reason: str) -> str:
+    return reason.removeprefix(UNAUTHENTICATED).removeprefix(UNVERIFIED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,5 +156,21 @@ class Rejection:
     @classmethod
     def parse(cls, reason: str) -> Rejection:
         """Classify a refusal from a peer of any version."""
-        default = Cause.WRONG_INCARNATION if reason.startswith(Refused.INCARNATION) else Cause.OTHER
-        return cls(next((cause for phrase, cause in _PHRASES.items() if phrase in reason), default), reason)
+        if code_of(reason) is Refused.INCARNATION:  # only if authenticated, because it leads to the advice to recover
+            return cls(Cause.WRONG_INCARNATION, reason)
+        text = _without_prefixes(reason)
+        if code := code_of(text):
+            return cls(Cause.WRONG_CLUSTER if code is Refused.CLUSTER else Cause.OTHER, reason)
+        by_phrase = (cause for phrase, cause in _PHRASES.items() if has_phrase(text, phrase))
+        return cls(_cause_by_form(text) or next(by_phrase, Cause.OTHER), reason)
+
+    @property
+    def has_tls_on_one_side(self) -> bool:
+        """Whether only one of the peers uses TLS.
+
+        A peer without TLS answers a TLS handshake with a ``protocol_version`` alert, and is refused in plain text.
+        """
+        text = _without_prefixes(self.reason)
+        if self.cause is not Cause.TLS or _cause_by_form(text):
+            return False
+        return has_phrase(text, "ALERT_PROTOCOL_VERSION") or has_phrase(text, f"uses {TLS}, but")

@@ -191,3 +191,9 @@ def test_a_directory_that_cannot_be_verified_exits_with_2(
     line = meta.split(b"\n")[0].replace(b'"format":1', b'"format":9')
     (directory / "meta").write_bytes(line + b"\ncrc32 %08x\n" % zlib.crc32(line))
     expect(verified(directory, capsys, 2), ["was written in format 9", "upgrade replikv"])
+
+
+def test_a_full_stop_in_the_path_does_not_hide_the_damage(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    directory = directory.rename(directory.with_name("St. Louis"))
+    change(min((directory / "wal").iterdir()), 0, b"damage")
+    assert "is damaged at byte 0" in verified(directory, capsys, 1)

@@ -12,7 +12,9 @@ from replikv.raft.membership import ChangeKind, MemberChange, Membership, Member
 from replikv.storage.base import Identity
 from replikv.transport import refusals
 from replikv.transport.base import Hello
-from replikv.transport.refusals import Cause, Refused, Rejection
+from replikv.transport.handshake import FRAMES, Initiator, Responder
+from replikv.transport.refusals import Cause, Refused, Rejection, code_of, has_phrase, with_force_flag
+from replikv.transport.wire import HEADER_BYTES
 
 CODES = ["wrong-cluster", "wrong-incarnation", "node-id-taken", "removed", "machine-missing", "rejoining"]
 PHRASES = {
@@ -99,3 +101,89 @@ def test_a_refusal_names_the_incarnation_that_it_refuses():
 )
 def test_refusals_from_released_peers_are_classified(reason, cause):
     assert Rejection(cause, reason) == Rejection.parse(reason)
+
+
+AWKWARD_NAMES = [
+    form.format(text)
+    for text in (*CODES, *PHRASES.values(), "uses TLS, but", "ALERT_PROTOCOL_VERSION", "not authenticated")
+    for form in ("{}", "{}-1", "{}: 1", "a {} b", "it's {}", "\"' {} \\")
+]
+
+WITHOUT_CODE = {
+    Cause.SECRET: [
+        "{0} and {0} do not know the same secret: configure both alike",
+        "{0} and {0} do not know the same secret: configure both the same way",
+        "{0} authenticates by 'none', {0} by 'hmac-sha256': configure both alike",
+        "{0} authenticates by 'none', {0} by 'hmac-sha256': configure both the same way",
+    ],
+    Cause.TLS: [
+        "{0!r} has shown a certificate for {0}, not for {0!r}",
+        "{0!r} has sent a certificate for {0}, not for {0!r}",
+        "{0!r} sent a certificate for {0}, not for {0!r}",
+        "no certificate can match the name {0!r}: label empty or too long",
+        "the remote peer's certificate was rejected: Hostname mismatch, certificate is not valid for {0!r}.",
+    ],
+    Cause.WRONG_ADDRESS: ["{0}:7001 was dialed as {0} and is {0}", "{0}:7001 was dialed as {0} but is {0}"],
+    Cause.OTHER: [
+        "{0} speaks the peer protocol 1 to 1, {0} 2 to 2: upgrade the older one",
+        "{0} supports peer protocol versions 1 to 1, but {0} supports 2 to 2: upgrade the older peer",
+        "{0} is the id of both sides: a peer cannot talk to itself or to its namesake",
+        "{0} is the node id of both sides: give each peer its own, and do not dial this peer",
+        "{0} is the node id of both sides: give each peer a unique id, and make sure that no peer dials itself",
+        "{0} knows no connections for 'gossip'",
+        "{0} does not know the purpose 'gossip' of a connection",
+        "{0} does not recognize the connection purpose 'gossip'",
+        "{0} has 8 channels open already",
+        "{0} already has 8 channels open",
+        "the address of {0!r} cannot be dialed: {0} has no port",
+    ],
+}
+
+
+@pytest.mark.parametrize("cause", WITHOUT_CODE)
+@pytest.mark.parametrize("prefix", ["", refusals.UNAUTHENTICATED, refusals.UNAUTHENTICATED + refusals.UNVERIFIED])
+def test_names_do_not_affect_a_refusal_without_a_code_from_any_release(cause, prefix):
+    for reason in (prefix + form.format(name) for form in WITHOUT_CODE[cause] for name in AWKWARD_NAMES):
+        rejection = Rejection.parse(reason)
+        assert (cause, None, False) == (rejection.cause, code_of(reason), rejection.has_tls_on_one_side), reason
+
+
+@pytest.mark.parametrize("code", Refused)
+def test_names_do_not_affect_a_refusal_with_a_code(code):
+    cause = {Refused.CLUSTER: Cause.WRONG_CLUSTER, Refused.INCARNATION: Cause.WRONG_INCARNATION}.get(code, Cause.OTHER)
+    for name in AWKWARD_NAMES:
+        reason = f"{code}: {name!r} at {name}:7001 is refused"
+        rejection = Rejection.parse(reason)
+        assert (cause, code, False) == (rejection.cause, code_of(reason), rejection.has_tls_on_one_side), reason
+
+
+@pytest.mark.parametrize(("purpose", "version"), [(FRAMES, 1), (FRAMES, 99), ("gossip", 1)])
+def test_names_do_not_affect_the_refusals_of_the_current_handshake(purpose, version):
+    for name in AWKWARD_NAMES:
+        dialer = dataclasses.replace(hello(name), protocol_min=version, protocol_max=version)
+        responder = Responder(hello(name), lambda *_: None)
+        responder.receive(Initiator(dialer, purpose, lambda _: None).start()[HEADER_BYTES:])
+        assert (Cause.OTHER, None) == (Rejection.parse(responder.refusal).cause, code_of(responder.refusal))
+
+
+def test_a_name_is_not_mistaken_for_the_cause_of_a_removal():
+    for name in AWKWARD_NAMES:
+        peer = admission()
+        forgotten = peer.admit(hello(name))
+        remove_for_silence(peer, name)
+        reasons = [forgotten, peer.admit(hello(name)), f"removed: {name!r}"[:-1]]  # the last one is truncated
+        assert [True, False, False] == [has_phrase(reason, refusals.FORGOTTEN) for reason in reasons]
+        assert [False, True, False] == [has_phrase(reason, refusals.FOR_SILENCE) for reason in reasons]
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        "force=True cannot be reached: bring it back first, or use {}",
+        "no change can be committed, not even with {}: force=True is down",
+        "no change can be committed, by {} neither: force=True is down",
+        "force=True is not the leader",
+    ],
+)
+def test_the_force_flag_replaces_the_hint_but_not_a_name(form):
+    assert form.format("--force") == with_force_flag(form.format("force=True"))

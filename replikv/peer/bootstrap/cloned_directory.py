@@ -28,7 +28,7 @@ from replikv.process.logs import get_logger
 from replikv.settings import Settings
 from replikv.storage.base import Identity
 from replikv.transport.base import Channel, Hello, Transport
-from replikv.transport.refusals import Refused
+from replikv.transport.refusals import Refused, code_of
 
 __all__ = ["check_for_original", "deny_copy", "is_copy", "watch_for_original"]
 
@@ -72,7 +72,7 @@ async def check_for_original(
         return
     with contextlib.suppress(OSError, ConfigurationError):
         answer = await _send_compare_request(transport, settings, admission.hello(), address)
-        if isinstance(answer, Denied) and answer.reason.startswith(Refused.NODE_ID):
+        if isinstance(answer, Denied) and code_of(answer.reason) is Refused.NODE_ID:
             raise WrongClusterError(answer.reason)
 
 

@@ -53,7 +53,7 @@ from replikv.process.logs import Logger, get_logger
 from replikv.settings import Settings
 from replikv.storage.base import Identity, Storage, StorageFullError
 from replikv.transport.base import Channel, Hello, Transport
-from replikv.transport.refusals import Refused
+from replikv.transport.refusals import Refused, code_of
 
 __all__ = ["Joiner", "serve_joiner"]
 
@@ -296,7 +296,7 @@ class Joiner:
             raise ConfigurationError(denied.reason)
         if denied.denial is Denial.VERSION:
             raise UpgradeRequiredError(f"{address} refused {self._node_id}: {denied.reason}")
-        retry_id = denied.reason.startswith(Refused.NODE_ID) and trio.current_time() < retry_id_until
+        retry_id = code_of(denied.reason) is Refused.NODE_ID and trio.current_time() < retry_id_until
         if denied.denial is Denial.IDENTITY and not retry_id:
             raise WrongClusterError(f"{address} refused {self._node_id}: {denied.reason}")
         self._record_denial(address, denied)

@@ -34,7 +34,7 @@ from typing import TypeAlias
 from replikv.errors import RemovedError, ReplikvError, UpgradeRequiredError, WrongClusterError
 from replikv.peer.membership.attributes import EMPTY, NAME
 from replikv.transport.base import Hello
-from replikv.transport.refusals import FOR_SILENCE, FORGOTTEN, Refused
+from replikv.transport.refusals import FOR_SILENCE, FORGOTTEN, Refused, code_of, has_phrase
 
 __all__ = [
     "Decision",
@@ -115,17 +115,20 @@ Decision: TypeAlias = Rejoin | ReplikvError | None
 """What a peer does next: rejoin the cluster (``Rejoin``), stop with the given error, or stay (None)."""
 
 
-def decide_on_removal(situation: Situation, message: str) -> Rejoin | ReplikvError:
-    """Decide whether a removed peer rejoins or stops. It stops if an operator removed it while it was running."""
-    if situation.silent or FOR_SILENCE in message:
+def decide_on_removal(situation: Situation, reason: str, message: str = "") -> Rejoin | ReplikvError:
+    """Decide whether a removed peer rejoins or stops. It stops if an operator removed it while it was running.
+
+    ``reason`` is the refusal as it was received. ``message`` replaces it in the error, and never affects the decision.
+    """
+    if situation.silent or has_phrase(reason, FOR_SILENCE):
         return Rejoin("this peer was removed while the leader could not reach it")
-    forgotten = FORGOTTEN in message
+    forgotten = has_phrase(reason, FORGOTTEN)
     # A few heartbeats prove nothing: a peer that restarts at the last moment gets them while its removal is committed.
     was_running = situation.has_known_leader and (situation.has_caught_up or not forgotten)
     removed_while_down = (situation.replaces or (situation.expires and forgotten)) and not was_running
     if situation.may_join and (situation.removed_before or situation.unused or removed_while_down):
         return Rejoin("this peer was removed earlier")
-    return RemovedError(message)
+    return RemovedError(message or reason)
 
 
 def decide_on_refusal(situation: Situation, reason: str, message: str, *, recognized: bool, bound: bool) -> Decision:
@@ -136,16 +139,17 @@ def decide_on_refusal(situation: Situation, reason: str, message: str, *, recogn
     """
     if not (recognized or situation.unused) and (situation.has_origin or not situation.leaderless):
         return None
-    if situation.unbound and reason.startswith((Refused.REMOVED, Refused.INCARNATION)):
+    code = code_of(reason)
+    if situation.unbound and code in (Refused.REMOVED, Refused.INCARNATION):
         if not situation.leaderless:
             return None
         if situation.may_join:
             return Rejoin("this peer lost its leader before it had caught up")
-    if reason.startswith(Refused.REMOVED):
-        return decide_on_removal(situation, message)
-    if reason.startswith(Refused.MACHINE):
+    if code is Refused.REMOVED:
+        return decide_on_removal(situation, reason, message)
+    if code is Refused.MACHINE:
         return UpgradeRequiredError(message)
-    if not reason.startswith(Refused.INCARNATION):
+    if code is not Refused.INCARNATION:
         return None
     if situation.volatile or (situation.unused and (situation.replaces or situation.removed_before)):
         return Rejoin("the cluster still has this peer's record from before it lost its state")

@@ -62,7 +62,7 @@ from replikv.raft.roles import Role
 from replikv.settings import Settings
 from replikv.storage.base import Identity
 from replikv.transport.base import Channel, Transport
-from replikv.transport.refusals import FORCE, Refused
+from replikv.transport.refusals import Refused, with_force_flag
 
 __all__ = ["MembershipChanges"]
 
@@ -121,7 +121,7 @@ class MembershipChanges:
                 return  # this peer applied its own removal, and stopped before the leader's response arrived
             error = OutcomeUnknownError(f"{answer.reason}: check status().members", (0, 0))
             raise with_cli_message(error, f"{answer.reason}: check 'replikv members'")
-        raise with_cli_message(UnavailableError(answer.reason), answer.reason.replace(FORCE, "--force"))
+        raise with_cli_message(UnavailableError(answer.reason), with_force_flag(answer.reason))
 
     async def _wait_applied(self, index: int, deadline: float) -> None:
         self._driver.wake()

@@ -14,7 +14,7 @@ from typing import Final
 from replikv.peer.monitoring.observations import Contact, Observations
 from replikv.raft.reads import CLOCK_DRIFT_MAX
 from replikv.raft.roles import Role
-from replikv.transport.refusals import TLS, Cause, Rejection
+from replikv.transport.refusals import Cause, Rejection
 
 __all__ = ["ELECTION_TIMEOUTS", "RECENT_S", "RECOVERY_NOTICE", "diagnose"]
 
@@ -173,7 +173,7 @@ def _refused(seen: Observations) -> Iterator[str]:
         if matching:
             yield _differs(node_id, {us, *matching}, rejection)
         else:
-            advice = f"; {_TLS_ON_ONE_SIDE}" if _has_tls_on_one_side(rejection) else ""
+            advice = f"; {_TLS_ON_ONE_SIDE}" if rejection.has_tls_on_one_side else ""
             yield f"{us} and {node_id} do not match, so one of them is misconfigured: {rejection.reason}{advice}"
     for node_id, rejection in sorted(seen.refused_by.items()):
         if rejection.cause not in _REMEDIES:
@@ -190,7 +190,7 @@ def _refused(seen: Observations) -> Iterator[str]:
 
 
 def _differs(node_id: str, others: Iterable[str], rejection: Rejection) -> str:
-    remedy = _TLS_ON_ONE_SIDE if _has_tls_on_one_side(rejection) else _REMEDIES[rejection.cause].format(node_id)
+    remedy = _TLS_ON_ONE_SIDE if rejection.has_tls_on_one_side else _REMEDIES[rejection.cause].format(node_id)
     return f"{node_id} is configured differently from {_listed(others)}: {remedy}; {rejection.reason}"
 
 
@@ -482,11 +482,6 @@ _TLS_ON_ONE_SIDE: Final = (
     "only one side uses TLS (tls=), or they have no TLS version in common; if you are turning TLS on or off, restart"
     " the remaining hosts without waiting for each to become ready"
 )
-
-
-def _has_tls_on_one_side(rejection: Rejection) -> bool:
-    """A peer without TLS answers a TLS handshake with a ``protocol_version`` alert, and is refused in plain text."""
-    return "ALERT_PROTOCOL_VERSION" in rejection.reason or f"uses {TLS}, but" in rejection.reason
 
 
 def _mismatches(seen: Observations) -> dict[str, Rejection]:

@@ -20,7 +20,7 @@ from replikv.process.logs import get_logger
 from replikv.settings import Settings
 from replikv.storage.base import StorageFullError
 from replikv.transport.base import Channel, Hello, Transport
-from replikv.transport.refusals import Refused, not_incarnation
+from replikv.transport.refusals import Refused, code_of, not_incarnation
 
 __all__ = ["Connections"]
 
@@ -78,7 +78,7 @@ class Connections:
             runtime.record_hello(hello)
             runtime.driver.record_activity()
         else:
-            if reason.startswith(Refused.INCARNATION) and runtime.address_book.connected(hello.node_id):
+            if code_of(reason) is Refused.INCARNATION and runtime.address_book.connected(hello.node_id):
                 reason = (
                     f"{Refused.INCARNATION}: another process runs as {hello.node_id!r}, with a different data directory"
                     f" (incarnation {runtime.admission.known_incarnation(hello.node_id)[:8]},"
@@ -88,10 +88,10 @@ class Connections:
                 )
             # If a peer has no data and its node id belongs to another data directory, it will either rejoin or stop.
             # That peer logs the reason itself, so no warning is needed here.
-            settles = reason.startswith(Refused.INCARNATION) and not hello.attributes.keys().isdisjoint(
+            settles = code_of(reason) is Refused.INCARNATION and not hello.attributes.keys().isdisjoint(
                 (EMPTY, REJOINS)
             )
-            log = self._log.info if settles or reason.startswith(Refused.REJOINING) else self._log.warning
+            log = self._log.info if settles or code_of(reason) is Refused.REJOINING else self._log.warning
             log("peer refused", peer=hello.node_id, reason=reason)
         runtime.record_admission(hello, reason)
         return reason

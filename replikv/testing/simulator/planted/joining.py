@@ -65,13 +65,13 @@ def overlook_an_old_disk(patch: Patch) -> None:
 @bug()
 def end_after_a_removal_for_silence(patch: Patch) -> None:
     """Bug: a member that was removed only because it was partitioned exits instead of rejoining."""
-    patch.set(rejoining, "decide_on_removal", lambda situation, message: RemovedError(message))
+    patch.set(rejoining, "decide_on_removal", lambda situation, reason, message: RemovedError(message))
 
 
 @bug()
 def run_on_after_a_removal(patch: Patch) -> None:
     """Bug: a removed peer neither exits nor rejoins."""
-    patch.set(rejoining, "decide_on_removal", lambda situation, message: None)
+    patch.set(rejoining, "decide_on_removal", lambda situation, reason, message: None)
 
 
 @bug()
