@@ -3,13 +3,33 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import sys
 import types
 import typing
 from collections.abc import Mapping
 from typing import Any
 
-__all__ = ["alternatives", "evaluated", "is_unresolved", "notes_of", "resolved", "substituted", "type_arguments"]
+if sys.version_info >= (3, 14):
+    import annotationlib
+
+__all__ = [
+    "alternatives",
+    "annotations_of",
+    "evaluated",
+    "is_unresolved",
+    "notes_of",
+    "resolved",
+    "substituted",
+    "type_arguments",
+]
+
+
+def annotations_of(kind: type) -> dict[str, Any]:
+    """Return a class's own annotations. A name that only type checkers import becomes a forward reference."""
+    if sys.version_info >= (3, 14):
+        return annotationlib.get_annotations(kind, format=annotationlib.Format.FORWARDREF)
+    return inspect.get_annotations(kind)
 
 
 def evaluated(annotation: Any, owner: Any) -> Any:

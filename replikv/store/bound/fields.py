@@ -9,7 +9,6 @@ import decimal
 import enum
 import functools
 import importlib
-import inspect
 import pathlib
 import types
 import typing
@@ -17,7 +16,14 @@ from collections.abc import Iterator
 from typing import Any, Final, Literal, NamedTuple
 
 from replikv.errors import ConfigurationError
-from replikv.store.bound.annotations import alternatives, evaluated, is_unresolved, substituted, type_arguments
+from replikv.store.bound.annotations import (
+    alternatives,
+    annotations_of,
+    evaluated,
+    is_unresolved,
+    substituted,
+    type_arguments,
+)
 
 __all__ = [
     "ATOMS",
@@ -173,13 +179,20 @@ def hints_of(kind: Any) -> dict[str, Any]:
     return {
         name: substituted(evaluated(annotation, base), arguments.get(base, {}))
         for base in reversed(origin.__mro__)
-        for name, annotation in inspect.get_annotations(base).items()
+        for name, annotation in annotations_of(base).items()
     }
 
 
-@functools.lru_cache(256)
 def fields_of(kind: Any, *, settable_only: bool = True) -> dict[str, Field]:
     """Return a class's fields by name."""
+    try:
+        return _fields_by_name(kind, settable_only)
+    except TypeError:  # a type argument may be unhashable, as in ``Box[Annotated[int, {"unit": "cm"}]]``
+        return _fields_by_name.__wrapped__(kind, settable_only)
+
+
+@functools.lru_cache(256)
+def _fields_by_name(kind: Any, settable_only: bool) -> dict[str, Field]:
     return {name: field for name, field in _fields(kind) if field.settable or not settable_only}
 
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import abc
 import contextlib
+import dataclasses
 import datetime
 import decimal
 import enum
@@ -20,6 +21,7 @@ import importlib
 import types
 import uuid
 from collections import Counter
+from collections.abc import Callable
 from typing import Any, Final
 
 from replikv.errors import ConfigurationError, EncodingError, ValueTooLargeError
@@ -266,7 +268,18 @@ def _library(name: str, model_class: type) -> types.ModuleType:
 
 @functools.lru_cache(256)
 def _has_secrets(model_class: Any) -> bool:
-    return any(map(is_secret_class, types_in(model_class)))
+    return _may_contain(model_class, is_secret_class)
+
+
+def _may_contain(model_class: Any, matches: Callable[[Any], object]) -> bool:
+    """Return False only if no type in the class matches, at any depth.
+
+    This never raises, because only the class's own library decides whether its annotations are valid.
+    """
+    try:
+        return any(map(matches, types_in(model_class)))
+    except Exception:  # evaluating or comparing annotations runs the application's code
+        return True
 
 
 # -- plain data --------------------------------------------------------------------------------------------------------
@@ -346,8 +359,12 @@ def _without_computed(stored: Any, dumped: Any, fields: Any) -> Any:
 
 @functools.lru_cache(256)
 def _takes_computed_as_extra(model_class: Any) -> bool:
-    models = [each for each in types_in(model_class) if library_of(each) == "pydantic"]
-    return any(each.model_config.get("extra") == "allow" and each.model_computed_fields for each in models)
+    def matches(kind: Any) -> object:
+        return (
+            library_of(kind) == "pydantic" and kind.model_config.get("extra") == "allow" and kind.model_computed_fields
+        )
+
+    return _may_contain(model_class, matches)
 
 
 def _drop_computed_extras(value: Any) -> None:
@@ -356,7 +373,9 @@ def _drop_computed_extras(value: Any) -> None:
         for name, field in type(value).model_computed_fields.items():
             value.model_extra.pop(field.alias or name, None)
             value.model_fields_set.discard(field.alias or name)
-    if library_of(type(value)):
+    if dataclasses.is_dataclass(type(value)):  # its annotations may be unreadable
+        value = [getattr(value, field.name, None) for field in dataclasses.fields(value) if field.init]
+    elif library_of(type(value)):
         value = [getattr(value, name, None) for name in fields_of(value.__class__)]
     if isinstance(value, dict | list | tuple):
         for item in value.values() if isinstance(value, dict) else value:

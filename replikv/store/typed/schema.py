@@ -47,7 +47,7 @@ from replikv.store.typed.shapes import (
     as_read,
     describe,
 )
-from replikv.store.typed.texts import NO_SECRETS, is_stored_as_text
+from replikv.store.typed.texts import NO_SECRETS, is_ip_pair, is_stored_as_text
 
 __all__ = ["VERSION_ENTRY", "Schema", "Upgrade"]
 
@@ -261,6 +261,8 @@ class _Shapes:
         shapes = [self.shape_of(argument, where) for argument in arguments]
         if any(isinstance(shape, AnyShape) for shape in shapes):
             return AnyShape()
+        if is_ip_pair(texts := [kind for shape in shapes if isinstance(shape, TextShape) for kind in shape.classes]):
+            shapes = [TextShape(*texts), *(shape for shape in shapes if not isinstance(shape, TextShape))]
         # If both int and float are allowed, a stored int is read as an int.
         shapes.sort(key=lambda shape: isinstance(shape, FloatShape))
         by_kind: dict[type, Shape] = {}

@@ -172,17 +172,17 @@ class ZonedShape(Shape):
 
 
 class TextShape(Shape):
-    """A type that is stored as text, such as a path or a duration."""
+    """A type that is stored as text, such as a path or a duration, or a union of types that share no valid text."""
 
     kinds = frozenset({str})
     hashed = True
 
-    def __init__(self, kind: type) -> None:
-        self._class = kind
-        self.description = kind.__qualname__
+    def __init__(self, *classes: type) -> None:
+        self.classes = classes
+        self.description = " or ".join(kind.__qualname__ for kind in classes)
 
     def _accepts(self, value: Any) -> bool:
-        return isinstance(value, self._class)  # a Path is always an instance of a subclass
+        return isinstance(value, self.classes)  # a Path is always an instance of a subclass
 
     def _to_plain(self, value: Any) -> Any:
         try:
@@ -194,10 +194,12 @@ class TextShape(Shape):
         return text
 
     def _from_plain(self, plain: Any) -> Any:
-        try:
-            return from_text(self._class, plain)
-        except ValueError as exc:
-            raise MismatchError(str(exc)) from None
+        for kind in self.classes:
+            try:
+                return from_text(kind, plain)
+            except ValueError:
+                continue
+        raise MismatchError(f"the text is not a valid {self.description}")
 
 
 class FloatShape(Shape):

@@ -15,17 +15,16 @@ from typing import Any, Final
 
 from replikv.store.bound.conversion import parse_text
 
-__all__ = ["NO_SECRETS", "from_text", "is_stored_as_text", "to_text"]
+__all__ = ["NO_SECRETS", "from_text", "is_ip_pair", "is_stored_as_text", "to_text"]
 
 NO_SECRETS: Final = (
     "a typed map does not store secrets, because the CLI and the dashboard would show them: use live settings, which"
     " hide them, or declare the field as str or bytes"
 )
 
-_TYPES: Final = (
-    *(datetime.time, datetime.timedelta, pathlib.PurePath, zoneinfo.ZoneInfo),
-    *(ipaddress.IPv4Address, ipaddress.IPv4Network, ipaddress.IPv6Address, ipaddress.IPv6Network),
-)
+_IPV4: Final = (ipaddress.IPv4Address, ipaddress.IPv4Network)
+_IPV6: Final = (ipaddress.IPv6Address, ipaddress.IPv6Network)
+_TYPES: Final = (datetime.time, datetime.timedelta, pathlib.PurePath, zoneinfo.ZoneInfo, *_IPV4, *_IPV6)
 
 _DURATION: Final = re.compile(r"(-?)P(?=.)(?:(\d+)D)?(?:T(\d+)(?:\.(\d{1,6}))?S)?")
 
@@ -37,6 +36,11 @@ def is_stored_as_text(kind: object) -> bool:
     if hasattr(kind, "unicode_string"):  # pydantic's URL classes have no public base class in common
         return any(base.__module__.startswith("pydantic") for base in kind.__mro__)
     return issubclass(kind, _TYPES)
+
+
+def is_ip_pair(classes: list[type]) -> bool:
+    """Return whether these are one IPv4 class and one IPv6 class. No text is valid for both."""
+    return len(classes) == 2 and all(any(issubclass(kind, family) for kind in classes) for family in (_IPV4, _IPV6))
 
 
 def to_text(value: Any) -> str:
