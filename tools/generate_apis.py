@@ -132,6 +132,9 @@ IN_LOOP: Final = {
 }
 """Synchronous methods that must run in the peers' event loop. All other synchronous methods work in any thread."""
 
+CONVERTING: Final = {"put", "pop", "setdefault", "compare_and_set", "replace", "update", "get"}
+"""The async methods of TypedStore that convert values, and therefore run in their caller's thread."""
+
 SPECIAL: Final = ("__getitem__", "__contains__", "__len__", "__iter__", "__reversed__")
 
 FIELDS: Final = {
@@ -480,6 +483,10 @@ class Writer:
             return "self._for_read()._on_change(key, self._invoker())"
         if self.api.is_blocking and f"{name}.{member}" in ENDING:
             return f"self._end(timeout_s, {target})"
+        if name == "TypedStore" and member in CONVERTING:
+            if self.api.is_blocking:
+                return f"self._convert(timeout_s, self._wrapped, lambda typed: typed.{member}({passed}))"
+            return f"await self._converting(self._wrapped).{member}({passed})"
         if self.is_async(function):
             method = "_wait" if f"{name}.{member}" in NO_TIMEOUT else "_call"
             return f"{self.api.await_prefix}self.{method}({timeout}{target}{', ' if passed else ''}{passed})"

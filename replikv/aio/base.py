@@ -49,7 +49,7 @@ class Wrapper(BaseWrapper[Caller, WrappedT]):
     def __repr__(self) -> str:
         return f"<replikv.aio: {self._wrapped!r}>"
 
-    async def _call(self, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def _call(self, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call an async method of the trio object. If the peer's thread is stalled, fail after the request timeout."""
         return cast("T", await self._submit(function, args, kwargs, self._caller.settings.request_timeout_s))
 
@@ -61,6 +61,11 @@ class Wrapper(BaseWrapper[Caller, WrappedT]):
         self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], stall_timeout_s: float
     ) -> Awaitable[Any]:
         return self._caller.call(function, args, kwargs, stall_timeout_s)
+
+    def _converting(self, typed: replikv.TypedStore[V]) -> replikv.TypedStore[V]:
+        """Return a view of a typed map that converts values in this task, and sends only plain data to the peer."""
+        self._caller.check().peer_loop.check_running()
+        return typed._through(self._call)
 
     @overload
     def _block(self, manager: Callable[[], AbstractAsyncContextManager[V]]) -> AbstractAsyncContextManager[V]: ...

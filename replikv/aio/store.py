@@ -815,7 +815,8 @@ class TypedStore(LocalReads[replikv.TypedStore[T]], Generic[T]):
     - A nested dataclass or attrs class is stored as a dict of its fields, and has no schema version of its own. A class
       may refer to itself.
     - A union is stored according to the type of the value. Its members must have different stored types, so a union of
-      two classes, or of str and a string enum, is not allowed.
+      two classes, or of str and a string enum, is not allowed. The exception is a union of one IPv4 class and one IPv6
+      class, such as ``IPv4Address | IPv6Address``.
     - ``Any``, and ``list`` or ``dict`` without parameters, accept any plain data without validation.
 
     A field with a default may be missing from the stored data. Fields with ``init=False`` are not stored. An instance
@@ -833,7 +834,8 @@ class TypedStore(LocalReads[replikv.TypedStore[T]], Generic[T]):
     accept its own ``model_dump(by_alias=True)``, so an excluded field needs a default, which is what a read returns.
 
     Every write first reads its value back, which runs the class's validators. A validator whose verdict changes over
-    time, such as ``FutureDatetime``, can still reject the value in a later read.
+    time, such as ``FutureDatetime``, can still reject the value in a later read. Validators run in the thread and
+    context of the code that reads or writes the value. For a subscription, that is the callback.
     """
 
     __slots__ = ()
@@ -919,7 +921,7 @@ class TypedStore(LocalReads[replikv.TypedStore[T]], Generic[T]):
         self, key: str, value: T, *, lease: HeldLease | int | Keep | None = None, ttl_s: float | None = None
     ) -> int:
         """Set a key to an instance of the class, and return the revision of the change. See :meth:`Store.put`."""
-        return await self._call(self._wrapped.put, key, value, lease=lease, ttl_s=ttl_s)
+        return await self._converting(self._wrapped).put(key, value, lease=lease, ttl_s=ttl_s)
 
     async def delete(self, key: str) -> bool:
         """Delete a key, even if its value does not match the schema, and return whether it existed."""
@@ -943,13 +945,13 @@ class TypedStore(LocalReads[replikv.TypedStore[T]], Generic[T]):
 
         A value that does not match the schema is still deleted, and is available as ``SchemaError.value``.
         """
-        return await self._call(self._wrapped.pop, key, default)
+        return await self._converting(self._wrapped).pop(key, default)
 
     async def setdefault(
         self, key: str, value: T, *, lease: HeldLease | int | None = None, ttl_s: float | None = None
     ) -> T:
         """Set a key only if it does not exist, and return the key's resulting value. See :meth:`Store.setdefault`."""
-        return await self._call(self._wrapped.setdefault, key, value, lease=lease, ttl_s=ttl_s)
+        return await self._converting(self._wrapped).setdefault(key, value, lease=lease, ttl_s=ttl_s)
 
     async def compare_and_set(
         self,
@@ -965,7 +967,7 @@ class TypedStore(LocalReads[replikv.TypedStore[T]], Generic[T]):
         Two values are equal if their stored fields are equal. A value read from this store therefore equals the stored
         one, whichever schema version it was stored with. See :meth:`Store.compare_and_set`.
         """
-        return await self._call(self._wrapped.compare_and_set, key, expected, value, lease=lease, ttl_s=ttl_s)
+        return await self._converting(self._wrapped).compare_and_set(key, expected, value, lease=lease, ttl_s=ttl_s)
 
     async def replace(
         self,
@@ -980,7 +982,7 @@ class TypedStore(LocalReads[replikv.TypedStore[T]], Generic[T]):
 
         See :meth:`Store.replace`.
         """
-        return await self._call(self._wrapped.replace, key, value, revision=revision, lease=lease, ttl_s=ttl_s)
+        return await self._converting(self._wrapped).replace(key, value, revision=revision, lease=lease, ttl_s=ttl_s)
 
     async def update(
         self, mapping: Mapping[str, T] | Iterable[tuple[str, T]], *, lease: HeldLease | int | Keep | None = None
@@ -989,7 +991,7 @@ class TypedStore(LocalReads[replikv.TypedStore[T]], Generic[T]):
 
         If any value does not match the schema, nothing is written. See :meth:`Store.update`.
         """
-        return await self._call(self._wrapped.update, mapping, lease=lease)
+        return await self._converting(self._wrapped).update(mapping, lease=lease)
 
     @overload
     async def get(self, key: str, default: None = None, *, revision: int | None = None) -> T | None: ...
@@ -1002,7 +1004,7 @@ class TypedStore(LocalReads[replikv.TypedStore[T]], Generic[T]):
 
         A cancelled call has no side effects.
         """
-        return await self._call(self._wrapped.get, key, default, revision=revision)
+        return await self._converting(self._wrapped).get(key, default, revision=revision)
 
     async def barrier(self) -> None:
         """Wait until this replica has applied everything that was committed before the call.

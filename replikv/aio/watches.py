@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from types import TracebackType
-from typing import Self, TypeVar, cast
+from typing import Self, TypeVar
 
 from replikv.aio.calls import Caller
 from replikv.bridge.changes import next_changes
@@ -60,5 +60,6 @@ class Watch(BaseWatch[Caller, C_co]):
             await self.__aenter__()
         while True:
             self._check_readable()
-            if self._accepts(change := await self._caller.next(self._changes, next_changes, self._wrapped)):
-                return cast("C_co", change)
+            change = self._accept(await self._caller.next(self._changes, next_changes, self._wrapped))
+            if change is not None:
+                return change

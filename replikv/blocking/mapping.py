@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, MutableMapping
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, MutableMapping
 from typing import Any, Generic, TypeVar, cast
 
 from replikv.blocking.base import Wrapper
 from replikv.store.arguments import check_mapping
 from replikv.store.hints import Hints
 from replikv.store.leases import HeldLease, Keep
+from replikv.store.typed.typed import TypedStore
 
 __all__ = ["Map"]
 
 WrappedT = TypeVar("WrappedT")
+T = TypeVar("T")
 V = TypeVar("V")
 
 
@@ -63,8 +66,7 @@ class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]
                 "update() has no ttl_s option: pass lease=store.grant_lease(ttl_s) to make the keys expire, or put"
                 " 'ttl_s' in the mapping to store a key with that name"
             )
-        update = cast("Any", self._wrapped).update
-        return cast("int", self._call(timeout_s, update, {**check_mapping(mapping), **values}, lease=lease))
+        return cast("int", self._write(timeout_s, "update", {**check_mapping(mapping), **values}, lease=lease))
 
     def setdefault(
         self,
@@ -88,8 +90,7 @@ class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]
             UnavailableError: the write was not applied, and is safe to retry.
             OutcomeUnknownError: the write may or may not have been applied.
         """
-        setdefault = cast("Any", self._wrapped).setdefault
-        return cast("V", self._call(timeout_s, setdefault, key, value, lease=lease, ttl_s=ttl_s))
+        return cast("V", self._write(timeout_s, "setdefault", key, value, lease=lease, ttl_s=ttl_s))
 
     def clear(self) -> None:
         """Delete all keys except those of locks and replikv's own. This is equivalent to ``delete_prefix("")``.
@@ -113,3 +114,35 @@ class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]
             if value is not missing:  # otherwise another caller deleted it first
                 return key, cast("V", value)
         raise KeyError("the map is empty")
+
+    def _write(self, timeout_s: float | None, name: str, *args: Any, **kwargs: Any) -> Any:
+        """Call a method of the trio map, which may be typed."""
+        if isinstance(self._wrapped, TypedStore):
+            return self._convert(timeout_s, self._wrapped, lambda typed: getattr(typed, name)(*args, **kwargs))
+        return self._call(timeout_s, getattr(self._wrapped, name), *args, **kwargs)
+
+    def _convert(
+        self, timeout_s: float | None, typed: TypedStore[V], method: Callable[[TypedStore[V]], Coroutine[Any, Any, T]]
+    ) -> T:
+        """Run a typed map's method in this thread, and send only plain data to the peer.
+
+        The method's calls to the peer share the timeout. They block instead of suspending, so it needs no event loop.
+        """
+        self._caller.check(timeout_s)
+        self._caller.peer_loop.check_running()
+        first_call_at: float | None = None
+
+        async def call(function: Callable[..., Awaitable[Any]], /, *args: Any, **kwargs: Any) -> Any:
+            nonlocal first_call_at
+            left_s = timeout_s
+            if first_call_at is None:
+                first_call_at = time.monotonic()
+            elif timeout_s and (left_s := first_call_at + timeout_s - time.monotonic()) <= 0:
+                raise TimeoutError(f"timed out after {timeout_s:g} s")
+            return self._call(left_s, function, *args, **kwargs)
+
+        try:
+            method(typed._through(call)).send(None)
+        except StopIteration as stop:
+            return cast("T", stop.value)
+        raise AssertionError("a typed map's method must await nothing but its calls to the store")

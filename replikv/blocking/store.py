@@ -886,7 +886,8 @@ class TypedStore(LocalReads[replikv.TypedStore[T], T]):
     - A nested dataclass or attrs class is stored as a dict of its fields, and has no schema version of its own. A class
       may refer to itself.
     - A union is stored according to the type of the value. Its members must have different stored types, so a union of
-      two classes, or of str and a string enum, is not allowed.
+      two classes, or of str and a string enum, is not allowed. The exception is a union of one IPv4 class and one IPv6
+      class, such as ``IPv4Address | IPv6Address``.
     - ``Any``, and ``list`` or ``dict`` without parameters, accept any plain data without validation.
 
     A field with a default may be missing from the stored data. Fields with ``init=False`` are not stored. An instance
@@ -904,7 +905,8 @@ class TypedStore(LocalReads[replikv.TypedStore[T], T]):
     accept its own ``model_dump(by_alias=True)``, so an excluded field needs a default, which is what a read returns.
 
     Every write first reads its value back, which runs the class's validators. A validator whose verdict changes over
-    time, such as ``FutureDatetime``, can still reject the value in a later read.
+    time, such as ``FutureDatetime``, can still reject the value in a later read. Validators run in the thread and
+    context of the code that reads or writes the value. For a subscription, that is the callback.
     """
 
     __slots__ = ()
@@ -1004,7 +1006,7 @@ class TypedStore(LocalReads[replikv.TypedStore[T], T]):
         ``timeout_s`` is the maximum number of seconds to wait before raising TimeoutError. If the call times out or is
         interrupted, it may still take effect.
         """
-        return self._call(timeout_s, self._wrapped.put, key, value, lease=lease, ttl_s=ttl_s)
+        return self._convert(timeout_s, self._wrapped, lambda typed: typed.put(key, value, lease=lease, ttl_s=ttl_s))
 
     def delete(self, key: str, *, timeout_s: float | None = None) -> bool:
         """Delete a key, even if its value does not match the schema, and return whether it existed.
@@ -1038,7 +1040,7 @@ class TypedStore(LocalReads[replikv.TypedStore[T], T]):
         ``timeout_s`` is the maximum number of seconds to wait before raising TimeoutError. If the call times out or is
         interrupted, it may still take effect.
         """
-        return self._call(timeout_s, self._wrapped.pop, key, default)
+        return self._convert(timeout_s, self._wrapped, lambda typed: typed.pop(key, default))
 
     def compare_and_set(
         self,
@@ -1058,7 +1060,11 @@ class TypedStore(LocalReads[replikv.TypedStore[T], T]):
         ``timeout_s`` is the maximum number of seconds to wait before raising TimeoutError. If the call times out or is
         interrupted, it may still take effect.
         """
-        return self._call(timeout_s, self._wrapped.compare_and_set, key, expected, value, lease=lease, ttl_s=ttl_s)
+        return self._convert(
+            timeout_s,
+            self._wrapped,
+            lambda typed: typed.compare_and_set(key, expected, value, lease=lease, ttl_s=ttl_s),
+        )
 
     def replace(
         self,
@@ -1077,7 +1083,11 @@ class TypedStore(LocalReads[replikv.TypedStore[T], T]):
         ``timeout_s`` is the maximum number of seconds to wait before raising TimeoutError. If the call times out or is
         interrupted, it may still take effect.
         """
-        return self._call(timeout_s, self._wrapped.replace, key, value, revision=revision, lease=lease, ttl_s=ttl_s)
+        return self._convert(
+            timeout_s,
+            self._wrapped,
+            lambda typed: typed.replace(key, value, revision=revision, lease=lease, ttl_s=ttl_s),
+        )
 
     @overload
     def get(
@@ -1094,7 +1104,7 @@ class TypedStore(LocalReads[replikv.TypedStore[T], T]):
 
         ``timeout_s`` is the maximum number of seconds to wait before raising TimeoutError.
         """
-        return self._call(timeout_s, self._wrapped.get, key, default, revision=revision)
+        return self._convert(timeout_s, self._wrapped, lambda typed: typed.get(key, default, revision=revision))
 
     def barrier(self, *, timeout_s: float | None = None) -> None:
         """Wait until this replica has applied everything that was committed before the call.

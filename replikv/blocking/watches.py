@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from types import TracebackType
-from typing import Self, TypeVar, cast
+from typing import Self, TypeVar
 
 import replikv
 from replikv.blocking.calls import Caller
@@ -79,8 +79,9 @@ class Watch(BaseWatch[Caller, C_co]):
             self.__enter__()
         while True:
             self._check_readable()
-            if self._accepts(change := self._caller.next(self._timeout_s, self._changes, next_changes, self._wrapped)):
-                return cast("C_co", change)
+            change = self._accept(self._caller.next(self._timeout_s, self._changes, next_changes, self._wrapped))
+            if change is not None:
+                return change
 
     def request_progress(self) -> None:
         """Open the watch if necessary, and request a change of kind "progress" with this replica's latest revision.

@@ -9,7 +9,6 @@ from typing import Any, Final
 
 import trio
 
-from replikv.errors import SchemaError
 from replikv.process.callers import check_may_wait
 from replikv.store.watches.watch import Watch
 
@@ -53,18 +52,11 @@ async def next_item(step: Callable[[], Awaitable[Any]]) -> list[Any]:
 async def next_changes(watch: Watch[Any]) -> list[Any]:
     """Wait for the next change, and return it along with the changes buffered behind it.
 
-    If a change's value does not match the class of a typed map, the list holds the SchemaError in place of the change.
+    The changes hold plain data even if the watch is typed, because validators must run in the reader's thread.
     """
-    batch: list[Any] = []
-    try:
-        batch.append(await watch.__anext__())
-    except SchemaError as exc:
-        batch.append(exc)
+    batch = [await Watch.__anext__(watch)]
     until = trio.current_time() + BATCH_S
     with contextlib.suppress(trio.WouldBlock):
         while trio.current_time() < until:
-            try:
-                batch.append(watch.take_nowait())
-            except SchemaError as exc:
-                batch.append(exc)
+            batch.append(Watch.take_nowait(watch))
     return batch

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
-from typing import Generic, TypeVar, cast
+from typing import Any, Generic, TypeVar, cast
 
 import trio
 
@@ -12,6 +12,7 @@ from replikv.bridge.changes import Inbox
 from replikv.bridge.wrappers import BaseCaller, BaseWrapper
 from replikv.errors import SchemaError
 from replikv.store.change import Change
+from replikv.store.typed.typed import TypedWatch
 from replikv.store.watches.watch import Watch, closed_error
 
 __all__ = ["BaseWatch"]
@@ -50,14 +51,23 @@ class BaseWatch(BaseWrapper[CallerT, Watch[C_co]], Generic[CallerT, C_co]):
         if not self._changes.items:
             self._peer_loop.check_running()
 
-    def _accepts(self, change: object) -> bool:
-        """Return True for a change. Raise or report a SchemaError."""
-        if not isinstance(change, SchemaError):
-            return True
-        if self._on_error is None:
-            raise change
-        self._on_error(change)
-        return False
+    def _narrow(self, change: Change) -> C_co:
+        """Convert a change's values if the watch is typed. Raise SchemaError if the new value is invalid."""
+        try:
+            return cast("C_co", self._wrapped._narrow(change) if isinstance(self._wrapped, TypedWatch) else change)
+        except (KeyboardInterrupt, SystemExit):  # a signal that interrupts a slow validator must not lose the change
+            self._changes.items.appendleft(change)
+            raise
+
+    def _accept(self, change: Change) -> C_co | None:
+        """Like ``_narrow``, but if there is an ``on_error`` callback, pass it the SchemaError and return None."""
+        try:
+            return self._narrow(change)
+        except SchemaError as exc:
+            if self._on_error is None:
+                raise
+            self._on_error(exc)
+            return None
 
     def close(self) -> None:
         """Close the watch, so that iterating over it raises ClosedResourceError. Idempotent and thread-safe."""
@@ -74,18 +84,16 @@ class BaseWatch(BaseWrapper[CallerT, Watch[C_co]], Generic[CallerT, C_co]):
         except that an invalid value in a typed map raises SchemaError.
         """
 
-        def take() -> object:
+        def take() -> Any:
             try:
                 return self._changes.items.popleft()
             except IndexError:
                 pass
             if self._changes.is_filling:  # another reader comes first
                 raise trio.WouldBlock
-            return self._wrapped.take_nowait()
+            return Watch.take_nowait(self._wrapped)
 
-        if isinstance(change := self._call_sync(take), SchemaError):
-            raise change
-        return cast("C_co", change)
+        return self._narrow(self._call_sync(take))
 
     def request_progress(self) -> None:
         """Request a progress notification: a change of kind "progress" with this replica's latest revision.

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
-from collections.abc import Callable, Generator, Iterable, Mapping
+import operator
+from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypeVar, overload
 
 from replikv.errors import ConfigurationError, SchemaError
 from replikv.machine.record import Record, value_of
@@ -34,6 +35,7 @@ __all__ = ["TypedChange", "TypedEntry", "TypedStore", "TypedWatch"]
 
 T = TypeVar("T")
 D = TypeVar("D")
+P = ParamSpec("P")
 Typed = TypeVar("Typed")
 
 _MISSING: Final = object()
@@ -59,6 +61,12 @@ class TypedChange(Change, Generic[T]):
     previous: T | None
     entry: TypedEntry[T] | None = dataclasses.field(default=None, repr=False, compare=False)
     previous_entry: TypedEntry[T] | None = dataclasses.field(default=None, repr=False, compare=False)
+
+
+class _StoreCall(Protocol):
+    """Calls an async method of the untyped store in the peer's event loop."""
+
+    def __call__(self, method: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> Awaitable[T]: ...
 
 
 class TypedStore(LocalReads, Generic[T]):
@@ -89,7 +97,8 @@ class TypedStore(LocalReads, Generic[T]):
     - A nested dataclass or attrs class is stored as a dict of its fields, and has no schema version of its own. A class
       may refer to itself.
     - A union is stored according to the type of the value. Its members must have different stored types, so a union of
-      two classes, or of str and a string enum, is not allowed.
+      two classes, or of str and a string enum, is not allowed. The exception is a union of one IPv4 class and one IPv6
+      class, such as ``IPv4Address | IPv6Address``.
     - ``Any``, and ``list`` or ``dict`` without parameters, accept any plain data without validation.
 
     A field with a default may be missing from the stored data. Fields with ``init=False`` are not stored. An instance
@@ -107,15 +116,25 @@ class TypedStore(LocalReads, Generic[T]):
     accept its own ``model_dump(by_alias=True)``, so an excluded field needs a default, which is what a read returns.
 
     Every write first reads its value back, which runs the class's validators. A validator whose verdict changes over
-    time, such as ``FutureDatetime``, can still reject the value in a later read.
+    time, such as ``FutureDatetime``, can still reject the value in a later read. Validators run in the thread and
+    context of the code that reads or writes the value. For a subscription, that is the callback.
     """
 
-    __slots__ = ("_schema", "_store")
+    __slots__ = ("_call", "_schema", "_store")
 
-    def __init__(self, store: Store, schema: Schema[T]) -> None:
+    def __init__(self, store: Store, schema: Schema[T], call: _StoreCall = operator.call) -> None:
         super().__init__(store._link, store._prefix)
         self._store = store
         self._schema = schema
+        self._call = call
+
+    def _through(self, call: _StoreCall) -> TypedStore[T]:
+        """Return a view whose methods run in the application's own thread, and reach the peer through ``call``.
+
+        Converting a value runs the application's validators, which may be slow or need their caller's context. A method
+        that converts values therefore awaits nothing but ``_call``, and is in ``CONVERTING`` in tools/generate_apis.py.
+        """
+        return TypedStore(self._store, self._schema, call)
 
     def __repr__(self) -> str:
         return f"<TypedStore {self._prefix!r} of {self._schema.record_class.__qualname__}>"
@@ -215,7 +234,7 @@ class TypedStore(LocalReads, Generic[T]):
         self, key: str, value: T, *, lease: HeldLease | int | Keep | None = None, ttl_s: float | None = None
     ) -> int:
         """Set a key to an instance of the class, and return the revision of the change. See :meth:`Store.put`."""
-        return await self._store.put(key, self._schema.encode(key, value), lease=lease, ttl_s=ttl_s)
+        return await self._call(self._store.put, key, self._schema.encode(key, value), lease=lease, ttl_s=ttl_s)
 
     async def delete(self, key: str) -> bool:
         """Delete a key, even if its value does not match the schema, and return whether it existed."""
@@ -237,7 +256,7 @@ class TypedStore(LocalReads, Generic[T]):
 
         A value that does not match the schema is still deleted, and is available as ``SchemaError.value``.
         """
-        plain = await self._store.pop(key, _MISSING)
+        plain = await self._call(self._store.pop, key, _MISSING)
         if plain is not _MISSING:
             return self._schema.decode(key, plain)
         if default is RAISE:
@@ -249,7 +268,7 @@ class TypedStore(LocalReads, Generic[T]):
     ) -> T:
         """Set a key only if it does not exist, and return the key's resulting value. See :meth:`Store.setdefault`."""
         plain = self._schema.encode(key, value)
-        return self._schema.decode(key, await self._store.setdefault(key, plain, lease=lease, ttl_s=ttl_s))
+        return self._schema.decode(key, await self._call(self._store.setdefault, key, plain, lease=lease, ttl_s=ttl_s))
 
     async def compare_and_set(
         self,
@@ -268,9 +287,9 @@ class TypedStore(LocalReads, Generic[T]):
         old = None if expected is ABSENT else self._schema.encode(key, expected, is_written=False)
         new = ABSENT if value is ABSENT else self._schema.encode(key, value)
         if old is None:
-            return await self._store.compare_and_set(key, ABSENT, new, lease=lease, ttl_s=ttl_s)
+            return await self._call(self._store.compare_and_set, key, ABSENT, new, lease=lease, ttl_s=ttl_s)
         tried = self._as_stored(key, old)
-        while not await self._store.compare_and_set(key, tried, new, lease=lease, ttl_s=ttl_s):
+        while not await self._call(self._store.compare_and_set, key, tried, new, lease=lease, ttl_s=ttl_s):
             # This replica has now caught up, and may have received another stored form of the expected value.
             if (stored := self._as_stored(key, old)) is old or same_values(stored, tried):
                 return False
@@ -290,8 +309,8 @@ class TypedStore(LocalReads, Generic[T]):
 
         See :meth:`Store.replace`.
         """
-        return await self._store.replace(
-            key, self._schema.encode(key, value), revision=revision, lease=lease, ttl_s=ttl_s
+        return await self._call(
+            self._store.replace, key, self._schema.encode(key, value), revision=revision, lease=lease, ttl_s=ttl_s
         )
 
     async def update(
@@ -304,7 +323,7 @@ class TypedStore(LocalReads, Generic[T]):
         mapping = check_mapping(mapping)
         self._store._check_count(len(mapping))
         plain = {key: self._schema.encode(key, value) for key, value in mapping.items()}
-        return await self._store.update(plain, lease=lease)
+        return await self._call(self._store.update, plain, lease=lease)
 
     def _as_stored(self, key: str, plain: dict[str, Any]) -> dict[str, Any]:
         """Return the data stored under the key if it decodes to the same value as ``plain``, and otherwise ``plain``.
@@ -330,7 +349,7 @@ class TypedStore(LocalReads, Generic[T]):
 
         A cancelled call has no side effects.
         """
-        plain = await self._store.get(key, _MISSING, revision=revision)
+        plain = await self._call(self._store.get, key, _MISSING, revision=revision)
         return default if plain is _MISSING else self._schema.decode(key, plain)
 
     @repeatable
