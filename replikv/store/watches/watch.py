@@ -99,6 +99,8 @@ class Watch(ProcessLocal, Generic[C_co]):
     """
 
     __slots__ = (
+        "__dict__",  # for an application's own attributes
+        "__weakref__",
         "_abort",
         "_baseline",
         "_beginning",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -674,3 +675,9 @@ async def test_arguments_are_checked_at_the_call(store: Store, arguments: Any, e
     for call in calls:
         with pytest.raises(error):
             call()
+
+
+async def test_a_watch_supports_weak_references_and_attributes(store):
+    async with store.watch() as changes:
+        changes.client = "ann"
+        assert ["ann"] == [watch.client for watch in weakref.WeakSet([changes])]
