@@ -6,7 +6,6 @@ import contextlib
 import getpass
 import json
 import os
-import shutil
 import socket
 from collections.abc import Generator
 from pathlib import Path
@@ -18,6 +17,7 @@ from replikv.control.protocol import VERSION
 from replikv.errors import ConfigurationError, ReplikvError, UnavailableError, with_cli_message
 from replikv.process.sigpipe import NO_SIGNAL
 from replikv.storage.socket_files import open_connection
+from replikv.storage.volumes import free_bytes, is_out_of_inodes
 
 __all__ = ["ControlClient", "HeldError", "NoPeerError", "open_connection", "socket_of"]
 
@@ -203,10 +203,13 @@ def _unreachable(path: Path, reason: Exception) -> ReplikvError:
     if isinstance(reason, PermissionError):
         return ConfigurationError(f"cannot use {path}: only root and the user who runs the peer can connect to it")
     detail = getattr(reason, "strerror", None) or reason
-    with contextlib.suppress(OSError):
-        if shutil.disk_usage(path.parent).free < SOCKET_SPACE_BYTES:
-            return NoPeerError(
-                f"no peer is listening at {path} ({detail}), and that disk is full, which can keep a running peer from"
-                " creating the socket; free some space, and start the peer if it is not running"
-            )
-    return NoPeerError(f"no peer is listening at {path} ({detail}); start it, or specify a running peer's data_dir")
+    if is_out_of_inodes(path.parent):
+        problem, remedy = "has no inodes left", "delete some files"
+    elif (free := free_bytes(path.parent)) is not None and free < SOCKET_SPACE_BYTES:
+        problem, remedy = "is full", "free some space"
+    else:
+        return NoPeerError(f"no peer is listening at {path} ({detail}); start it, or specify a running peer's data_dir")
+    return NoPeerError(
+        f"no peer is listening at {path} ({detail}), and that disk {problem}, which can keep a running peer from"
+        f" creating the socket; {remedy}, and start the peer if it is not running"
+    )

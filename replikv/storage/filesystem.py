@@ -11,7 +11,6 @@ from __future__ import annotations
 import abc
 import errno
 import os
-import shutil
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -19,7 +18,7 @@ from typing import Final, TypeVar
 
 from replikv.errors import InternalError, StorageError
 from replikv.process.forks import register_at_fork
-from replikv.storage import ownership, system_calls
+from replikv.storage import ownership, system_calls, volumes
 from replikv.storage.base import NoDescriptorError, StorageFullError
 from replikv.storage.uring import IoUring
 
@@ -257,10 +256,7 @@ class OsFileSystem(FileSystem):
 
     def free_bytes(self, path: Path) -> int | None:
         """Implement :meth:`FileSystem.free_bytes`. Disk quotas are not taken into account."""
-        try:
-            return shutil.disk_usage(path).free
-        except OSError:
-            return None
+        return volumes.free_bytes(path)
 
     def rename(self, source: Path, target: Path) -> None:
         """Implement :meth:`FileSystem.rename`."""

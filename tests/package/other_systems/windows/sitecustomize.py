@@ -40,7 +40,7 @@ statvfs = os.statvfs
 
 def disk_usage(path):
     room = statvfs(path)
-    return types.SimpleNamespace(free=room.f_bavail * room.f_frsize)
+    return types.SimpleNamespace(total=room.f_blocks * room.f_frsize, free=room.f_bavail * room.f_frsize)
 
 
 shutil.disk_usage = disk_usage
