@@ -67,7 +67,7 @@ def test_commands_work_from_any_container(run_container, tmp_path):
 
     written = json.loads(web.exec("replikv backup /var/lib/now.backup --json"))
     assert written["revision"] > 0
-    assert "shop\n" == first.exec("ls /var/lib")
+    assert "now.backup\nshop\n" == first.exec("ls /var/lib")  # each container's /var/lib is a tmpfs
     assert '"settings/discount"' in web.exec("replikv export /var/lib/now.backup")
     assert "600\n" == web.exec("stat -c %a /var/lib/now.backup")
 

@@ -5,19 +5,27 @@ from __future__ import annotations
 import base64
 import contextlib
 import json
+import os
+import sys
 from collections.abc import Generator
 from pathlib import Path
-from typing import Any
+from typing import Any, Final, Literal, TypeAlias
 
 import click
 from rich.progress import BarColumn, DownloadColumn, Progress
 
-from replikv.cli.client.command import command
-from replikv.cli.client.output import console, print_if_tty, write_json
+from replikv.cli.client.command import Exit, command, exit_code
+from replikv.cli.client.output import console, print_if_tty, printable, write_json
 from replikv.control.client import ControlClient
-from replikv.errors import ConfigurationError, StorageError
+from replikv.errors import ConfigurationError, ReplikvError, StorageError
+from replikv.storage.volumes import is_read_only, may_be_ephemeral
 
 __all__ = ["backup"]
+
+Side: TypeAlias = Literal["command", "peer"]
+"""The process that writes a file."""
+
+_PLACES: Final = {"command": "in this command's file system", "peer": "in the peer's file system"}
 
 
 @command("backup", "backup /backups/monday.backup", "backup monday.backup --json | jq .keys")
@@ -28,9 +36,66 @@ def backup(peer: ControlClient, file: Path, local: bool, as_json: bool) -> None:
 
     An existing file is replaced only once the backup is complete. Use 'replikv restore' to create a new cluster from
     the backup.
+
+    If the peer runs in another container, the file is written in this one. If the directory here is read-only, a tmpfs
+    or on the container's root file system, and the peer has a directory with the same path, the peer writes one too.
     """
+    path = file.absolute()
+    sides = _sides(peer, path.parent)
+    is_unsafe_here = len(sides) > 1
+    if is_unsafe_here and is_read_only(path.parent):
+        sides.remove("command")
+    written = _write_each(peer, sides, file, local=local)
+    info = written.get("command") or written["peer"]
+    if as_json:
+        write_json(info | {"written_by": sorted(written)})
+        return
+    if is_unsafe_here:
+        for side in written:
+            caveat = ", where it may not outlive the container" if side == "command" else ""
+            _report(f"wrote {path} {_PLACES[side]}{caveat}")
+    where = "" if os.path.exists(path) else f" {_PLACES['peer']}"
+    print_if_tty(f"{file}{where}: {info['keys']:,} keys at revision {info['revision']:,}")
+
+
+def _sides(peer: ControlClient, directory: Path) -> list[Side]:
+    """Decide who writes the file. The directory's path means something else to a peer in another container."""
+    try:
+        own = directory.stat()
+        peer_id = peer.call("file_id", path=str(directory))
+    except (OSError, ConfigurationError):  # the path can only be the peer's, or its release lacks the call
+        return ["peer"]
+    if peer_id == [own.st_dev, own.st_ino]:
+        return ["peer"]
+    if peer_id is not None and (is_read_only(directory) or may_be_ephemeral(directory)):
+        return ["peer", "command"]
+    return ["command"]
+
+
+def _write_each(peer: ControlClient, sides: list[Side], file: Path, *, local: bool) -> dict[Side, Any]:
+    """Write a backup on each side, and return their descriptions.
+
+    One file is enough, because a script may need either: it can rely on the peer's volume, or upload its own file.
+    """
+    written: dict[Side, Any] = {}
+    for side in sides:
+        try:
+            written[side] = _write(peer, side, file, local=local)
+        except ReplikvError as exc:
+            if exit_code(exc) is not Exit.FAILED or (not written and side == sides[-1]):
+                raise
+            _report(f"warning: no backup was written {_PLACES[side]}: {exc}")
+    return written
+
+
+def _report(message: str) -> None:
+    print(f"replikv backup: {printable(message)}", file=sys.stderr)
+
+
+def _write(peer: ControlClient, side: Side, file: Path, *, local: bool) -> Any:
+    """Write one backup while showing its progress, and return its description."""
     metrics = peer.call("metrics")
-    if _is_elsewhere(peer, file.absolute().parent):
+    if side == "command":
         sizes = _download(peer, file, local=local)
     else:
         sizes = peer.items("backup", path=str(file.absolute()), **({"local": True} if local else {}))
@@ -42,21 +107,7 @@ def backup(peer: ControlClient, file: Path, local: bool, as_json: bool) -> None:
             try:
                 progress.update(task, completed=next(sizes))
             except StopIteration as stop:
-                info = stop.value
-                break
-    if as_json:
-        write_json(info)
-    else:
-        print_if_tty(f"{file}: {info['keys']:,} keys at revision {info['revision']:,}")
-
-
-def _is_elsewhere(peer: ControlClient, directory: Path) -> bool:
-    """Return whether this directory's path means something else to the peer, as it does in another container."""
-    try:
-        own = directory.stat()
-        return bool(peer.call("file_id", path=str(directory)) != [own.st_dev, own.st_ino])
-    except (OSError, ConfigurationError):  # the path can only be the peer's, or its release lacks the call
-        return False
+                return stop.value
 
 
 def _download(peer: ControlClient, file: Path, *, local: bool) -> Generator[int, None, Any]:
