@@ -46,6 +46,7 @@ from replikv.peer.snapshots.slices import chunks_in_slices
 from replikv.process.threads import run_in_thread
 from replikv.storage.backups import Backup
 from replikv.storage.filesystem import TEMPORARY_SUFFIX
+from replikv.storage.volumes import may_be_ephemeral
 from replikv.store.bound.secrets import HIDDEN
 from replikv.store.change import Change, Kind
 from replikv.store.contenders import Contenders
@@ -491,6 +492,12 @@ class Operations:
         except (OSError, ValueError):
             return None
         return found.st_dev, found.st_ino
+
+    async def is_persistent(self, path: str) -> bool:
+        """Return whether this peer may write to a directory, and the files there would outlive its container."""
+        return await run_in_thread(
+            lambda: os.path.isdir(path) and os.access(path, os.W_OK) and not may_be_ephemeral(Path(path))
+        )
 
     async def stream_backup(self, local: bool = False) -> None:
         """Stream a backup's description and then its chunks in Base64, for a client that writes the file itself."""

@@ -43,8 +43,9 @@ def may_be_ephemeral(directory: Path) -> bool:
         mount_point, kind = _mount_of(directory)
     except (OSError, LookupError):
         return True
-    # No marker is common to all container runtimes, but a system that systemd has booted is not a one-off container.
-    return kind in (b"tmpfs", b"ramfs") or (mount_point == b"/" and not os.path.isdir("/run/systemd/system"))
+    # No marker is common to all container runtimes, so recognize a host instead: systemd has booted it from a disk.
+    is_container_root = mount_point == b"/" and (b"overlay" in kind or not os.path.isdir("/run/systemd/system"))
+    return is_container_root or kind in (b"tmpfs", b"ramfs")
 
 
 def _mount_of(directory: Path) -> tuple[bytes, bytes]:

@@ -26,6 +26,11 @@ def containers(run_container, tmp_path):
     return peer, one_off
 
 
+def require_disk(container):
+    if container.exec("stat -f -c %T .") == "tmpfs\n":
+        pytest.skip("needs a temporary directory on a disk")
+
+
 def writers(container, file):
     return json.loads(container.exec(f"replikv backup {file} --json"))["written_by"]
 
@@ -44,10 +49,11 @@ def test_a_backup_outlives_a_container_without_the_volume(containers, tmp_path):
 @pytest.mark.slow
 def test_the_peer_writes_no_copy_of_a_backup_on_a_volume_or_in_a_private_directory(containers, tmp_path):
     _, one_off = containers
-    if one_off.exec("stat -f -c %T own") == "tmpfs\n":
-        pytest.skip("needs a temporary directory on a disk")
+    require_disk(one_off)
     one_off.exec("mount --bind own backups && mkdir /var/lib/private")
-    assert "" == one_off.exec("replikv backup backups/x && replikv backup /var/lib/private/x && test -s /var/lib/*/x")
+    assert "" == one_off.exec("replikv backup backups/x")
+    [line] = one_off.exec("replikv backup /var/lib/private/x && test -s /var/lib/private/x").splitlines()
+    assert "may not outlive the container" in line
     assert (["x"], []) == (os.listdir(tmp_path / "own"), os.listdir(tmp_path / "kept"))
 
     one_off.exec("mount -o remount,bind,ro backups")
@@ -56,7 +62,17 @@ def test_the_peer_writes_no_copy_of_a_backup_on_a_volume_or_in_a_private_directo
 
 
 @pytest.mark.slow
-def test_a_backup_fails_only_if_neither_side_can_write_it(containers):
+def test_a_backup_fails_if_it_does_not_reach_the_peers_volume(containers):
+    peer, one_off = containers
+    require_disk(peer)
+    peer.exec("mkdir backups/x")
+    one_off.exec("mount -t tmpfs none backups")
+    assert "no backup was written in the peer's" in one_off.exec("replikv backup backups/x", status=1)
+    one_off.exec("test -s backups/x")
+
+
+@pytest.mark.slow
+def test_one_side_is_enough_if_the_other_is_a_full_tmpfs(containers):
     peer, one_off = containers
     fill = "mount -t tmpfs -o nr_inodes=1 none backups"
     one_off.exec(fill)
@@ -68,11 +84,12 @@ def test_a_backup_fails_only_if_neither_side_can_write_it(containers):
     one_off.exec("test -s backups/x")
 
 
-def test_the_root_file_system_is_ephemeral_unless_systemd_booted_it(run_container):
+def test_the_root_file_system_is_ephemeral_unless_systemd_booted_it_from_a_disk(run_container):
     container = run_container("cat")
     ask = """python -c 'from replikv.storage.volumes import *; print(may_be_ephemeral("/"))'"""
     assert "True\n" == container.exec(f"mount -t tmpfs none /run && {ask}")
-    assert "False\n" == container.exec(f"mkdir -p /run/systemd/system && {ask}")
+    is_image = container.exec("stat -f -c %T /") in ("overlayfs\n", "tmpfs\n")
+    assert f"{is_image}\n" == container.exec(f"mkdir -p /run/systemd/system && {ask}")
 
 
 def test_a_directory_that_cannot_be_inspected_may_be_ephemeral(tmp_path):

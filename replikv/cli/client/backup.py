@@ -31,7 +31,7 @@ _PLACES: Final = {"command": "in this command's file system", "peer": "in the pe
 @command("backup", "backup /backups/monday.backup", "backup monday.backup --json | jq .keys")
 @click.argument("file", type=click.Path(path_type=Path))
 @click.option("--local", is_flag=True, help="Back up this peer's replica, even without a leader.")
-def backup(peer: ControlClient, file: Path, local: bool, as_json: bool) -> None:
+def backup(peer: ControlClient, file: Path, local: bool, as_json: bool) -> Exit:
     """Write a backup of the cluster's state from this peer to a file.
 
     An existing file is replaced only once the backup is complete. Use 'replikv restore' to create a new cluster from
@@ -42,20 +42,23 @@ def backup(peer: ControlClient, file: Path, local: bool, as_json: bool) -> None:
     """
     path = file.absolute()
     sides = _sides(peer, path.parent)
-    is_unsafe_here = len(sides) > 1
-    if is_unsafe_here and is_read_only(path.parent):
-        sides.remove("command")
     written = _write_each(peer, sides, file, local=local)
     info = written.get("command") or written["peer"]
     if as_json:
         write_json(info | {"written_by": sorted(written)})
-        return
-    if is_unsafe_here:
-        for side in written:
-            caveat = ", where it may not outlive the container" if side == "command" else ""
-            _report(f"wrote {path} {_PLACES[side]}{caveat}")
-    where = "" if os.path.exists(path) else f" {_PLACES['peer']}"
-    print_if_tty(f"{file}{where}: {info['keys']:,} keys at revision {info['revision']:,}")
+    else:
+        if "peer" in written and "command" in sides:
+            _report(f"wrote {path} {_PLACES['peer']}")
+        if "command" in written and may_be_ephemeral(path.parent):
+            _report(f"wrote {path} {_PLACES['command']}, where it may not outlive the container")
+        where = "" if os.path.exists(path) else f" {_PLACES['peer']}"
+        print_if_tty(f"{file}{where}: {info['keys']:,} keys at revision {info['revision']:,}")
+    if "peer" in sides and "peer" not in written:
+        # A script that uploads its own file does not need the peer's /tmp, but one that relies on a volume must know.
+        with contextlib.suppress(ConfigurationError):  # the peer's release lacks the call
+            if peer.call("is_persistent", path=str(path.parent)):
+                return Exit.FAILED
+    return Exit.DONE
 
 
 def _sides(peer: ControlClient, directory: Path) -> list[Side]:
@@ -73,10 +76,9 @@ def _sides(peer: ControlClient, directory: Path) -> list[Side]:
 
 
 def _write_each(peer: ControlClient, sides: list[Side], file: Path, *, local: bool) -> dict[Side, Any]:
-    """Write a backup on each side, and return their descriptions.
-
-    One file is enough, because a script may need either: it can rely on the peer's volume, or upload its own file.
-    """
+    """Write a backup on each side that can, and return their descriptions. Raise the last error if none can."""
+    if "peer" in sides and is_read_only(file.absolute().parent):
+        sides = ["peer"]
     written: dict[Side, Any] = {}
     for side in sides:
         try:
