@@ -102,8 +102,8 @@ _FORMS: Final = {
     # These have unquoted names further on.
     rf"^the address of {_QUOTED} cannot be dialed: ": Cause.OTHER,
     rf"^{_QUOTED} (sent|has sent|has shown) a {CERTIFICATE} for ": Cause.TLS,
-    # The lookahead excludes a code that is followed by a quoted name.
-    rf"""^(?![\w-]+: [\w ,]*['"]).+ {DIALED_AS} .+ (but|and) is """: Cause.WRONG_ADDRESS,
+    # The lookahead excludes a code that is followed by a quoted name, which could contain the whole sentence.
+    rf"""^(?![\w-]+: (?:(?! {DIALED_AS} ).)*['"]).+ {DIALED_AS} .+ (but|and) is """: Cause.WRONG_ADDRESS,
 }
 """Patterns for the refusals that have unquoted names and no code, in the wording of every release."""
 

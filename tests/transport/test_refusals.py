@@ -157,6 +157,11 @@ def test_names_do_not_affect_a_refusal_with_a_code(code):
         assert (cause, code, False) == (rejection.cause, code_of(reason), rejection.has_tls_on_one_side), reason
 
 
+def test_a_quoted_name_cannot_hide_a_code_by_imitating_a_whole_refusal():
+    for name in (form.format("x") for forms in WITHOUT_CODE.values() for form in forms):
+        assert Refused.NODE_ID is code_of(f"node-id-taken: the process at 127.0.0.1:7001 runs on a copy of {name!r}")
+
+
 @pytest.mark.parametrize(("purpose", "version"), [(FRAMES, 1), (FRAMES, 99), ("gossip", 1)])
 def test_names_do_not_affect_the_refusals_of_the_current_handshake(purpose, version):
     for name in AWKWARD_NAMES:
