@@ -9,10 +9,13 @@ from typing import Any, Final
 
 import trio
 
+from replikv.errors import SchemaError
 from replikv.process.callers import check_may_wait
+from replikv.store.change import Change
+from replikv.store.typed.typed import TypedWatch
 from replikv.store.watches.watch import Watch
 
-__all__ = ["BATCH_S", "Inbox", "next_changes", "next_item"]
+__all__ = ["BATCH_S", "Inbox", "next_changes", "next_item", "take_change"]
 
 BATCH_S: Final = 0.001
 """The maximum time that the peer loop spends converting changes without yielding."""
@@ -52,11 +55,25 @@ async def next_item(step: Callable[[], Awaitable[Any]]) -> list[Any]:
 async def next_changes(watch: Watch[Any]) -> list[Any]:
     """Wait for the next change, and return it along with the changes buffered behind it.
 
-    The changes hold plain data even if the watch is typed, because validators must run in the reader's thread.
+    A change that a typed watch cannot convert stays untyped, because the validators may need the reader's context.
     """
-    batch = [await Watch.__anext__(watch)]
+    batch = [_try_narrow(watch, await Watch.__anext__(watch))]
     until = trio.current_time() + BATCH_S
     with contextlib.suppress(trio.WouldBlock):
         while trio.current_time() < until:
-            batch.append(Watch.take_nowait(watch))
+            batch.append(take_change(watch))
     return batch
+
+
+def take_change(watch: Watch[Any]) -> Change:
+    """Return the next buffered change in the same form as :func:`next_changes`, or raise WouldBlock."""
+    return _try_narrow(watch, Watch.take_nowait(watch))
+
+
+def _try_narrow(watch: Watch[Any], change: Change) -> Change:
+    if isinstance(watch, TypedWatch):
+        with contextlib.suppress(SchemaError):
+            typed = watch._narrow(change)
+            if typed.previous is not None or change.previous is None:
+                return typed
+    return change

@@ -8,11 +8,11 @@ from typing import Any, Generic, TypeVar, cast
 
 import trio
 
-from replikv.bridge.changes import Inbox
+from replikv.bridge.changes import Inbox, take_change
 from replikv.bridge.wrappers import BaseCaller, BaseWrapper
 from replikv.errors import SchemaError
 from replikv.store.change import Change
-from replikv.store.typed.typed import TypedWatch
+from replikv.store.typed.typed import TypedChange, TypedWatch
 from replikv.store.watches.watch import Watch, closed_error
 
 __all__ = ["BaseWatch"]
@@ -52,9 +52,11 @@ class BaseWatch(BaseWrapper[CallerT, Watch[C_co]], Generic[CallerT, C_co]):
             self._peer_loop.check_running()
 
     def _narrow(self, change: Change) -> C_co:
-        """Convert a change's values if the watch is typed. Raise SchemaError if the new value is invalid."""
+        """Convert a change that the peer's thread could not. Raise SchemaError if its value is invalid here too."""
+        if not isinstance(self._wrapped, TypedWatch) or isinstance(change, TypedChange):
+            return cast("C_co", change)
         try:
-            return cast("C_co", self._wrapped._narrow(change) if isinstance(self._wrapped, TypedWatch) else change)
+            return cast("C_co", self._wrapped._narrow(change))
         except (KeyboardInterrupt, SystemExit):  # a signal that interrupts a slow validator must not lose the change
             self._changes.items.appendleft(change)
             raise
@@ -91,7 +93,7 @@ class BaseWatch(BaseWrapper[CallerT, Watch[C_co]], Generic[CallerT, C_co]):
                 pass
             if self._changes.is_filling:  # another reader comes first
                 raise trio.WouldBlock
-            return Watch.take_nowait(self._wrapped)
+            return take_change(self._wrapped)
 
         return self._narrow(self._call_sync(take))
 

@@ -1,7 +1,9 @@
 """On asyncio and threads, a typed map's validators run in the thread and context of their caller."""
 
+import asyncio
 import contextvars
 import dataclasses
+import datetime
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -134,16 +136,72 @@ def test_the_retries_of_compare_and_set_share_its_timeout(store):
 
 
 def test_an_interrupted_validator_loses_no_change(store):
-    def interrupt():
-        raise KeyboardInterrupt
+    interrupts = []
 
-    record = scripted(steps := [])
-    with (typed := store.typed("", record)).watch() as changes:
-        typed.update(a=record(), b=record())
-        steps.append(interrupt)
+    class Record(Dataclass):
+        def __post_init__(self):
+            check_caller()
+            if interrupts:
+                raise interrupts.pop()
+
+    with (typed := store.typed("", Record)).watch() as changes:
+        typed.update(a=Record(), b=Record())
+        del typed["a"]
+        interrupts.append(KeyboardInterrupt)
         with pytest.raises(KeyboardInterrupt):
             next(changes)
-        assert ["a", "b"] == [next(changes).key, next(changes).key]
+        assert ["a", "b", Record()] == [next(changes).key, next(changes).key, next(changes).previous]
+
+
+@pytest.mark.parametrize("step", range(3))
+def test_an_exception_that_interrupts_a_write_is_not_swallowed(store, step):
+    calls = iter(range(100))
+
+    def tick():
+        if next(calls) == step:
+            raise TimeoutError("time limit")
+
+    class Record(pydantic.BaseModel):
+        def model_dump(self, **options):
+            tick()
+            return super().model_dump(**options)
+
+        @pydantic.model_validator(mode="after")
+        def check(self):
+            tick()
+            return self
+
+    with pytest.raises(SchemaError, match="time limit"):
+        store.typed("", Record)["a"] = Record.model_construct()
+
+
+def test_an_exception_that_interrupts_the_encoder_is_not_swallowed(store):
+    interrupts = [TimeoutError("time limit")]
+
+    class Zone(datetime.tzinfo):
+        def utcoffset(self, _):
+            if interrupts:
+                raise interrupts.pop()
+            return datetime.timedelta()
+
+    record = dataclasses.make_dataclass("Record", [("at", datetime.datetime)])
+    with pytest.raises(SchemaError, match="time limit"):
+        store.typed("", record)["a"] = record(datetime.datetime(2031, 3, 5, tzinfo=Zone()))
+
+
+def test_a_write_stores_the_data_that_it_validated():
+    record = dataclasses.make_dataclass("Record", [("data", dict)])
+
+    async def main():
+        async with aio.Cluster("a") as cluster:
+            typed, items = cluster.store.typed("", record), [1]
+            write = asyncio.create_task(typed.put("a", record({"items": items})))
+            await asyncio.sleep(0)
+            items.clear()
+            await write
+            assert {"items": [1]} == typed["a"].data
+
+    run(main)
 
 
 def test_an_unstarted_cluster_is_reported_before_an_invalid_value():

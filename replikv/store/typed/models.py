@@ -29,7 +29,7 @@ from replikv.machine.values import decode_value, encode_value
 from replikv.store.bound.fields import fields_of, is_secret_class, library_of, types_in
 from replikv.store.bound.secrets import without_passwords
 from replikv.store.equality import same_values
-from replikv.store.typed.shapes import MismatchError, as_read, describe
+from replikv.store.typed.shapes import MismatchError, as_read, check_recurs, describe
 from replikv.store.typed.texts import NO_SECRETS, from_text, is_stored_as_text, to_text
 
 __all__ = ["ModelCodec", "model_codec_of"]
@@ -180,17 +180,24 @@ class _Model(ModelCodec):
         return _plain(value.model_dump(by_alias=True, **({} if computed else {"round_trip": True})), converted)
 
     def encode(self, value: Any) -> dict[str, Any]:
-        with contextlib.suppress(MismatchError):  # as with a computed field and extra="forbid"
+        try:
             return self._encode(value, computed=True)
+        except MismatchError:  # as with a computed field and extra="forbid"
+            if not _has_two_dumps(value):
+                raise
         return self._encode(value, computed=False)
 
     def decode(self, plain: Any) -> Any:
         value, dumped = self._load(plain), None
         if _takes_computed_as_extra(self._class):
-            _drop_computed_extras(value)
-        with contextlib.suppress(Exception):  # a computed field may have changed, and may raise anything
+            _drop_computed_extras(value, set())
+        try:
             dumped = value.model_dump(by_alias=True)
             self._compare(plain, dumped, self._ignore_unknown)
+        except Exception as exc:  # a computed field may have changed, and may raise anything
+            if not isinstance(exc, MismatchError) and not _has_two_dumps(value):
+                raise self._failure("cannot be converted to plain data", exc) from self._cause(exc)
+        else:
             return value
         fields, _ = self._to_plain(value, computed=False)
         # If a computed field raised, there is no telling computed fields from unknown ones.
@@ -212,6 +219,7 @@ class _Model(ModelCodec):
         except ValueTooLargeError:
             return plain
         except EncodingError as exc:
+            check_recurs(exc, plain, self._value_bytes_max)
             # Strict mode is relaxed only for a stored form. Other data that the class rejects is a SchemaError.
             try:
                 self._class.model_validate(plain)
@@ -343,6 +351,14 @@ def _same(stored: Any, dumped: Any) -> bool:
 # -- pydantic's computed fields ----------------------------------------------------------------------------------------
 
 
+def _has_two_dumps(value: Any) -> bool:
+    """Return whether it can help to dump the fields alone. If not, a retry would only hide a signal handler's error."""
+    try:
+        return bool(value.model_dump() != value.model_dump(round_trip=True))
+    except Exception:
+        return True
+
+
 def _without_computed(stored: Any, dumped: Any, fields: Any) -> Any:
     """Return the stored data without the entries that are in the full dump, but not in that of the fields alone."""
     if type(stored) is type(dumped) is type(fields) is dict:
@@ -367,8 +383,11 @@ def _takes_computed_as_extra(model_class: Any) -> bool:
     return _may_contain(model_class, matches)
 
 
-def _drop_computed_extras(value: Any) -> None:
+def _drop_computed_extras(value: Any, seen: set[int]) -> None:
     """Remove the stored values of computed fields from each model that kept them as extra fields."""
+    if id(value) in seen:  # an excluded field may refer to a parent
+        return
+    seen.add(id(value))
     if library_of(type(value)) == "pydantic" and value.model_extra:
         for name, field in type(value).model_computed_fields.items():
             value.model_extra.pop(field.alias or name, None)
@@ -379,4 +398,4 @@ def _drop_computed_extras(value: Any) -> None:
         value = [getattr(value, name, None) for name in fields_of(value.__class__)]
     if isinstance(value, dict | list | tuple):
         for item in value.values() if isinstance(value, dict) else value:
-            _drop_computed_extras(item)
+            _drop_computed_extras(item, seen)

@@ -90,7 +90,7 @@ class Schema(Generic[T]):
         self.version = version
         self._upgrade = dict(upgrade)
         self._value_bytes_max = value_bytes_max
-        self._codec: Shape | ModelCodec = _codec_of(record_class, ignore_unknown, value_bytes_max)
+        self._codec, self._has_any = _codec_of(record_class, ignore_unknown, value_bytes_max)
 
     def encode(self, key: str, value: T, *, is_written: bool = True) -> dict[str, Any]:
         """Return a value's stored form. Raise SchemaError, or ValueTooLargeError if the value is far too large.
@@ -101,6 +101,8 @@ class Schema(Generic[T]):
         try:
             plain = self._codec.encode(value)
             if is_written and isinstance(self._codec, Shape):  # a ModelCodec has already read it back
+                # Copy the data first, because the caller could change an ``Any`` field before the peer encodes it.
+                plain = as_read(plain, self._value_bytes_max) if self._has_any else plain
                 self._codec.decode(as_read(plain, self._value_bytes_max))
             if VERSION_ENTRY in plain:
                 raise MismatchError(f"a field cannot be stored as {VERSION_ENTRY!r}: rename it")
@@ -181,18 +183,20 @@ def _check_upgrades(version: int, upgrade: Mapping[int, Upgrade]) -> None:
             raise ConfigurationError(f"upgrade has {step} but not {step + 1}, so it cannot reach version {version}")
 
 
-def _codec_of(record_class: type, ignore_unknown: bool, value_bytes_max: int) -> Shape | ModelCodec:
+def _codec_of(record_class: type, ignore_unknown: bool, value_bytes_max: int) -> tuple[Shape | ModelCodec, bool]:
+    """Return a class's codec, and whether it includes an :class:`AnyShape`, which does not copy what it encodes."""
     if not inspect.isclass(record_class):
         raise ConfigurationError(f"a typed map needs a class, not {record_class!r}")
     model = model_codec_of(record_class, ignore_unknown, value_bytes_max)
     if model is not None:
-        return model
+        return model, False
     if not _is_record(record_class):
         raise ConfigurationError(
             f"{record_class.__qualname__} is not a dataclass, attrs class, msgspec Struct or pydantic model: a typed"
             " map needs a class with fields"
         )
-    return _Shapes(ignore_unknown, value_bytes_max).shape_of(record_class, record_class.__qualname__)
+    shapes = _Shapes(ignore_unknown, value_bytes_max)
+    return shapes.shape_of(record_class, record_class.__qualname__), shapes.has_any
 
 
 def _is_record(annotation: object) -> bool:
@@ -208,6 +212,7 @@ class _Shapes:
         self._ignore_unknown = ignore_unknown
         self._value_bytes_max = value_bytes_max
         self._records: dict[type, RecordShape] = {}
+        self.has_any = False
 
     def shape_of(self, annotation: Any, where: str) -> Shape:
         """Return the shape for an annotation, or raise a ConfigurationError that names the location ``where``."""
@@ -217,6 +222,7 @@ class _Shapes:
                 raise ConfigurationError(f"{where}: annotate a datetime with one time zone: Annotated[datetime, zone]")
             return ZonedShape(zones[0])
         if annotation is Any or annotation is object:
+            self.has_any = True
             return AnyShape()
         if annotation is float:
             return FloatShape()
@@ -244,11 +250,11 @@ class _Shapes:
             return TupleShape([self.shape_of(argument, where) for argument in arguments])
         items = [self.shape_of(argument, where) for argument in arguments if argument is not Ellipsis]
         if kind is dict:
-            key, value = items or (AnyShape(), AnyShape())
+            key, value = items or [self.shape_of(Any, where)] * 2
             if not (key.hashed or isinstance(key, AnyShape)):
                 raise ConfigurationError(f"{where}: a {key.description} cannot be a key in a stored dict")
             return DictShape(key, value)
-        item = items[0] if items else AnyShape()
+        item = items[0] if items else self.shape_of(Any, where)
         if kind is list:
             return ListShape(item)
         if kind is tuple:

@@ -39,6 +39,7 @@ __all__ = [
     "VariadicShape",
     "ZonedShape",
     "as_read",
+    "check_recurs",
     "describe",
 ]
 
@@ -84,8 +85,20 @@ def as_read(plain: Any, value_bytes_max: int) -> Any:
     """Return plain data as the map would return it: with lists for tuples, UTC offsets for time zones, and so on."""
     try:
         return decode_value(encode_value(plain, value_bytes_max))
-    except EncodingError:
+    except EncodingError as exc:
+        check_recurs(exc, plain, value_bytes_max)
         return plain  # the map raises the same error when it is asked to store the data
+
+
+def check_recurs(error: EncodingError, plain: Any, value_bytes_max: int) -> None:
+    """Raise MismatchError if the data is not the cause of an error, which may wrap a signal handler's exception."""
+    if error.__cause__ is None:
+        return
+    try:
+        encode_value(plain, value_bytes_max)
+    except EncodingError:
+        return
+    raise MismatchError(f"its conversion was interrupted: {error}") from error
 
 
 class Shape(abc.ABC):

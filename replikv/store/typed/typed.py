@@ -116,8 +116,12 @@ class TypedStore(LocalReads, Generic[T]):
     accept its own ``model_dump(by_alias=True)``, so an excluded field needs a default, which is what a read returns.
 
     Every write first reads its value back, which runs the class's validators. A validator whose verdict changes over
-    time, such as ``FutureDatetime``, can still reject the value in a later read. Validators run in the thread and
-    context of the code that reads or writes the value. For a subscription, that is the callback.
+    time, such as ``FutureDatetime``, can still reject the value in a later read.
+
+    Validators run in the thread and context of the code that reads or writes the value, and no timeout interrupts them.
+    For a subscription, that code is the callback. A watch runs them in the peer's thread, and again in its reader's if
+    they fail there. An ``Exception`` that a signal handler raises during a conversion is handled like one from a
+    validator or a computed field, so derive it from ``BaseException`` if it must reach your code unchanged.
     """
 
     __slots__ = ("_call", "_schema", "_store")

@@ -119,6 +119,17 @@ def test_a_model_is_readable_whatever_a_nested_dataclass_is_annotated_with(neste
     round_trip(model_of(tuple[nested, Doubled]), (nested(1), Doubled()))
 
 
+def test_an_excluded_field_can_refer_to_its_own_model():
+    class Node(Doubled):
+        root: object = pydantic.Field(None, exclude=True)
+
+        def model_post_init(self, _):
+            self.root = self
+
+    node = schema_of(Node).decode("key", schema_of(Node).encode("key", Node()))
+    assert node is node.root
+
+
 @pytest.mark.parametrize("nested", READABLE)
 def test_an_unusual_annotation_does_not_make_errors_vague(nested):
     with pytest.raises(SchemaError, match="found str '1'"):
