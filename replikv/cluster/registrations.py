@@ -30,7 +30,9 @@ class Registrations:
         self.listeners = Listeners()
         self.unstarted_warning = UnstartedWarning(data_dir)
         on_add = partial(self.unstarted_warning.arm, for_jobs=True)
-        self.jobs = JobHost(self.tasks, on_add, self.bindings.redact, settings.shutdown_timeout_s)
+        self.jobs = JobHost(
+            self.tasks, on_add, self.bindings.redact, settings.shutdown_timeout_s, self.bindings.next_change
+        )
         self.idle_jobs: IdleJobs = IdleJobs(self.jobs) if worker is None else worker.idle_jobs
         self.callbacks = Callbacks(self.listeners, self.jobs)
 

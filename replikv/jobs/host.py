@@ -29,13 +29,20 @@ class JobHost:
     """Runs one cluster's job tasks while its lifecycle allows it, and tracks the runs that a shutdown waits for."""
 
     def __init__(
-        self, tasks: Tasks, on_add: Callable[[], None], redact: Callable[[str], str], shutdown_timeout_s: float
+        self,
+        tasks: Tasks,
+        on_add: Callable[[], None],
+        redact: Callable[[str], str],
+        shutdown_timeout_s: float,
+        next_settings_change: Callable[[], trio.Event] = trio.Event,
     ) -> None:
         self._tasks = tasks
         self._on_add = on_add
         self.redact = redact
         """Removes the values of secret settings from a text."""
         self.shutdown_timeout_s = shutdown_timeout_s
+        self.next_settings_change = next_settings_change
+        """Returns an event that is set once any bound settings object may have new values."""
         self.has_jobs = False
         self.declared: dict[str, Switch] = {}
         """Maps the name of each scheduled job to the switch that starts and stops its schedule."""

@@ -14,6 +14,8 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, Final
 
+import trio
+
 from replikv.errors import ClusterClosedError, ConfigurationError, SchemaError
 from replikv.machine.commands import Operation
 from replikv.machine.keyspace import Keyspace
@@ -66,6 +68,7 @@ class Bindings:
         self._count = 0
         # The bindings whose keys have changed since their effective values were read.
         self._stale: dict[Binding, None] = {}
+        self._changed = trio.Event()
 
     def __iter__(self) -> Iterator[Binding]:
         return iter(list(self._all))
@@ -96,6 +99,10 @@ class Bindings:
                 return True
         return False
 
+    def next_change(self) -> trio.Event:
+        """Return an event that is set once any object may have new values. Use it in the peer's event loop."""
+        return self._changed
+
     def reset(self) -> None:
         """Forget the last run, and restore every object's original values. The cluster must not be running."""
         self._replicator = self._thread = self._keyspace = None
@@ -111,6 +118,7 @@ class Bindings:
         """
         self._copies = LastValidCopies(replicator, self._effective_values.values())
         self._thread, self._replicator, self._keyspace = LoopThread(), replicator, None
+        self._changed = trio.Event()  # after a fork, the old one has the parent's waiters
         self.recorder = recorder = Recorder(replicator, self.hides)
         replicator.add_listener(self._follow)
         self._follow()
@@ -241,6 +249,8 @@ class Bindings:
                 binding.show(effective.made)
                 self._report(binding, list(self._problems_of(effective, keyspace)))
                 self._copies.update()
+        changed, self._changed = self._changed, trio.Event()
+        changed.set()
 
     def _report(self, binding: Binding, problems: list[str]) -> None:
         for problem in problems:
