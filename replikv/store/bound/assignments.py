@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from replikv.store.bound.fields import MISSING, fields_of, library_of
@@ -37,16 +37,16 @@ def expected_of(value: Any, depth: int = COPY_DEPTH_MAX) -> Expected:
 
 
 def assigned_fields(
-    settings: object, expected: Mapping[str, Expected], skipped: Collection[object]
+    settings: object, expected: Mapping[str, Expected], skipped: Container[int]
 ) -> Iterator[tuple[tuple[str, ...], Any]]:
-    """Yield the path and the value of each field that is not as expected, except inside the ``skipped`` objects."""
+    """Yield the path and the value of each field that is not as expected, except in objects with ``skipped`` IDs."""
     values = attributes_of(settings)
     for name, one in expected.items():
         value = values.get(name, MISSING)
         if one.fields is None or type(value) is not type(one.value):
             if _differs(value, one.value):
                 yield (name,), value
-        elif not any(value is each for each in skipped):
+        elif id(value) not in skipped:
             yield from (((name, *path), item) for path, item in assigned_fields(value, one.fields, skipped))
 
 

@@ -6,7 +6,7 @@ import contextlib
 import difflib
 import os
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -402,10 +402,10 @@ class Binding:
         finally:
             self._sequence += 1
 
-    def assignments(self, bound: Collection[object]) -> list[str]:
+    def assignments(self, bound: Container[int]) -> list[str]:
         """Return a message for each live field that the application has assigned a different value to. Thread-safe.
 
-        Nested objects that are in ``bound`` have their own binding. During an update, the last result is returned.
+        Nested objects with an ID in ``bound`` have their own binding. During an update, the last result is returned.
         """
         sequence, found = self._sequence, {}
         for path, value in assigned_fields(self.settings, self._shown.expected, bound):

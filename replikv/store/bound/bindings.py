@@ -27,6 +27,7 @@ from replikv.store.bound.binding import Binding, Values
 from replikv.store.bound.copies import LastValidCopies
 from replikv.store.bound.effective import LAST_VALID_PREFIX, EffectiveValues
 from replikv.store.bound.history import setting_of, with_values
+from replikv.store.bound.index import BindingIndex
 from replikv.store.bound.recorder import Recorder
 from replikv.store.bound.secrets import redact, redactor
 from replikv.store.bound.writes import writes_of
@@ -52,7 +53,8 @@ class Bindings:
     """
 
     def __init__(self, of: Bindings | None = None) -> None:
-        self._all: list[Binding] = [] if of is None else of._all
+        self._index: BindingIndex = BindingIndex() if of is None else of._index
+        self._all = self._index.all
         self._owner = of
         self._effective_values: dict[Binding, EffectiveValues] = {}
         self._log = get_logger("settings")
@@ -68,6 +70,8 @@ class Bindings:
         self._count = 0
         # The bindings whose keys have changed since their effective values were read.
         self._stale: dict[Binding, None] = {}
+        # The messages about each binding's unknown keys. An entry is removed when its prefix has to be scanned again.
+        self._unknown_keys: dict[Binding, list[str]] = {}
         self._changed = trio.Event()
 
     def __iter__(self) -> Iterator[Binding]:
@@ -76,12 +80,12 @@ class Bindings:
     def __len__(self) -> int:
         return len(self._all)
 
-    def add(self, prefix: str, settings: object, fields: Iterable[str] | None = None) -> None:
+    def add(self, prefix: str, settings: object, fields: Iterable[str] | None = None) -> Binding:
         """Implement :meth:`Cluster.bind`."""
-        bound = next((each for each in self._all if each.settings is settings), None)
+        bound = self._index.by_object_id.get(id(settings))
         if bound is None:
-            self._all.append(binding := Binding(prefix, settings, fields))
-            if reason := binding.limitations():
+            self._index.add(bound := Binding(prefix, settings, fields))
+            if reason := bound.limitations():
                 self._log.warning("a settings class is only partly live", reason=reason)
         elif bound.prefix != prefix:
             raise ConfigurationError(f"this object is already bound to {bound.prefix!r}: bind another {bound.name}")
@@ -89,6 +93,7 @@ class Bindings:
             raise ConfigurationError("this object is already bound with other fields: list all of them in one call")
         # If the cluster is closed or the process has forked, the object is populated when the cluster next starts.
         self.call_in_loop(self._follow)
+        return bound
 
     def call_in_loop(self, function: Callable[[], object]) -> bool:
         """Call a function in the thread that updates the objects. If there is none, only return False."""
@@ -116,7 +121,7 @@ class Bindings:
 
         Returns a ``propose`` function that validates each command before proposing it.
         """
-        self._copies = LastValidCopies(replicator, self._effective_values.values())
+        self._copies = LastValidCopies(replicator)
         self._thread, self._replicator, self._keyspace = LoopThread(), replicator, None
         self._changed = trio.Event()  # after a fork, the old one has the parent's waiters
         self.recorder = recorder = Recorder(replicator, self.hides)
@@ -128,8 +133,7 @@ class Bindings:
             if bindings and self.may_concern(payload):
                 replicator.check_open()
                 replicator.check_thread()
-                fields = [key for each in bindings for key in each.paths]
-                for writes in writes_of(payload, replicator.replica.keyspace, fields):
+                for writes in writes_of(payload, replicator.replica.keyspace, self._index.fields_in):
                     self.check(writes)
             elif origin() is None and not (bindings and payload[0] in _DELETING_RANGES):
                 return propose(kind, payload, deadline)
@@ -138,8 +142,8 @@ class Bindings:
         return checked
 
     def may_concern(self, payload: bytes) -> bool:
-        """Return whether the command's bytes contain any bound prefix. This is cheaper than decoding the command."""
-        return bool(self._all) and any(binding.prefix.encode() in payload for binding in self._all)
+        """Return whether the command's bytes may contain a bound prefix. This is cheaper than decoding the command."""
+        return bool(self._all) and self._index.may_occur_in(payload)
 
     def check(self, writes: Values, *, deletions: bool = False) -> None:
         """Raise SchemaError if any of the values would not take effect.
@@ -150,28 +154,38 @@ class Bindings:
         for key, data in writes.items():
             if data is not None and (reason := self._unknown(key)):
                 raise SchemaError(reason, key, "", None)
-        for binding, effective in self._effective_values.items():
-            changes = {key: data for key, data in writes.items() if key in binding.paths}
-            if any(changes.values()) or (changes and deletions):
+        for effective, changes in self._by_binding(writes).items():
+            if deletions or any(changes.values()):
                 effective.check(changes)
+
+    def _by_binding(self, writes: Values) -> dict[EffectiveValues, dict[str, bytes | None]]:
+        found: dict[EffectiveValues, dict[str, bytes | None]] = {}
+        for key, data in writes.items():
+            for effective in self._effective_for(key):
+                found.setdefault(effective, {})[key] = data
+        return found
+
+    def _effective_for(self, key: str) -> list[EffectiveValues]:
+        """Return the values of the bindings with this field, except for any that another thread is still adding."""
+        return [self._effective_values[each] for each in self._index.with_field(key) if each in self._effective_values]
 
     def hides(self, key: str) -> bool:
         """Return whether a key's value is a secret that must not be displayed."""
-        return any(binding.hides(_subject_of(key)) for binding in self._all)
+        subject = _subject_of(key)
+        return any(binding.hides(subject) for binding in self._index.above(subject))
 
     def masked(self, key: str, value: Any) -> Any:
         """Return the plain value of any key, with placeholders for the credentials of the bound settings."""
         if setting := setting_of(key):
             return with_values(value, partial(self.masked, setting)) if type(value) is dict else value
         subject = _subject_of(key)
-        for binding in self:
-            if subject.startswith(binding.prefix):
-                value = binding.credentials.masked(subject, value)
+        for binding in self._index.above(subject):
+            value = binding.credentials.masked(subject, value)
         return value
 
     def as_written(self, key: str, value: Any, literal: Any) -> Any:
         """Return a value from a file, with the text of its literals wherever the key's field takes text."""
-        binding = next((each for each in self if key in each.fields), None)
+        binding = next((each for each in self._index.above(key) if key in each.fields), None)
         return value if binding is None else binding.as_written(key, value, literal)
 
     def effective_values(self) -> list[EffectiveValues]:
@@ -207,8 +221,7 @@ class Bindings:
 
     def assignments(self) -> list[str]:
         """Return a message for each live field that the application has assigned to. This method is thread-safe."""
-        bound = [binding.settings for binding in self]
-        return [message for binding in self for message in binding.assignments(bound)]
+        return [message for binding in self for message in binding.assignments(self._index.by_object_id)]
 
     def _follow(self) -> None:
         """React to newly applied commands. A Cluster that does not update the objects reads them only on demand."""
@@ -221,16 +234,40 @@ class Bindings:
         """Find the bindings whose keys have changed, and pass them on to the recorder."""
         if self._replicator is None or not (self._all or self.recorder.has_authors):
             return
-        keyspace, bindings = self._replicator.replica.keyspace, list(self._all)
-        is_reloaded, since = keyspace is not self._keyspace, self._revision
-        everything = is_reloaded or len(bindings) != self._count
-        self._keyspace, self._revision, self._count = keyspace, keyspace.revision, len(bindings)
-        changed = [each for each in bindings if everything or not keyspace.unchanged_since(each.range, since)]
-        self._stale |= dict.fromkeys(changed)
-        for binding, effective in self._effective_values.items():
-            if binding not in self._stale and effective.has_other_copies(keyspace, since):
-                self._stale[binding] = None
+        keyspace, since = self._replicator.replica.keyspace, self._revision
+        is_reloaded = keyspace is not self._keyspace
+        if is_reloaded or since < keyspace.floor:  # anything may have changed
+            self._count = 0
+            self._unknown_keys.clear()
+        changed = dict.fromkeys(self._changed_since(keyspace, since) if self._count else ())
+        added = self._all[self._count :]
+        self._keyspace, self._revision, self._count = keyspace, keyspace.revision, self._count + len(added)
+        for binding in added:
+            changed[binding] = None
+            # The new binding may know a key that another one has reported.
+            for other in itertools.chain.from_iterable(map(self._index.above, binding.fields)):
+                if self._unknown_keys.get(other):
+                    self._scan_again(other)
+        self._stale |= changed
         self.recorder.observe([key for each in changed for key in each.paths], since, is_reloaded=is_reloaded)
+
+    def _changed_since(self, keyspace: Keyspace, since: int) -> Iterator[Binding]:
+        """Yield the binding of each field that has changed, and mark as stale those that other keys affect."""
+        for key in dict.fromkeys(change[0] for _, changes in keyspace.changes_since(since) for change in changes):
+            if key in self._index.fields:
+                yield from self._index.with_field(key)
+            elif key.startswith(LAST_VALID_PREFIX):
+                for effective in self._effective_for(key.removeprefix(LAST_VALID_PREFIX)):
+                    self._copies.track(effective)
+                    if effective.binding not in self._stale and effective.has_other_copies(keyspace):
+                        self._stale[effective.binding] = None
+            elif RESERVED_PREFIX not in key:
+                for binding in self._index.above(key):
+                    self._scan_again(binding)
+
+    def _scan_again(self, binding: Binding) -> None:
+        self._unknown_keys.pop(binding, None)
+        self._stale[binding] = None
 
     def _read(self) -> None:
         """Reload each binding whose keys have changed."""
@@ -248,7 +285,9 @@ class Bindings:
             if self._owner is None:
                 binding.show(effective.made)
                 self._report(binding, list(self._problems_of(effective, keyspace)))
-                self._copies.update()
+                self._copies.track(effective)
+        if self._owner is None:
+            self._copies.update()
         changed, self._changed = self._changed, trio.Event()
         changed.set()
 
@@ -269,14 +308,14 @@ class Bindings:
             if (value := effective.used(key)) and (unknown := value.result_of(effective.binding.unknown_in, key)):
                 error = f"{key}: {unknown[0]}"
                 yield f"{error}. It is ignored, and the rest of the value is in effect: put the value without it"
-        keys = keyspace.first_keys(effective.binding.range, sum(len(each.paths) for each in self._all) + UNKNOWN_MAX)
-        keys = [key for key in keys if key not in effective.binding.paths]
-        yield from itertools.islice(filter(None, map(self._unknown, keys)), UNKNOWN_MAX)
+        if (binding := effective.binding) not in self._unknown_keys:
+            keys = itertools.islice(keyspace.iterate_keys(binding.range), len(self._index.fields) + UNKNOWN_MAX)
+            self._unknown_keys[binding] = list(itertools.islice(filter(None, map(self._unknown, keys)), UNKNOWN_MAX))
+        yield from self._unknown_keys[binding]
 
     def _unknown(self, key: str) -> str | None:
         """Return an error message if the key is under a bound prefix but matches no live field, or None."""
-        bindings = [binding for binding in self._all if key.startswith(binding.prefix)]
-        if not bindings or RESERVED_PREFIX in key or any(key in binding.paths for binding in bindings):
+        if key in self._index.fields or RESERVED_PREFIX in key or not (bindings := self._index.above(key)):
             return None
         binding = max(bindings, key=lambda each: len(each.prefix))
         if binding.spellings.get(key.lower(), key) in binding.fields.keys() - binding.paths.keys():

@@ -11,7 +11,6 @@ A rejected deletion gets a copy too. Compaction erases its revision, so it is da
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection
 from typing import Final
 
 import trio
@@ -36,10 +35,15 @@ RETRY_MAX_S: Final = 10.0
 class LastValidCopies:
     """Maintains the backup copy of each setting's last valid value while the cluster is open."""
 
-    def __init__(self, replicator: Replicator, effective_values: Collection[EffectiveValues]) -> None:
+    def __init__(self, replicator: Replicator) -> None:
         self._replicator = replicator
-        self._effective_values = effective_values
+        # The bindings that may have a copy or need one.
+        self._tracked: dict[EffectiveValues, None] = {}
         self._writing = False
+
+    def track(self, effective: EffectiveValues) -> None:
+        """Include a binding in the next update, because its values or their copies have changed."""
+        self._tracked[effective] = None
 
     def update(self) -> None:
         """Start a task to write or delete the copies that are out of date. Usually there are none."""
@@ -68,9 +72,10 @@ class LastValidCopies:
 
     def _next_write(self) -> RawTxn | None:
         keyspace = self._replicator.replica.keyspace
-        for effective in self._effective_values:
+        for effective in list(self._tracked):
             binding = effective.binding
             if not effective.refused and not keyspace.count(KeyRange(prefix=LAST_VALID_PREFIX + binding.prefix)):
+                del self._tracked[effective]
                 continue
             last_change = effective.last_change(keyspace)
             for key in binding.paths:

@@ -9,7 +9,6 @@ from typing import Any, Final
 
 from replikv.errors import EncodingError, SchemaError
 from replikv.machine.keyspace import Keyspace
-from replikv.machine.ranges import KeyRange
 from replikv.machine.record import Record, is_live, mod_revision_of, unpack_record, value_of
 from replikv.machine.values import encode_value
 from replikv.store.bound.binding import Binding, Refusal, Values
@@ -84,13 +83,9 @@ class EffectiveValues:
         """Return the revision of the latest retained put or deletion of any live field, or 0."""
         return max((mod_revision_of(one) for key in self.binding.paths for one in keyspace.versions(key, 1)), default=0)
 
-    def has_other_copies(self, keyspace: Keyspace, since: int) -> bool:
-        """Return whether the copy of a deleted key has changed after a revision, in a way that calls for a read."""
-        return (
-            bool(self.refused)
-            and not keyspace.unchanged_since(KeyRange(prefix=LAST_VALID_PREFIX + self.binding.prefix), since)
-            and self._copies != self._copies_of_deleted(keyspace)
-        )
+    def has_other_copies(self, keyspace: Keyspace) -> bool:
+        """Return whether the copy of a deleted key has changed in a way that calls for another read."""
+        return bool(self.refused) and self._copies != self._copies_of_deleted(keyspace)
 
     def _copies_of_deleted(self, keyspace: Keyspace) -> StoredValues:
         return self._current_copies(keyspace, [key for key in self.binding.paths if key not in keyspace])

@@ -6,11 +6,12 @@ All writes are submitted as commands, so no write can bypass validation.
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Iterator
 
 from replikv.machine import commands, txn
 from replikv.machine.commands import Operation
 from replikv.machine.keyspace import Keyspace
+from replikv.machine.ranges import KeyRange
 from replikv.machine.values import decode_value, encode_value
 from replikv.store.bound.binding import Values
 
@@ -46,10 +47,10 @@ def _has_written(outcome: txn.TransactResult) -> bool:
     )
 
 
-def writes_of(payload: bytes, keyspace: Keyspace, fields: Collection[str]) -> Iterator[Values]:
+def writes_of(payload: bytes, keyspace: Keyspace, fields_in: Callable[[KeyRange], list[str]]) -> Iterator[Values]:
     """Yield the writes that a command would make, separately for each of its branches.
 
-    For a range deletion, only the keys in ``fields`` are included.
+    For a range deletion, only the keys that ``fields_in`` returns are included.
     """
     payload = commands.without_ttl(payload)
     operation = payload[0]
@@ -69,7 +70,7 @@ def writes_of(payload: bytes, keyspace: Keyspace, fields: Collection[str]) -> It
     elif operation == Operation.UPDATE:
         yield dict(_items(payload))
     elif operation == Operation.TRANSACT:
-        yield from _branches(txn.decode_transact(payload, 0, sys.maxsize)[0], {}, fields)
+        yield from _branches(txn.decode_transact(payload, 0, sys.maxsize)[0], {}, fields_in)
 
 
 def _items(payload: bytes) -> Iterator[tuple[str, bytes]]:
@@ -81,17 +82,17 @@ def _items(payload: bytes) -> Iterator[tuple[str, bytes]]:
         yield payload[start : start + key_bytes].decode(), payload[start + key_bytes : position]
 
 
-def _branches(choice: txn.RawTxn, outer: Values, fields: Collection[str]) -> Iterator[Values]:
+def _branches(choice: txn.RawTxn, outer: Values, fields_in: Callable[[KeyRange], list[str]]) -> Iterator[Values]:
     for steps in (choice.then, choice.otherwise):
         writes = dict(outer)
         for step in steps:
             if isinstance(step, txn.Put):
                 writes[step.key] = step.value
             elif isinstance(step, txn.Delete):
-                keys = [step.keys] if isinstance(step.keys, str) else [key for key in fields if key in step.keys]
+                keys = [step.keys] if isinstance(step.keys, str) else fields_in(step.keys)
                 writes |= dict.fromkeys(keys)
         nested = [step for step in steps if isinstance(step, txn.RawTxn)]
         for each in nested:
-            yield from _branches(each, writes, fields)
+            yield from _branches(each, writes, fields_in)
         if not nested:
             yield writes
