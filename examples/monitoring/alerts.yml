@@ -98,7 +98,7 @@ groups:
           description: It failed, timed out or was aborted. Run "replikv jobs" to see the error.
 
       - alert: ReplikvJobBehindSchedule
-        expr: max by (job, job_name) (replikv_job_problem{problem=~"overdue|running long|clock skew"}) > 0
+        expr: max by (job, job_name) (replikv_job_problem{problem=~"overdue|running long|clock skew|invalid schedule"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -4,7 +4,7 @@ The ``jobs`` and ``job`` calls describe a job with the fields below, which are p
 Unix timestamps in seconds.
 
 - ``name``, ``when``: the job's name and a description of its schedule.
-- ``next``: when the next scheduled run is due, or null if the job is paused.
+- ``next``: when the next scheduled run is due, or null if the job is paused or no run is planned.
 - ``retry_at``: when the pending retry may start, or null. Scheduled runs wait for it.
 - ``paused``: whether the job is paused.
 - ``asked``: whether a run was requested with ``steer_job`` and has not started yet.
@@ -13,7 +13,7 @@ Unix timestamps in seconds.
 - ``processes``: the number of processes that can run the job.
 - ``last``: the most recent run, which may be in progress, or null before the first run.
 - ``problems``: an object that maps each kind of problem to a message. The kinds are ``failed``, ``timed out``,
-  ``aborted``, ``overdue``, ``running long``, ``clock skew`` and ``name conflict``.
+  ``aborted``, ``overdue``, ``running long``, ``clock skew``, ``invalid schedule`` and ``name conflict``.
 - ``runs`` (only in ``job``): the run in progress, if any, and up to 20 past runs, newest first.
 
 A run has these fields:
@@ -39,7 +39,7 @@ import trio
 
 from replikv.errors import ConfigurationError
 from replikv.jobs import state as job_state
-from replikv.jobs.state import PREFIX, JobKeys, PastRun
+from replikv.jobs.state import NEVER, PREFIX, JobKeys, PastRun
 from replikv.jobs.status import SLICE_JOBS, JobStatus, job_names, job_statuses
 from replikv.store.store import Store
 from replikv.store.transact import Transaction
@@ -72,7 +72,7 @@ def _described(job: JobStatus) -> dict[str, Any]:
     return {
         "name": job.name,
         "when": state.when,
-        "next": None if state.paused else state.next,
+        "next": None if state.paused or state.next == NEVER else state.next,
         "retry_at": state.retry_at or None,
         "paused": state.paused,
         "asked": state.asked,

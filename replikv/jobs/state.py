@@ -23,6 +23,7 @@ from replikv.store import leadership
 
 __all__ = [
     "CANDIDATES",
+    "NEVER",
     "OUTCOMES",
     "PREFIX",
     "JobHistory",
@@ -45,6 +46,9 @@ OUTCOMES: Final = ("done", "failed", "timed out", "cut off")
 
 RUNS_MAX: Final = 20
 """How many past runs are kept for each job."""
+
+NEVER: Final = 32_503_680_000.0
+"""The value of ``next`` while no run is planned. It is a real date, in the year 3000, for earlier releases to show."""
 
 _origin: Final = trio.lowlevel.RunVar[float]("the time of day at the zero of a mock clock")
 
@@ -119,6 +123,8 @@ class JobState:
     """A description of the different functions that are declared under this job's name, if there are any."""
     conflict_at: float = 0.0
     """When to start reporting that conflict. Until then, the functions may be two versions of one during a deploy."""
+    schedule_error: str = ""
+    """Why the schedule's function has no valid result. It is stored only if set, and releases up to 0.4.0 drop it."""
 
     @classmethod
     def of(cls, stored: object) -> JobState:
@@ -129,7 +135,7 @@ class JobState:
 
     def stored(self) -> dict[str, Any]:
         """Return the dict to store in the map."""
-        return {name: getattr(self, name) for name in _STATE_TYPES}
+        return {name: getattr(self, name) for name in _STATE_TYPES if name != "schedule_error" or self.schedule_error}
 
     @property
     def last_run(self) -> PastRun:

@@ -18,7 +18,7 @@ import trio
 
 from replikv.errors import ClusterClosedError
 from replikv.jobs import state as job_state
-from replikv.jobs.state import OUTCOMES, PREFIX, JobHistory, JobKeys, JobState, PastRun
+from replikv.jobs.state import NEVER, OUTCOMES, PREFIX, JobHistory, JobKeys, JobState, PastRun
 from replikv.process.logs import get_logger
 from replikv.store.store import Store
 
@@ -109,6 +109,11 @@ class JobStatus:
                 f"is declared by {self.state.conflict}, and only one of them runs; unless a deploy is changing the"
                 " function, give each job its own name"
             )
+        if error := " ".join(self.state.schedule_error.split()):
+            effect = "does not run" if self.state.next == NEVER else f"keeps its last valid one ({self.state.when})"
+            found["invalid schedule"] = (
+                f"has an invalid schedule, so it {effect}: {error}; correct the setting or the schedule's function"
+            )
         return {kind: f"job {self.name!r} {text}" for kind, text in found.items()}
 
     def _failure(self) -> dict[str, str]:
@@ -188,8 +193,8 @@ async def collect_job_findings(store: Store, *, is_current: bool) -> list[str]:
 def _suspect(store: Store, name: str) -> list[JobStatus]:
     """Return a list with the job's status, unless the job is obviously healthy. Most are, and this is much faster."""
     match store.local.get(f"{PREFIX}{name}/state"):
-        case {"outcome": "done", "conflict": "", "due": float(due), "next": float(following)} if (
-            due <= job_state.time_of_day() < following
+        case {"outcome": "done", "conflict": "", "due": float(due), "next": float(following)} as stored if (
+            due <= job_state.time_of_day() < following and "schedule_error" not in stored
         ):
             return []
     return [job] if (job := JobStatus(store, name)).exists else []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import datetime
 import inspect
 import math
 from collections.abc import Callable
@@ -18,7 +19,7 @@ from replikv.recipes.jobs.manual import traced, unfenced_run
 from replikv.recipes.jobs.origins import origin_of
 from replikv.recipes.jobs.scheduler import Scheduler
 from replikv.recipes.jobs.threads import call_in_new_thread
-from replikv.recipes.jobs.triggers import Cron, Every
+from replikv.recipes.jobs.triggers import Cron, Every, Never, Trigger, declare_trigger
 from replikv.recipes.runs import Run
 
 __all__ = ["CutOff", "JobFunction", "Missed", "Schedule"]
@@ -106,10 +107,10 @@ class Schedule:
     def every(
         self,
         *,
-        days: float = 0,
-        hours: float = 0,
-        minutes: float = 0,
-        seconds: float = 0,
+        days: float | Callable[[], float] = 0,
+        hours: float | Callable[[], float] = 0,
+        minutes: float | Callable[[], float] = 0,
+        seconds: float | Callable[[], float | datetime.timedelta] = 0,
         name: str | None = None,
         missed: Missed = "once",
         cut_off: CutOff = "skip",
@@ -123,11 +124,17 @@ class Schedule:
         next interval is measured from that run, except with ``missed="all"``. If the clock is set back while no process
         is running, the job runs at most one interval after the next startup, with the same exception.
 
+        To follow a live setting, pass a function: ``every(seconds=lambda: settings.poll_s)``. It is called in the
+        peer's event loop once the settings are live, and whenever a bound object changes, so it must not block. A new
+        interval is measured from the start of the last run, including a manual one. With ``missed="all"``, it takes
+        effect after the runs that were already missed. If the function raises an exception or its result is invalid,
+        the job keeps its last valid schedule, or waits for its first one, and :meth:`Cluster.doctor` reports that.
+
         Args:
             days: The days in the interval. The four units are added together.
             hours: The hours in the interval.
             minutes: The minutes in the interval.
-            seconds: The seconds in the interval.
+            seconds: The seconds in the interval. A function may also return a ``timedelta``.
             name: The job's cluster-wide name. Defaults to the function's name.
             missed: What to do about runs that could not start on time. ``"once"`` performs a single run in place of all
                 of them, ``"all"`` performs each one, and ``"skip"`` drops any run that is more than a minute late.
@@ -146,7 +153,7 @@ class Schedule:
             ConfigurationError: An argument is invalid, or the function cannot be used as a job.
         """
         return self._decorator(
-            Every(days, hours, minutes, seconds),
+            declare_trigger(Every, days=days, hours=hours, minutes=minutes, seconds=seconds),
             name,
             missed,
             cut_off,
@@ -157,9 +164,9 @@ class Schedule:
 
     def cron(
         self,
-        line: str,
+        line: str | Callable[[], str],
         *,
-        zone: str = "UTC",
+        zone: str | Callable[[], str] = "UTC",
         name: str | None = None,
         missed: Missed = "once",
         cut_off: CutOff = "skip",
@@ -172,6 +179,8 @@ class Schedule:
         When daylight saving time starts or ends, a job with a fixed time of day runs exactly once: at the end of a
         skipped hour, or during the first occurrence of a repeated hour. An expression whose minute or hour starts with
         ``*`` runs whenever the local time matches.
+
+        ``line`` and ``zone`` can be functions that read live settings, as in :meth:`every`.
 
         Args:
             line: A five-field cron expression, such as ``"0 3 * * *"``, or one of ``@hourly``, ``@daily``, ``@weekly``,
@@ -188,12 +197,18 @@ class Schedule:
             ConfigurationError: An argument is invalid, or the function cannot be used as a job.
         """
         return self._decorator(
-            Cron(line, zone), name, missed, cut_off, timeout_s=timeout_s, retries=retries, grace_s=grace_s
+            declare_trigger(Cron, line=line, zone=zone),
+            name,
+            missed,
+            cut_off,
+            timeout_s=timeout_s,
+            retries=retries,
+            grace_s=grace_s,
         )
 
     def _decorator(
         self,
-        trigger: Every | Cron,
+        when: Trigger | Callable[[], Trigger],
         name: str | None,
         missed: Missed,
         cut_off: CutOff,
@@ -212,6 +227,8 @@ class Schedule:
             raise ConfigurationError(f"retries must be an int of at least 0, not {retries!r:.100}")
         if grace_s is not None:
             check_seconds("grace_s", grace_s, or_zero=True)
+        # The origin gets this constant description, so a change of the settings cannot look like a name conflict.
+        trigger, evaluate = (Never("unscheduled"), when) if callable(when) else (when, None)
 
         def declare(function: JobFunction) -> JobFunction:
             job_name = getattr(function, "__name__", None) if name is None else name
@@ -232,6 +249,7 @@ class Schedule:
                 origin=origin_of(function, trigger.description) if name is None else None,
                 redact=self._scheduler.host.redact,
                 calling=self._scheduler.host.calling,
+                evaluate=evaluate,
             )
             self._scheduler.add(job)
             return function

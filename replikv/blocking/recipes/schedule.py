@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import datetime
 from collections.abc import Callable
 
 import replikv
@@ -59,10 +60,10 @@ class Schedule(ScheduleBase):
     def every(
         self,
         *,
-        days: float = 0,
-        hours: float = 0,
-        minutes: float = 0,
-        seconds: float = 0,
+        days: float | Callable[[], float] = 0,
+        hours: float | Callable[[], float] = 0,
+        minutes: float | Callable[[], float] = 0,
+        seconds: float | Callable[[], float | datetime.timedelta] = 0,
         name: str | None = None,
         missed: Missed = "once",
         cut_off: CutOff = "skip",
@@ -76,11 +77,17 @@ class Schedule(ScheduleBase):
         next interval is measured from that run, except with ``missed="all"``. If the clock is set back while no process
         is running, the job runs at most one interval after the next startup, with the same exception.
 
+        To follow a live setting, pass a function: ``every(seconds=lambda: settings.poll_s)``. It is called in the
+        peer's event loop once the settings are live, and whenever a bound object changes, so it must not block. A new
+        interval is measured from the start of the last run, including a manual one. With ``missed="all"``, it takes
+        effect after the runs that were already missed. If the function raises an exception or its result is invalid,
+        the job keeps its last valid schedule, or waits for its first one, and :meth:`Cluster.doctor` reports that.
+
         Args:
             days: The days in the interval. The four units are added together.
             hours: The hours in the interval.
             minutes: The minutes in the interval.
-            seconds: The seconds in the interval.
+            seconds: The seconds in the interval. A function may also return a ``timedelta``.
             name: The job's cluster-wide name. Defaults to the function's name.
             missed: What to do about runs that could not start on time. ``"once"`` performs a single run in place of all
                 of them, ``"all"`` performs each one, and ``"skip"`` drops any run that is more than a minute late.
@@ -113,9 +120,9 @@ class Schedule(ScheduleBase):
 
     def cron(
         self,
-        line: str,
+        line: str | Callable[[], str],
         *,
-        zone: str = "UTC",
+        zone: str | Callable[[], str] = "UTC",
         name: str | None = None,
         missed: Missed = "once",
         cut_off: CutOff = "skip",
@@ -128,6 +135,8 @@ class Schedule(ScheduleBase):
         When daylight saving time starts or ends, a job with a fixed time of day runs exactly once: at the end of a
         skipped hour, or during the first occurrence of a repeated hour. An expression whose minute or hour starts with
         ``*`` runs whenever the local time matches.
+
+        ``line`` and ``zone`` can be functions that read live settings, as in :meth:`every`.
 
         Args:
             line: A five-field cron expression, such as ``"0 3 * * *"``, or one of ``@hourly``, ``@daily``, ``@weekly``,

@@ -225,6 +225,8 @@ def _next(job: Job, now: float) -> Text:
     if "overdue" in job.get("problems", ()):
         return Text("overdue", "red")
     retry_at = job.get("retry_at")  # scheduled runs wait for a pending retry
+    if job["next"] is None and not retry_at and not job["asked"]:
+        return Text("-")
     wait_s = 0 if job["asked"] else (retry_at or job["next"] or now) - now
     when = f"in {format_duration(wait_s)}" if wait_s > 0 else "after this run" if job.get("busy") else "now"
     return Text(f"retry {when}", "yellow") if retry_at and not job["paused"] else Text(when)

@@ -73,6 +73,7 @@ class Dispatcher:
         async with trio.open_nursery() as nursery:
             for prefix in (job_state.PREFIX, job_state.CANDIDATES):
                 nursery.start_soon(self._watch, prefix)
+            nursery.start_soon(self._watch_settings)
             while True:
                 try:
                     async with self._store.lease(self._process.ttl_s) as lease:
@@ -94,6 +95,14 @@ class Dispatcher:
                     async for change in changes:
                         if (name := JobKeys.job_of(change.key)) in self._jobs:
                             self._touch([name])
+
+    @trio.lowlevel.enable_ki_protection
+    async def _watch_settings(self) -> None:
+        while True:
+            changed = self._process.cluster.job_host.next_settings_change()
+            if live := [name for name, runner in self._runners.items() if runner.job.evaluate]:
+                self._touch(live)
+            await changed.wait()
 
     def _touch(self, names: Iterable[str]) -> None:
         """Have these jobs examined. A busy job is examined in any case when its step has finished."""

@@ -12,7 +12,7 @@ from typing import Final, Literal, TypeAlias
 
 from replikv.jobs.state import JobKeys, JobState
 from replikv.recipes.jobs.origins import Origin
-from replikv.recipes.jobs.triggers import Cron, Every
+from replikv.recipes.jobs.triggers import Cron, Every, Trigger
 from replikv.recipes.runs import Run
 
 __all__ = ["CutOff", "Job", "Missed"]
@@ -52,7 +52,7 @@ class Job:
     name: str
     function: Callable[..., object]
     takes_run: bool
-    trigger: Every | Cron
+    trigger: Trigger
     missed: Missed
     cut_off: CutOff
     timeout_s: float
@@ -64,6 +64,9 @@ class Job:
     """Removes the values of bound secrets from a text."""
     calling: Callable[[Callable[[], bool]], AbstractContextManager[None]]
     """Marks the function's context, so that the function can enter the cluster even during a shutdown."""
+    evaluate: Callable[[], Trigger] | None = None
+    """Computes the trigger from live settings. If set, ``live.py`` supplies ``trigger`` and ``schedule_error``."""
+    schedule_error: str = ""
 
     @property
     def keys(self) -> JobKeys:
@@ -81,11 +84,29 @@ class Job:
 
     # -- before a run. ``waited_s`` is how long the state has been unchanged, on the monotonic clock. ------------------
 
+    def rescheduled(self, state: JobState, now: float) -> JobState:
+        """Return the state after any change to a live schedule. Unlike the other rules, this applies during a run."""
+        if state.schedule_error != self.schedule_error:
+            state = dataclasses.replace(state, schedule_error=self.schedule_error)
+        trigger = self.trigger
+        if self.evaluate is None or state.when == trigger.description:
+            return state
+        if isinstance(trigger, Every) and state.run:
+            due = max(now, trigger.after(state.due, state.started))
+        elif isinstance(trigger, Cron) and 0 < state.next <= now:
+            due = state.next  # this run was due before the change
+        else:
+            due = trigger.first(now, state.due)
+        if state.retry_at:  # the interval limits the backoff
+            state = dataclasses.replace(state, interval_s=float(trigger.after(due, due) - due))
+        return dataclasses.replace(state, when=trigger.description, next=due)
+
     def planned(self, state: JobState, now: float, waited_s: float = 0.0, *, was_set_back: bool = False) -> JobState:
         """Return the job's state with the next run time recomputed from the job's trigger.
 
         ``was_set_back`` says whether this process has seen its wall clock jump backwards.
         """
+        state = self.rescheduled(state, now)
         due, left_s = state.next, max(0.0, self._wait_max_s - waited_s)
         if state.when != self.trigger.description and not 0 < due <= now:
             due = self.trigger.first(now, state.due)

@@ -19,6 +19,7 @@ from replikv.recipes.changes import wait_changed
 from replikv.recipes.jobs import records
 from replikv.recipes.jobs.attempts import Attempt, describe_error
 from replikv.recipes.jobs.job import Job
+from replikv.recipes.jobs.live import LiveSchedule
 from replikv.recipes.jobs.spans import RunSpan
 from replikv.recipes.jobs.validity import Validity, cancelled_by_clock
 from replikv.recipes.runs import Run
@@ -96,6 +97,7 @@ async def _enforce_timeout(store: Store, attempt: Attempt) -> None:
 
 async def _claim(job: Job, cluster: Cluster, lease: Lease) -> tuple[Attempt, Run]:
     store, keys, node_id = cluster.store, job.keys, cluster.status().node_id
+    schedule = LiveSchedule(job, cluster.job_host.next_settings_change)
     while True:
         if keys.running in store:
             await wait_changed(store, keys.prefix, since=store.revision)
@@ -105,6 +107,7 @@ async def _claim(job: Job, cluster: Cluster, lease: Lease) -> tuple[Attempt, Run
         if not records.is_settled(state):
             await records.settle(store, job)
             continue
+        job = schedule.current(state, now)
         if not state.when:  # the job is new, and its first scheduled run needs a due time that differs from this one's
             state = job.planned(state, now + 0.001)
         # If a run has to be retried or repeated, this run takes its place.

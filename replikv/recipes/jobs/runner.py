@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeAlias
@@ -20,6 +20,7 @@ from replikv.recipes.jobs import records
 from replikv.recipes.jobs.attempts import Attempt, Awaiter
 from replikv.recipes.jobs.candidates import Candidates
 from replikv.recipes.jobs.job import Job
+from replikv.recipes.jobs.live import LiveSchedule
 from replikv.recipes.runs import Run
 
 __all__ = ["RETRY_S", "JobRunner", "Process", "Step"]
@@ -68,6 +69,7 @@ class JobRunner:
         # The latest revision of the job's state, and when this process first saw it.
         self._revision, self._unchanged_since = -1, 0.0
         self._has_logged_conflict = False
+        self._schedule = LiveSchedule(job, process.cluster.job_host.next_settings_change)
 
     @property
     def is_available(self) -> bool:
@@ -80,23 +82,28 @@ class JobRunner:
 
     def next_step(self, candidates: Candidates, *, was_set_back: bool) -> Step | float:
         """Return what to do now, or else how many seconds to wait unless one of the job's keys changes."""
-        job, now = self.job, job_state.time_of_day()
+        now = job_state.time_of_day()
         conflict, conflict_at = self._check_name(candidates, now)
-        conflict_in_s = conflict_at - now if conflict_at > now else math.inf
-        if not candidates.is_owner or job.keys.running in self._store:
-            return conflict_in_s
-        state, revision = records.read_state(self._store, job)
+        check_in_s = conflict_at - now if conflict_at > now else math.inf
+        if not candidates.is_owner:
+            return check_in_s
+        state, revision = records.read_state(self._store, self.job)
+        job = self._schedule.current(state, now)
+        check_in_s = min(check_in_s, self._schedule.recheck_at - trio.current_time())
+        unchanged = [candidates.fence, Compare.mod_revision(job.keys.state, "==", revision)]
+        if job.keys.running in self._store:
+            planned = job.rescheduled(state, now)
+            return check_in_s if planned == state else partial(self._plan, planned, unchanged)
         if not records.is_settled(state):
             return self._settle
         if revision != self._revision:
             self._revision, self._unchanged_since = revision, trio.current_time()
         waited_s = trio.current_time() - self._unchanged_since
-        unchanged = [candidates.fence, Compare.mod_revision(job.keys.state, "==", revision)]
         planned = job.planned(state, now, waited_s, was_set_back=was_set_back)
         if (planned := dataclasses.replace(planned, conflict=conflict, conflict_at=conflict_at)) != state:
             return partial(self._plan, planned, unchanged)
         if due_in_s := job.due_in_s(state, now, waited_s):
-            return min(due_in_s, conflict_in_s)
+            return min(due_in_s, check_in_s)
         return partial(self._make_run, state, unchanged)
 
     def _check_name(self, candidates: Candidates, now: float) -> tuple[str, float]:
@@ -114,7 +121,14 @@ class JobRunner:
         return conflict, conflict_at
 
     async def _plan(self, state: JobState, unchanged: list[Compare], _: Callable[[], None]) -> None:
-        await self._store.txn(unchanged, [Put(self.job.keys.state, state.stored())])
+        await self._store_plan(state, unchanged)
+
+    async def _store_plan(self, state: JobState, unchanged: list[Compare]) -> bool:
+        reported = records.read_state(self._store, self.job)[0].schedule_error
+        is_stored = await self._store.txn(unchanged, [Put(self.job.keys.state, state.stored())])
+        if is_stored and state.schedule_error not in ("", reported):
+            self.log.error("job cannot be scheduled", reason=state.schedule_error, keeps=state.when)
+        return bool(is_stored)
 
     async def _settle(self, _: Callable[[], None]) -> None:
         was_running = records.read_state(self._store, self.job)[0].outcome == "running"
@@ -130,6 +144,7 @@ class JobRunner:
             async with self._store.lease(self._process.ttl_s) as lease:
                 await trio.lowlevel.checkpoint_if_cancelled()
                 now = job_state.time_of_day()  # granting the lease may have taken a long time
+                job = self._schedule.current(state, now)
                 if job.planned(state, now) != state or (claimed := job.claimed(state, now)) is None:
                     return
                 attempt = Attempt(job, claimed, lease, self._process.node_id, now)
@@ -160,7 +175,7 @@ class JobRunner:
         log = self.log.bind(attempt=run.attempt)
         on_error = lambda error: log.exception("a job has failed", exc_info=error)  # noqa: E731
         attempt.start(self._process.nursery, run, self._process.awaiter(), on_error)
-        with self._process.cluster.job_host.delaying_shutdown(self.job.grace_s):
+        with self._process.cluster.job_host.delaying_shutdown(self.job.grace_s), self._following():
             try:
                 await attempt.wait_until_timeout()
                 if attempt.timed_out or (attempt.is_active and attempt.outcome == "cut off"):
@@ -172,6 +187,38 @@ class JobRunner:
                 raise
             finally:
                 attempt.abort()
+
+    @contextlib.contextmanager
+    def _following(self) -> Iterator[None]:
+        """React to changes during a run, when the dispatcher does not examine the job."""
+        scope = trio.CancelScope()
+        if self.job.evaluate is not None:
+            self._process.nursery.start_soon(self._repeat, self._follow_settings, scope)
+        try:
+            yield
+        finally:
+            scope.cancel()
+
+    @trio.lowlevel.enable_ki_protection
+    async def _repeat(self, follow: Callable[[], Awaitable[None]], scope: trio.CancelScope) -> None:
+        with scope:
+            while True:
+                try:
+                    await follow()
+                except ReplikvError:  # if the problem lasts, the run or the job's next step reports it
+                    await trio.sleep(RETRY_S)
+                except Exception as exc:  # one job must not stop the others
+                    self.log.exception("job cannot be scheduled", exc_info=exc)
+                    return
+
+    async def _follow_settings(self) -> None:
+        changed, now = self._process.cluster.job_host.next_settings_change(), job_state.time_of_day()
+        state, revision = records.read_state(self._store, self.job)
+        planned = self._schedule.current(state, now).rescheduled(state, now)
+        unchanged = [Compare.mod_revision(self.job.keys.state, "==", revision)]
+        # Write once per change. During a deploy, the job may have a new owner whose function gives a different result.
+        if planned == state or await self._store_plan(planned, unchanged):
+            await changed.wait()
 
     async def _wind_down(self, attempt: Attempt) -> None:
         validity, began = attempt.validity, trio.current_time()

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import datetime
+import inspect
 import math
 import zoneinfo
-from typing import Final
+from collections.abc import Callable
+from typing import Any, Final, TypeAlias
 
 from replikv import ConfigurationError
+from replikv.jobs.state import NEVER
 from replikv.recipes.arguments import check_seconds
 
-__all__ = ["Cron", "Every"]
+__all__ = ["Cron", "Every", "Never", "Trigger", "declare_trigger", "parse_trigger"]
 
 PERIOD_S_MIN: Final = 0.001
 PERIOD_S_MAX: Final = 36_500 * 86_400
@@ -24,6 +27,9 @@ _NICKNAMES: Final = {
     "@monthly": "0 0 1 * *",
     "@yearly": "0 0 1 1 *",
 }
+
+_PLACEHOLDERS: Final = {"days": 1, "hours": 1, "minutes": 1, "seconds": 1, "line": "@daily", "zone": "UTC"}
+"""A valid value for each argument, which stands in for a function while the other arguments are checked."""
 
 
 class Every:
@@ -121,3 +127,57 @@ class Cron:
             if second > moment:
                 found = min(found, second)
         return found
+
+
+class Never:
+    """The trigger of a job that has no run times."""
+
+    def __init__(self, description: str) -> None:
+        self.description = description
+
+    def first(self, _now: float, _last: float) -> float:
+        """Return a time that never comes."""
+        return NEVER
+
+    def after(self, _due: float, _now: float) -> float:
+        """Return a time that never comes."""
+        return NEVER
+
+
+Trigger: TypeAlias = Every | Cron | Never
+
+
+def declare_trigger(kind: Callable[..., Trigger], **arguments: Any) -> Trigger | Callable[[], Trigger]:
+    """Return a trigger or, if any argument is a function, a function that builds one from the current results.
+
+    Raises ConfigurationError if one of the other arguments is invalid.
+    """
+    # A lazy proxy for a plain value may be callable too.
+    functions = {
+        n: value for n, value in arguments.items() if callable(value) and not isinstance(value, str | int | float)
+    }
+    for name, function in functions.items():
+        if inspect.iscoroutinefunction(function):
+            raise ConfigurationError(f"{name} cannot be an async function; use one like lambda: settings.{name}")
+    fixed = kind(**arguments | {name: _PLACEHOLDERS[name] for name in functions})
+
+    def evaluate() -> Trigger:
+        results = {name: function() for name, function in functions.items()}
+        if isinstance(seconds := results.get("seconds"), datetime.timedelta):
+            results["seconds"] = seconds.total_seconds()
+        return kind(**arguments | results)
+
+    return evaluate if functions else fixed
+
+
+def parse_trigger(description: str) -> Every | Cron | None:
+    """Return the trigger with this description, or None if there is none."""
+    try:
+        match description.split():
+            case ["every", number, unit] if unit in _UNITS:
+                return Every(0, 0, 0, float(number) * _UNITS[unit])
+            case [*fields, zone] if len(fields) == 5:
+                return Cron(" ".join(fields), zone)
+    except (ConfigurationError, ValueError):
+        pass
+    return None

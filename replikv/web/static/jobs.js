@@ -114,6 +114,7 @@ function next(job, now) {
   if (!job.processes) return `${job.paused ? "paused; " : ""}no process runs this job`;
   if (job.paused && !job.asked) return "paused";
   if (job.problems?.overdue) return "overdue";
+  if (job.next === null && !job.retry_at && !job.asked) return "no run is planned";
   const what = job.retry_at && !job.paused ? "retry" : "next run"; // scheduled runs wait for a pending retry
   const wait = job.asked ? 0 : (job.retry_at ?? job.next ?? now) - now;
   return `${what} ${wait > 0 ? `in ${duration(Math.ceil(wait))}` : isBusy(job) ? "after this run" : "now"}`;

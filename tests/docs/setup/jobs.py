@@ -1,10 +1,12 @@
 """Placeholders for docs/jobs.md."""
 
 import contextlib
+import types
 
 from replikv.recipes import Run, Schedule  # noqa: F401  # the page imports these in its asyncio fragment
 
 open_database_pool = contextlib.nullcontext
+settings = types.SimpleNamespace(poll_s=60, report_cron="@daily")
 
 
 def rebuild_shard(shard):
