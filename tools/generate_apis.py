@@ -480,7 +480,7 @@ class Writer:
             partial = self.use("functools", "partial")
             return f"{self.api.await_prefix}self._call({timeout}{partial}({target}, {run}, *args))"
         if member == "on_change":
-            return "self._for_read()._on_change(key, self._invoker())"
+            return "self._for_read()._on_change(key, retries, self._invoker())"
         if self.api.is_blocking and f"{name}.{member}" in ENDING:
             return f"self._end(timeout_s, {target})"
         if name == "TypedStore" and member in CONVERTING:

@@ -221,7 +221,7 @@ class Cluster(ClusterBase):
         """
         return self._for_read().bind(prefix, settings, fields=fields)
 
-    def on_change(self, key: str) -> Callable[[CallbackFunction], CallbackFunction]:
+    def on_change(self, key: str, *, retries: int = 0) -> Callable[[CallbackFunction], CallbackFunction]:
         """Return a decorator that calls a function at startup and whenever a setting or key changes.
 
         ::
@@ -232,7 +232,8 @@ class Cluster(ClusterBase):
 
         The function takes either no arguments or a :class:`Change`, and may be a coroutine function. It runs in your
         event loop. Calls are made one at a time and in order, in every process. If a call raises an exception, the
-        exception is logged and later calls continue.
+        exception is logged and later calls continue. :meth:`doctor` shows a notice until a later call succeeds, which
+        must be for the same key if the function takes a Change.
 
         For a field of a bound object (see :meth:`bind`), the function is called after the object has been updated.
         ``change.value`` is the field's validated value, which is its default if the key is not set, and a write that
@@ -246,11 +247,18 @@ class Cluster(ClusterBase):
             key: A key, or a prefix that ends with a separator such as ``/``. The key of a nested settings object covers
                 all of its fields. A key under a bound prefix that matches no live field is logged as an error, and
                 reported by :meth:`doctor`.
+            retries: How many more times to try a call that raises an exception. The delay starts at about a second and
+                doubles each time, up to about ten minutes. Other changes are delivered in the meantime, and a newer
+                change to the same key replaces the retry. A retry gets the original Change with ``last`` set, so its
+                revision may be lower than that of another key's earlier call. ``change.previous`` is the preceding
+                value even if the call for that value failed. If more than 10,000 keys are failing, the oldest are not
+                retried, and the notice stays until the cluster restarts.
 
         Raises:
-            ConfigurationError: ``key`` is not a string, or the function is a generator or needs other arguments.
+            ConfigurationError: ``key`` is not a string, ``retries`` is not an int of at least 0, or the function is a
+                generator or needs other arguments.
         """
-        return self._for_read()._on_change(key, self._invoker())
+        return self._for_read()._on_change(key, retries, self._invoker())
 
     @property
     def is_leader(self) -> bool:
@@ -324,8 +332,9 @@ class Cluster(ClusterBase):
         unreachable for less than ``settings.voter_replace_after_s``, as during a restart. During a slow startup, the
         findings say what the peer is waiting for.
 
-        The list ends with any notices, which report something that may be deliberate, such as an assignment to a live
-        setting. Pass ``notices=False`` to leave them out of a health check or an alert.
+        The list ends with any notices, which report something that may be harmless: a failed :meth:`on_change`
+        callback, or an assignment to a live setting. Pass ``notices=False`` to leave them out of a health check or an
+        alert.
 
         Can be called from any thread as soon as startup has begun. Outside the peer's own thread, it also reports when
         the peer's event loop is blocked.

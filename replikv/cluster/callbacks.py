@@ -4,25 +4,32 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import math
 import traceback
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 import trio
 
+from replikv.cluster.callback_failures import Failures
 from replikv.cluster.effective_changes import EffectiveChanges, Target
 from replikv.cluster.listeners import Listeners
 from replikv.errors import ClusterClosedError, ConfigurationError
 from replikv.jobs.host import JobHost
-from replikv.process.exception_groups import is_cancellation
+from replikv.process.exception_groups import is_cancellation, sole_error
 from replikv.process.logs import Logger, get_logger
 from replikv.store.bound.binding import Binding
 from replikv.store.change import Change
 from replikv.store.store import Store
 from replikv.store.watches.subscriptions import log_exit
 
+if TYPE_CHECKING:
+    from replikv.cluster.lifecycle import Lifecycle
+
 __all__ = ["CallbackFunction", "Callbacks", "Invoker", "invoke_in_task"]
+
+ERROR_CHARACTERS_MAX: Final = 300
 
 CallbackFunction = TypeVar("CallbackFunction", bound=Callable[[], object] | Callable[[Change], object])
 
@@ -52,26 +59,30 @@ class Callbacks:
         return len(self._all)
 
     def decorator(
-        self, key: str, invoke: Invoker, current_run: Callable[[], object]
+        self, key: str, retries: int, invoke: Invoker, lifecycle: Lifecycle
     ) -> Callable[[CallbackFunction], CallbackFunction]:
-        """Implement :meth:`Cluster.on_change`. ``current_run`` identifies the cluster's run, or returns None."""
+        """Implement :meth:`Cluster.on_change`."""
         if not isinstance(key, str):
             given = "a function" if callable(key) else f"{key!r:.100}"
             raise ConfigurationError(
                 f'on_change takes a key or a prefix, as in @cluster.on_change("settings/log_level"), not {given}'
             )
+        if type(retries) is not int or retries < 0:
+            raise ConfigurationError(f"retries must be an int of at least 0, not {retries!r:.100}")
 
         def register(function: CallbackFunction) -> CallbackFunction:
             callback = _Callback(
-                str.__str__(key), function, invoke, current_run(), self._bindings, self._jobs, self._log
+                str.__str__(key), function, retries, invoke, lifecycle, self._bindings, self._jobs, self._log
             )
             same_key = [each for each in self._all.copy() if each.key == callback.key]
-            if not any(each.function == function for each in same_key):
+            if same := next((each for each in same_key if each.function == function), None):
+                same.retries = retries
+            else:
                 for earlier in filter(callback.replaces, same_key):
                     self._all.pop(earlier, None)
                     self._listeners.discard(earlier.listen)
                 self._all[callback] = None
-                self._listeners.add(callback.listen)
+                self._listeners.add(callback.listen, callback.name)
             return function
 
         return register
@@ -86,6 +97,10 @@ class Callbacks:
         """Return a message for each callback that can never be called. Thread-safe."""
         return [problem for callback in self._all.copy() if (problem := callback.problem)]
 
+    def notices(self) -> list[str]:
+        """Return a message for each callback that has failed to apply a current value. Thread-safe."""
+        return [notice for callback in self._all.copy() if (notice := callback.failures.notice(callback.name))]
+
 
 class _Callback:
     """One registration of a function."""
@@ -94,8 +109,9 @@ class _Callback:
         self,
         key: str,
         function: Callable[..., object],
+        retries: int,
         invoke: Invoker,
-        run: object,
+        lifecycle: Lifecycle,
         bindings: Collection[Binding],
         jobs: JobHost,
         log: Logger,
@@ -103,19 +119,22 @@ class _Callback:
         self._bindings, self._jobs, self._log = bindings, jobs, log
         self.key = key
         self.function = function
+        self.retries = retries
+        self.failures = Failures()
         self._takes_change = _takes_change(function)
         self._invoke = invoke
-        self._run = run
+        self._lifecycle, self._run = lifecycle, lifecycle.current_run()
         inner: Any = function if inspect.ismethod(function) else inspect.unwrap(function)
-        self._name = str(getattr(inner, "__qualname__", type(inner).__qualname__))
+        self.name = str(getattr(inner, "__qualname__", type(inner).__qualname__))
         # Where the function is defined, and which import of that file defined it. Reloading replaces ``__spec__``.
-        self._definition = (inner.__code__.co_filename, self._name) if inspect.isfunction(inner) else None
+        self._definition = (inner.__code__.co_filename, self.name) if inspect.isfunction(inner) else None
         self._module_spec = getattr(inner, "__globals__", {}).get("__spec__")
         self.problem: str | None = None
         # The unbound keys that exist, as far as the function knows.
         self._reported: set[str] = set()
         self._changes: EffectiveChanges | None = None
         self._target: Target | None = None
+        self._field_keys: set[str] = set()
 
     def replaces(self, earlier: _Callback) -> bool:
         """Return whether this repeats an earlier registration, because its module or a lifespan is running again."""
@@ -127,18 +146,25 @@ class _Callback:
 
     async def listen(self, store: Store, is_ready: trio.Event) -> None:
         """Call the function for the current values, and then for each change, until cancelled."""
+        # The initial calls take the place of the previous run's retries.
+        self._reported.update(self.failures.pending_deletions())
+        self.failures = Failures()
         changes = self._changes = EffectiveChanges(store, self._reported)
         self._target = None
+        is_between_revisions = True
         try:
             self._follow(changes)
-            while True:
+            while True:  # revisions and retries take turns, so that neither can starve the other
                 if changes.queue:
                     await trio.lowlevel.checkpoint()
-                    await self._deliver(changes)
-                    continue
-                if changes.has_initial_state:
-                    is_ready.set()
-                await changes.wait()
+                    is_between_revisions = await self._deliver(changes)
+                else:
+                    if changes.has_initial_state:
+                        is_ready.set()
+                    with trio.move_on_at(self._retry_at if is_between_revisions else math.inf):
+                        await changes.wait()
+                if is_between_revisions and self._retry_at <= trio.current_time():
+                    await self._retry(changes)
         finally:
             self._changes = None
             changes.close()
@@ -154,21 +180,50 @@ class _Callback:
         if self._target is None or target.bindings != self._target.bindings:
             self._target, self.problem = target, target.problem()
             if self.problem:
-                self._log.error("a callback will never be called", callback=self._name, reason=self.problem)
+                self._log.error("a callback will never be called", callback=self.name, reason=self.problem)
             changes.follow(target)
+            self._field_keys = {field.key for field in target.fields}
+            self.failures.retain(self._is_followed)
 
-    async def _deliver(self, changes: EffectiveChanges) -> None:
-        """Make the next call. A function without an argument gets a single call for everything that is queued."""
+    def _is_followed(self, key: str) -> bool:
+        """Return whether a later call can supersede a failure. A new binding hides the keys that are not its fields."""
+        assert self._target is not None
+        return not self._takes_change or self._target.covers_unbound(key) or key in self._field_keys
+
+    @property
+    def _retry_at(self) -> float:
+        return math.inf if self._lifecycle.is_shutting_down else self.failures.retry_at
+
+    async def _retry(self, changes: EffectiveChanges) -> None:
+        """Make the retry that is due, unless a queued change is about to supersede it."""
+        change, attempt = self.failures.next_retry()
+        if not any(each.key == change.key or not self._takes_change for each in changes.queue):
+            await self._attempt(change, attempt)
+
+    async def _deliver(self, changes: EffectiveChanges) -> bool:
+        """Make the next call, and return whether it completes a revision.
+
+        A function without an argument gets a single call for everything that is queued.
+        """
         batch = [changes.queue.popleft() for _ in range(1 if self._takes_change else len(changes.queue))]
         self._reported.update(change.key for change in batch if change.entry is not None)
-        if self._takes_change:
-            await self._call(partial(self.function, batch[0]), batch[0])
-        elif any(change.last for change in batch):
-            await self._call(self.function, batch[-1])
+        if self._takes_change or any(change.last for change in batch):
+            await self._attempt(batch[-1], 1)
         for change in batch:  # a deletion whose call is cancelled is reported again after a restart
             (self._reported.add if change.entry is not None else self._reported.discard)(change.key)
+        return batch[-1].last
 
-    async def _call(self, function: Callable[[], object], change: Change) -> None:
+    async def _attempt(self, change: Change, attempt: int) -> None:
+        """Call the function and record the outcome. A function without an argument applies all of its keys at once."""
+        key = change.key if self._takes_change else self.key
+        error = await self._call(partial(self.function, change) if self._takes_change else self.function, change)
+        if error is not None and self._is_followed(key):
+            self.failures.add(key, change, error, attempt, self.retries)
+        else:
+            self.failures.discard(key)
+
+    async def _call(self, function: Callable[[], object], change: Change) -> str | None:
+        """Call the function, and return a description of its exception if it fails."""
         is_active = True
         try:
             # Like a job, the function shares the running cluster, and so never waits for its startup or shutdown.
@@ -176,6 +231,7 @@ class _Callback:
                 await self._invoke(lambda: function() if is_active else None)
         except Exception as exc:
             self._log_failure(exc, change)
+            return self._describe(exc)
         except BaseException as exc:
             if isinstance(exc, BaseExceptionGroup):  # a task of the function failed while it was being cancelled
                 cancelled, failed = exc.split(trio.Cancelled)
@@ -187,14 +243,20 @@ class _Callback:
             raise
         finally:
             is_active = False
+        return None
+
+    def _describe(self, error: Exception) -> str:
+        cause = sole_error(error) if isinstance(error, ExceptionGroup) else error
+        text = self._jobs.redact("".join(traceback.format_exception_only(cause)))  # before truncation splits a secret
+        return " ".join(text[:ERROR_CHARACTERS_MAX].split()).encode(errors="replace").decode()
 
     def _log_failure(self, error: Exception, change: Change) -> None:
         log = self._log.bind(key=change.key, revision=change.revision)
         text = "".join(traceback.format_exception(error))
         if (redacted := self._jobs.redact(text)) == text:
-            log.exception("a subscription's callback failed", exc_info=error, callback=self._name)
+            log.exception("a subscription's callback failed", exc_info=error, callback=self.name)
         else:
-            log.error("a subscription's callback failed", callback=self._name, reason=redacted)
+            log.error("a subscription's callback failed", callback=self.name, reason=redacted)
 
 
 def _takes_change(function: object) -> bool:

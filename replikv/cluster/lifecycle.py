@@ -151,6 +151,11 @@ class Lifecycle:
             return ClusterClosedError("the cluster is not open: it failed to start or was cancelled")
         return unstarted_error(self.api)
 
+    @property
+    def is_shutting_down(self) -> bool:
+        """Whether a shutdown has begun, even if it is still waiting for jobs."""
+        return self._state is State.STOPPING or (self._run is not None and self._run.is_finishing_jobs)
+
     def peer_findings(self) -> list[str]:
         """Return the findings of :meth:`Cluster.doctor`, except for notices and those about jobs."""
         if not self.is_running or self.runs_in_parent:
@@ -534,7 +539,7 @@ class Lifecycle:
         return reason_to_hold_jobs(
             replace(
                 self._run.situation,
-                is_stopping=self._run.is_finishing_jobs or self._state is State.STOPPING,
+                is_stopping=self.is_shutting_down,
                 is_connection=self._mode is Mode.CONNECTION,
                 is_command=bool(self._count(Use.COMMAND)) and not self._count(Use.BLOCK, Use.SERVICE),
                 server=self._run.server,

@@ -30,15 +30,15 @@ class Listeners:
     """
 
     def __init__(self) -> None:
-        self._listeners: dict[Listener, None] = {}
+        self._listeners: dict[Listener, str] = {}
         self._delays_startup = True
         # -- state of the current run --
         self._current: tuple[Replicator, Store] | None = None
         self._tasks: dict[Listener, tuple[trio.CancelScope, trio.Event]] = {}
 
-    def add(self, listener: Listener) -> None:
-        """Run a listener whenever the cluster is running. Thread-safe."""
-        self._listeners[listener] = None
+    def add(self, listener: Listener, name: str = "") -> None:
+        """Run a listener whenever the cluster is running. ``name`` is that of its callback, if any. Thread-safe."""
+        self._listeners[listener] = name
         self.call_soon(self._update)
 
     def discard(self, listener: Listener) -> None:
@@ -66,9 +66,12 @@ class Listeners:
         self._tasks, self._current = {}, (replicator, store)
         self._update()
         deadline = trio.current_time() + (STARTUP_WAIT_S if self._delays_startup else 0)
-        for _, is_ready in list(self._tasks.values()):
+        for listener, (_, is_ready) in list(self._tasks.items()):
             with trio.move_on_at(deadline):
                 await is_ready.wait()
+            if self._delays_startup and not is_ready.is_set() and (name := self._listeners.get(listener)):
+                # This is not a warning, because many applications do not need the result in order to start.
+                get_logger("cluster").info("starting before a callback has finished", callback=name)
 
     def forget_run(self) -> None:
         """Release the peer, which has stopped and cancelled the listeners."""

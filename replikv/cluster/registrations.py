@@ -34,7 +34,7 @@ class Registrations:
             self.tasks, on_add, self.bindings.redact, settings.shutdown_timeout_s, self.bindings.next_change
         )
         self.idle_jobs: IdleJobs = IdleJobs(self.jobs) if worker is None else worker.idle_jobs
-        self.callbacks = Callbacks(self.listeners, self.jobs)
+        self.callbacks: Callbacks = Callbacks(self.listeners, self.jobs) if worker is None else worker.callbacks
 
     def bind(self, prefix: str, settings: object, fields: Iterable[str] | None) -> None:
         """Implement :meth:`Cluster.bind`."""
@@ -48,4 +48,4 @@ class Registrations:
 
     def notices(self) -> list[str]:
         """Return the findings that are shown, but affect no exit status, metric or alert. Thread-safe."""
-        return list(dict.fromkeys(self.bindings.assignments()))
+        return list(dict.fromkeys(self.callbacks.notices() + self.bindings.assignments()))

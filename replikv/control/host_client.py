@@ -16,12 +16,13 @@ from typing import Any, Final
 from replikv.control.client import ANSWER_TIMEOUT_S, ControlClient, NoPeerError
 from replikv.control.notices import read_notices
 from replikv.control.protocol import worker_sockets
+from replikv.control.worker_findings import WorkerFindings, ask_workers, merge_problems
 from replikv.errors import ConfigurationError, ReplikvError
 
 __all__ = ["HostClient"]
 
 WORKER_TIMEOUT_S: Final = 2.0
-"""How long a worker has to say what it has bound. A stalled worker delays a command by this much, and is left out."""
+"""How long a worker has to respond. A stalled worker delays a command by this much, and is left out."""
 
 THREADS_MAX: Final = 16
 
@@ -58,6 +59,8 @@ class HostClient(ControlClient):
 
     def __init__(self, path: Path, *, answer_s: float = ANSWER_TIMEOUT_S) -> None:
         self._path = path
+        # Kept from a ``doctor`` call for the ``notices`` call that follows, so that each worker is asked only once.
+        self._findings: list[WorkerFindings] = []
         try:
             super().__init__(path, answer_s=answer_s)
         except NoPeerError as exc:
@@ -69,12 +72,14 @@ class HostClient(ControlClient):
         """Implement :meth:`ControlClient.call`."""
         if name == "doctor":
             found = [*read_notices(self._path.parent), *super().call(name, **arguments)]
-            return self._with_worker_findings(found, name, jobs=False)
+            self._findings = ask_workers(self._path.parent, arguments, WORKER_TIMEOUT_S)
+            return merge_problems(found, self._findings)
         if name == "notices":
             found = []
             with contextlib.suppress(ConfigurationError):  # an earlier release, whose findings are all problems
                 found = super().call(name)
-            return self._with_worker_findings(found, name)
+            workers, self._findings = self._findings or ask_workers(self._path.parent, {}, WORKER_TIMEOUT_S), []
+            return list(dict.fromkeys(found + [notice for worker in workers for notice in worker.notices]))
         if not self._worker_sockets:
             return super().call(name, **arguments)
         if name in ("bindings", "settings"):
@@ -93,12 +98,6 @@ class HostClient(ControlClient):
             if reader is not self._host:
                 return self._items(reader, name, arguments)
         return super().items(name, **arguments)
-
-    def _with_worker_findings(self, found: list[str], name: str, **arguments: Any) -> list[str]:
-        for worker in self._processes[1:] if self._worker_sockets else ():
-            with contextlib.suppress(ReplikvError):  # it has stopped in the meantime, or runs an earlier release
-                found += self._call(worker, name, arguments)
-        return list(dict.fromkeys(found))
 
     def _call_for_keys(self, name: str, arguments: dict[str, Any], keys: list[Any]) -> Any:
         owned: dict[_Process, list[Any]] = {}

@@ -4,11 +4,12 @@ import contextlib
 import json
 import os
 import socket
+import threading
 from pathlib import Path
 
 import pytest
 from pydantic import BaseModel, SecretStr
-from support.control_sockets import write_address_file
+from support.control_sockets import control_proxy, write_address_file
 from support.projects import SMALL, Shop, project  # noqa: F401
 
 from replikv import ConfigurationError, SchemaError
@@ -16,6 +17,7 @@ from replikv.blocking import Cluster
 from replikv.cli import main
 from replikv.control.host_client import HostClient
 from replikv.control.notices import post_notice, read_notices
+from replikv.control.worker_findings import WorkerFindings, merge_problems
 
 SOCKET = Path(".replikv/local/control.sock")
 
@@ -106,6 +108,80 @@ def test_doctor_reports_a_value_that_another_process_rejects(store, cli):
     store["mail/port"] = "high"
     cli("get mail/port")  # waits until that process has the value
     assert "mail/port" in cli("doctor", 1)
+
+
+def fail_once(cluster):
+    """Register a callback that fails for the first field, and wait for its next call."""
+    keys, done = [], threading.Event()
+
+    @cluster.on_change("shop/")
+    def reconnect(change):
+        keys.append(change.key)
+        if len(keys) == 1:
+            raise ConnectionError
+        done.set()
+
+    assert done.wait(60)
+
+
+def test_doctor_shows_the_findings_of_every_worker_once(start, cli):
+    workers = [start(shop=Shop()), start(shop=Shop()), start(shop=(settings := Shop()))]
+    settings.discount = 5
+    fail_once(workers[1])
+    output = cli("doctor", None)
+    assert 1 == output.count("notice: shop/discount") == output.count("notice: the on_change callback")
+    workers[2].on_change("shop/discuont")(lambda: None)
+    for worker in workers:
+        worker.on_change("shop/baner")(lambda: None)
+        fail_once(worker)
+    output = cli("doctor", 1)
+    assert 1 == output.count("shop/discuont") == output.count("shop/baner")
+
+
+def test_a_client_that_stays_connected_finds_new_workers(start):
+    start()
+    with HostClient(SOCKET) as peer:
+        peer.call("doctor")
+        assert [] == peer.call("notices")
+        fail_once(start(shop=Shop()))
+        assert 1 == len(peer.call("notices"))
+
+
+def test_doctor_asks_a_worker_that_lacks_notices(start, cli, tmp_path):
+    def as_earlier_release(request):
+        request["call"] = request["call"].replace("notices", "unknown")
+
+    start()
+    (slot := SOCKET.parent.absolute() / "workers/9").mkdir()
+    with Cluster("old", data_dir=tmp_path / "old", settings=SMALL) as old:
+        old.store["mail/port"] = "high"
+        old.bind("mail/", Mail())
+        with control_proxy(slot / "control.sock", tmp_path / "old/control.sock", as_earlier_release):
+            assert "mail/port" in cli("doctor", 1)
+    assert "workers/9" not in cli("doctor", None)  # it has exited
+
+
+def test_doctor_names_a_stalled_worker_in_a_notice(start, cli, monkeypatch):
+    monkeypatch.setattr("replikv.control.host_client.WORKER_TIMEOUT_S", 0.1)
+    start()
+    (slot := SOCKET.parent.absolute() / "workers/9").mkdir()
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        write_address_file(slot / "control.sock", silent)
+        (line,) = [line for line in cli("doctor", None).splitlines() if str(Path("workers/9")) in line]
+    assert line.startswith("notice: the worker at")
+
+
+def test_problems_that_differ_only_in_a_measurement_or_the_reporter_are_merged():
+    workers = [
+        WorkerFindings(f"a.{n}", [f"no leader for 3.{n} s", f"a.{n} cannot reach b", f"tenant/{n % 2} is invalid"])
+        for n in range(1, 9)
+    ]
+    assert [
+        "no leader for 3.0 s",
+        "a.1 cannot reach b (also on a.2, a.3, a.4, a.5, a.6 and 2 more)",
+        "tenant/1 is invalid",
+        "tenant/0 is invalid",
+    ] == merge_problems(["no leader for 3.0 s"], workers)
 
 
 def test_a_field_that_only_the_newer_program_has_can_be_set(start, cli):

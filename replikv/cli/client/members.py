@@ -96,8 +96,10 @@ def members(peer: ControlClient, as_json: bool) -> None:
 def doctor(peer: ControlClient, as_json: bool) -> Exit:
     """Report problems and how to fix them. The exit code is 1 if there are any.
 
-    Notices, such as an assignment to a live setting, do not affect the exit code. With --json, the list holds only the
-    problems, and notices go to standard error.
+    The report covers every worker process on this host.
+
+    Notices, such as a failed callback or an assignment to a live setting, do not affect the exit code. With --json, the
+    list holds only the problems, and notices go to standard error.
     """
     reasons, notices = peer.call("doctor"), notice_lines(peer)
     if as_json:
