@@ -53,7 +53,7 @@ from replikv.process.stalls import current_stall_detector
 from replikv.process.threads import run_in_thread
 from replikv.project.directory import LOCAL_NODE_DIR, STATE_DIR
 from replikv.storage.ownership import data_directory
-from replikv.store.link import Link
+from replikv.store.link import Link, Run
 from replikv.store.orphaned_leases import revoke_orphaned_leases
 from replikv.store.store import Store
 from replikv.store.watches.hub import WatchHub
@@ -91,7 +91,7 @@ class Runner:
         )
         # The first worker slot to try at the next start. It moves past a slot whose port another program has taken.
         self._first_slot = 1
-        self.link = Link(config.settings)
+        self.link = Link(config.settings, self.registrations.bindings)
         self.forget_run()
         if config.workers:
             self._for_workers(config)  # validates the arguments
@@ -328,8 +328,10 @@ class Runner:
                     peer = await start_worker(nursery, peer, socket)
                 self.peer = peer
                 self.hub = WatchHub(peer)
-                self.store = Store(peer, self.hub, propose=self.registrations.bindings.attach(peer))
-                self.link.attach(run := self.store._link.latest())
+                bindings = self.registrations.bindings
+                run = Run(peer, self.hub, bindings.attach(peer), bindings)
+                self.store = Store._linked(Link.pinned_to(run))
+                self.link.attach(run)
                 if peer.orphaned_leases:
                     revoke = partial(revoke_orphaned_leases, self.store, peer, peer.confirm_orphaned_leases)
                     with contextlib.suppress(ClusterClosedError):  # the peer failed, and its task raises the cause

@@ -19,6 +19,7 @@ from replikv.errors import ClusterClosedError
 from replikv.machine.value_cache import Cell
 from replikv.process.loop_thread import in_trio
 from replikv.settings import Settings
+from replikv.store.bound.bindings import Bindings
 from replikv.store.contention import RetryQueues
 from replikv.store.replicator import Propose, Replicator
 from replikv.store.watches.hub import WatchHub
@@ -33,6 +34,7 @@ class Run:
     replicator: Replicator
     hub: WatchHub
     propose: Propose
+    bindings: Bindings | None = None
     local_state: WeakKeyDictionary[object, Any] = field(default_factory=WeakKeyDictionary)
     retry_queues: RetryQueues = field(default_factory=dict)
 
@@ -43,10 +45,11 @@ class Link:
     Hot paths write ``link.run or link.resolve()``, which saves a call while the cluster is running.
     """
 
-    __slots__ = ("_latest", "closed_error", "run", "settings", "start", "value_cache")
+    __slots__ = ("_latest", "bindings", "closed_error", "run", "settings", "start", "value_cache")
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, bindings: Bindings | None = None) -> None:
         self.settings = settings
+        self.bindings = bindings
         self.start: Callable[[], object] | None = None
         """Starts the cluster if it starts on first use."""
         self.closed_error: Callable[[], ClusterClosedError] = ClusterClosedError
@@ -60,7 +63,7 @@ class Link:
     @classmethod
     def pinned_to(cls, run: Run) -> Link:
         """Return a link that never moves to another run."""
-        link = cls(run.replicator.settings)
+        link = cls(run.replicator.settings, run.bindings)
         link.attach(run)
         return link
 

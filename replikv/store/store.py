@@ -42,6 +42,7 @@ from replikv.store.arguments import (
 )
 from replikv.store.change import Change, Kind
 from replikv.store.clearing import clear
+from replikv.store.encoding import Encoder
 from replikv.store.entry import ABSENT, Absent
 from replikv.store.equality import equals_itself, same_values
 from replikv.store.expiring import increment_with_ttl, write_with_ttl
@@ -289,7 +290,7 @@ class Store(LocalReads):
         ``lease`` and ``ttl_s`` work as in :meth:`put`. A failed comparison changes nothing, not even the revision.
         """
         name = self._key(key)
-        old = None if expected is ABSENT else self._value(key, expected)
+        old = None if expected is ABSENT else Encoder(self._link, self._prefix).value(key, expected, is_expected=True)
         new = None if value is ABSENT else self._value(key, value)
         change = Delete(key) if new is None else Put(key, value, lease)
         encode = partial(commands.encode_compare_and_set, name, old, new)
@@ -374,9 +375,9 @@ class Store(LocalReads):
             lease = None
         number = await self._lease(lease)
         items: dict[bytes, bytes] = {}
-        size = 0
+        size, encoder = 0, Encoder(self._link, self._prefix)
         for key, value in mapping.items():
-            name, data = self._key(key), self._value(key, value)
+            name, data = self._key(key), encoder.value(key, value)
             items[name] = data
             size += len(name) + len(data)
             self._check_size(size)
@@ -384,6 +385,7 @@ class Store(LocalReads):
             self.check_thread()
             await trio.lowlevel.checkpoint()
             return self.revision
+        encoder.check((name.decode(), data) for name, data in items.items())
         payload = commands.encode_update(items, number)
         self._check_size(len(payload))
         return commands.decode_put_result(await self._run(payload, number))
@@ -450,7 +452,7 @@ class Store(LocalReads):
         """
         txn = Txn(compares, then, otherwise)
         while True:
-            lowering = Lowering(self._prefix, self._settings, self._keyspace())
+            lowering = Lowering(self._prefix, self._link, self._keyspace())
             choice, txn = lowering.lower(txn)
             payload = encode_transact(choice)
             self._check_size(len(payload))
@@ -879,7 +881,10 @@ class Store(LocalReads):
         try:
             return encode_value(value, self._value_bytes_max)
         except EncodingError as exc:
-            raise type(exc)(f"a value for {key!r:.100} cannot be stored: {exc}") from exc
+            encoder = Encoder(self._link, self._prefix)
+            data = encoder.setting(key, value, exc)
+        encoder.check([(self._prefix + key, data)])
+        return data
 
     def _operations_max(self) -> int:
         """Return the cluster-wide limit on changes per command, which may differ from this peer's settings."""

@@ -29,12 +29,11 @@ from replikv.machine.reserved_keys import visible_parts
 from replikv.machine.txn import Comparison, RawTxn, Relation, Target, decode_transact_result, encode_transact
 from replikv.machine.values import decode_value
 from replikv.process.results import Raised, Result, Returned
-from replikv.settings import Settings
 from replikv.store.arguments import check_count, check_key, range_of, refusal
 from replikv.store.contention import Contended, Turn
 from replikv.store.entry import Entry, entry_of
 from replikv.store.leases import KEEP, HeldLease, Keep
-from replikv.store.link import Run
+from replikv.store.link import Link, Run
 from replikv.store.replicator import Replicator
 from replikv.store.txn import Lowering, nothing_to_keep
 from replikv.store.views import Items, Keys, Rows, Values
@@ -54,12 +53,12 @@ class Transaction:
     afterwards raises ConfigurationError.
     """
 
-    def __init__(self, keyspace: Keyspace, scope: str, settings: Settings) -> None:
+    def __init__(self, keyspace: Keyspace, scope: str, link: Link) -> None:
         self._keyspace = keyspace
         """The keyspace, which cannot change while the function runs because the function is synchronous."""
         self._scope = scope
-        self._settings = settings
-        self._lowering = Lowering(scope, settings, keyspace)
+        self._settings = link.settings
+        self._lowering = Lowering(scope, link, keyspace)
         self._ended = False
         self._revision = keyspace.revision
         self._keys_read: dict[str, int] = {}
@@ -283,7 +282,9 @@ class Transaction:
             Comparison(Target.MOD_REVISION, key, Relation.EQUAL, revision) for key, revision in self._keys_read.items()
         ]
         compares += [Comparison(Target.UNCHANGED, keys, Relation.EQUAL, self._revision) for keys in self._ranges_read]
-        payload = encode_transact(RawTxn(compares, list(self._writes.values()), ()))
+        txn = RawTxn(compares, list(self._writes.values()), ())
+        self._lowering.encoder.check(txn)
+        payload = encode_transact(txn)
         self._check_size(len(payload))
         return payload
 
@@ -337,14 +338,14 @@ async def _attempt_until_done(
     run: Run, turn: Turn, scope: str, fn: Callable[[Transaction, *Ts], T], args: tuple[*Ts]
 ) -> T:
     replicator = run.replicator
-    settings = replicator.settings
+    settings, link = replicator.settings, Link.pinned_to(run)
     # Time out one tick early, as the peer does for its own requests, so that the caller receives the error within
     # request_timeout_s.
     deadline = trio.current_time() + settings.request_budget_s
     runs, fresh = 0, False
     while True:
         replicator.check_open()
-        tx = Transaction(replicator.replica.keyspace, scope, settings)
+        tx = Transaction(replicator.replica.keyspace, scope, link)
         answer = _run(fn, tx, args)
         runs += 1
         if isinstance(answer, Raised) or not tx._writes:

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final, Literal, TypeAlias
 
-from replikv.errors import ConfigurationError, DuplicateKeyError, EncodingError, LeaseExpiredError, ValueTooLargeError
+from replikv.errors import ConfigurationError, DuplicateKeyError, LeaseExpiredError, ValueTooLargeError
 from replikv.machine import txn as machine_txn
 from replikv.machine.commands import encode_key
 from replikv.machine.keyspace import Keyspace
@@ -15,11 +15,12 @@ from replikv.machine.leases import NO_SUCH_LEASE
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import lease_of
 from replikv.machine.txn import DEPTH_MAX, Comparison, RawKeyValue, RawTxn, Relation, Target, TransactResult
-from replikv.machine.values import decode_value, encode_value
-from replikv.settings import Settings
+from replikv.machine.values import decode_value
 from replikv.store.arguments import check_count, check_key, range_of
+from replikv.store.encoding import Encoder
 from replikv.store.entry import ABSENT, Absent, Entry
 from replikv.store.leases import KEEP, HeldLease, Keep, lease_id
+from replikv.store.link import Link
 
 __all__ = [
     "Compare",
@@ -248,9 +249,10 @@ class Lowering:
         ConfigurationError: the transaction is malformed.
     """
 
-    def __init__(self, scope: str, settings: Settings, keyspace: Keyspace) -> None:
+    def __init__(self, scope: str, link: Link, keyspace: Keyspace) -> None:
         self._scope = scope
-        self._settings = settings
+        self._settings = link.settings
+        self.encoder = Encoder(link, scope)
         self._keyspace = keyspace
         self._depth = 0
         self.kept: list[Comparison] = []
@@ -280,6 +282,7 @@ class Lowering:
                 " one revision, so keep only one of these operations",
                 key,
             )
+        self.encoder.check(choice)
         if self.kept:
             self._count(len(self.kept) + 1)
             if self._depth == DEPTH_MAX:
@@ -293,19 +296,10 @@ class Lowering:
         encode_key(key, self._settings.key_bytes_max)
         return key
 
-    def value(self, key: str | None, value: Any) -> bytes:
-        """Encode a value for a key or, if ``key`` is None, the operand of a range comparison."""
-        try:
-            return encode_value(value, self._settings.value_bytes_max)
-        except EncodingError as exc:
-            raise type(exc)(
-                f"a value for {'a range' if key is None else repr(key)[:100]} cannot be stored: {exc}"
-            ) from exc
-
     def put(self, key: str, value: Any, lease: HeldLease | int | Keep | None) -> machine_txn.Put:
         """Convert a Put to the representation that the state machine uses."""
-        name = self.key(key)
-        return machine_txn.Put(name, self.value(key, value), self._keep(name) if lease is KEEP else lease_id(lease))
+        name, data = self.key(key), self.encoder.value(key, value)
+        return machine_txn.Put(name, data, self._keep(name) if lease is KEEP else lease_id(lease))
 
     def _keep(self, name: str) -> int:
         record = self._keyspace.get(name)
@@ -348,9 +342,14 @@ class Lowering:
             keys = range_of(self._scope, compare.prefix, compare.start, compare.stop)
         operand = compare.operand
         if compare.target == Target.VALUE:
-            operand = None if operand is ABSENT else self.value(compare.key, operand)
+            operand = None if operand is ABSENT else self._operand(compare)
             self._count_value(operand or b"")
         return Comparison(compare.target, keys, _RELATIONS[compare.operator], operand)
+
+    def _operand(self, compare: Compare) -> bytes:
+        if compare.key is None or compare.operator not in ("==", "!="):  # stored forms do not sort as their values do
+            return self.encoder.plain(compare.key, compare.operand)
+        return self.encoder.value(compare.key, compare.operand, is_expected=True)
 
     def _step(self, operation: Put | Delete | DeleteRange | Get | GetRange) -> machine_txn.Step:
         if isinstance(operation, Put):

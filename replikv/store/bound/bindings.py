@@ -20,6 +20,7 @@ from replikv.errors import ClusterClosedError, ConfigurationError, SchemaError
 from replikv.machine.commands import Operation
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.reserved_keys import RESERVED_PREFIX
+from replikv.machine.txn import RawTxn
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import LoopThread
 from replikv.store.bound.attribution import current_attribution
@@ -30,7 +31,7 @@ from replikv.store.bound.history import setting_of, with_values
 from replikv.store.bound.index import BindingIndex
 from replikv.store.bound.recorder import Recorder
 from replikv.store.bound.secrets import redact, redactor
-from replikv.store.bound.writes import writes_of
+from replikv.store.bound.writes import branches_of, writes_of
 from replikv.store.replicator import Propose, Replicator
 
 __all__ = ["Bindings"]
@@ -150,15 +151,34 @@ class Bindings:
 
         A write that consists only of deletions is always allowed, unless ``deletions`` asks to check those, too.
         """
-        self._read()
         for key, data in writes.items():
-            if data is not None and (reason := self._unknown(key)):
-                raise SchemaError(reason, key, "", None)
-        for effective, changes in self._by_binding(writes).items():
+            if data is not None:
+                self._check_is_known(key)
+        for effective, changes in self.by_binding(writes).items():
             if deletions or any(changes.values()):
                 effective.check(changes)
 
-    def _by_binding(self, writes: Values) -> dict[EffectiveValues, dict[str, bytes | None]]:
+    def _check_is_known(self, key: str) -> None:
+        if reason := self._unknown(key):
+            raise SchemaError(reason, key, "", None)
+
+    def covers(self, key: str) -> bool:
+        """Return whether a key is under a bound prefix. This method is thread-safe."""
+        return bool(self._index.above(key))
+
+    def with_field(self, key: str) -> list[EffectiveValues]:
+        """Return the current values of the bindings with this field. Raise SchemaError if the key is misspelled."""
+        self._check_is_known(key)
+        self._read()
+        return self._effective_for(key)
+
+    def branches_of(self, txn: RawTxn) -> Iterator[Values]:
+        """Iterate over the writes of each branch of a transaction."""
+        return branches_of(txn, {}, self._index.fields_in)
+
+    def by_binding(self, writes: Values) -> dict[EffectiveValues, dict[str, bytes | None]]:
+        """Map the current values of each binding that the writes affect to its share of them."""
+        self._read()
         found: dict[EffectiveValues, dict[str, bytes | None]] = {}
         for key, data in writes.items():
             for effective in self._effective_for(key):

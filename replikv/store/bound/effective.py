@@ -110,14 +110,15 @@ class EffectiveValues:
         plain = {key: one.plain for key, one in changes.items() if one is not None}
         for key, value in plain.items():
             self.binding.check_known(key, value)
-        if isinstance(made := self._made_with(changes), Refusal):
+        if isinstance(made := self.made_with(changes), Refusal):
             raise self.binding.error_for(made)
         for key, value in plain.items():
             if changes[key] != self._used.get(key) and (reason := self.binding.misreading(key, value, made, self.made)):
                 field = ".".join(self.binding.paths[key])
                 raise SchemaError(f"{key}: {reason}", key, field, self.binding.masked(key, value))
 
-    def _made_with(self, changes: StoredValues) -> Version | Refusal:
+    def made_with(self, changes: StoredValues) -> Version | Refusal:
+        """Return the version that these changes would lead to, without applying them."""
         # Previously rejected values may be valid after these changes.
         if self.refused.keys() - changes.keys():
             made = self.binding.make(self._stored, changes, self.made)

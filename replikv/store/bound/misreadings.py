@@ -12,7 +12,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from replikv.store.bound.conversion import structured
-from replikv.store.bound.fields import ATOMS, TIME_FORMS, library_of
+from replikv.store.bound.fields import ATOMS, TIME_FORMS, is_secret_class, library_of
+from replikv.store.bound.secrets import HIDDEN
 
 __all__ = ["misreadings"]
 
@@ -35,6 +36,8 @@ def misreadings(typed: Any, value: Any, before: Any, *, by_person: bool) -> Iter
     parsed = structured(typed)
     if isinstance(value, datetime.date | datetime.time):
         yield from _of_time(typed, value, before, by_person=by_person)
+    elif typed == HIDDEN and is_secret_class(type(value)):  # as from ``model_dump(mode="json")``
+        yield "the value contains the placeholder for a hidden secret: put the real value"
     elif type(value) is int and by_person and isinstance(typed, str) and _GROUPED.fullmatch(typed.strip()):
         yield "expected a whole number without separators, such as 1000"
     elif isinstance(parsed, list) and isinstance(value, list | tuple | set | frozenset):

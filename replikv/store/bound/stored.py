@@ -21,9 +21,9 @@ class Stored:
 
     __slots__ = ("_plain", "_results", "data")
 
-    def __init__(self, data: bytes) -> None:
+    def __init__(self, data: bytes, plain: Any = MISSING) -> None:
         self.data = data
-        self._plain = MISSING
+        self._plain = plain
         self._results: dict[Hashable, Any] = {}
 
     def __eq__(self, other: object) -> bool:

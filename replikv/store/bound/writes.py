@@ -15,7 +15,7 @@ from replikv.machine.ranges import KeyRange
 from replikv.machine.values import decode_value, encode_value
 from replikv.store.bound.binding import Values
 
-__all__ = ["revision_made_by", "writes_of"]
+__all__ = ["branches_of", "revision_made_by", "writes_of"]
 
 
 def revision_made_by(payload: bytes, result: bytes) -> int | None:
@@ -70,7 +70,7 @@ def writes_of(payload: bytes, keyspace: Keyspace, fields_in: Callable[[KeyRange]
     elif operation == Operation.UPDATE:
         yield dict(_items(payload))
     elif operation == Operation.TRANSACT:
-        yield from _branches(txn.decode_transact(payload, 0, sys.maxsize)[0], {}, fields_in)
+        yield from branches_of(txn.decode_transact(payload, 0, sys.maxsize)[0], {}, fields_in)
 
 
 def _items(payload: bytes) -> Iterator[tuple[str, bytes]]:
@@ -82,7 +82,8 @@ def _items(payload: bytes) -> Iterator[tuple[str, bytes]]:
         yield payload[start : start + key_bytes].decode(), payload[start + key_bytes : position]
 
 
-def _branches(choice: txn.RawTxn, outer: Values, fields_in: Callable[[KeyRange], list[str]]) -> Iterator[Values]:
+def branches_of(choice: txn.RawTxn, outer: Values, fields_in: Callable[[KeyRange], list[str]]) -> Iterator[Values]:
+    """Yield the writes of each branch of a transaction, on top of those of the ``outer`` transactions."""
     for steps in (choice.then, choice.otherwise):
         writes = dict(outer)
         for step in steps:
@@ -93,6 +94,6 @@ def _branches(choice: txn.RawTxn, outer: Values, fields_in: Callable[[KeyRange],
                 writes |= dict.fromkeys(keys)
         nested = [step for step in steps if isinstance(step, txn.RawTxn)]
         for each in nested:
-            yield from _branches(each, writes, fields_in)
+            yield from branches_of(each, writes, fields_in)
         if not nested:
             yield writes

@@ -1,0 +1,281 @@
+"""Converts a setting's value, such as an enum member, a URL or a nested model, to a form that the map can store.
+
+The forms are those that a class already accepts from the CLI or a file, so earlier releases read them too. A form says
+nothing about its original type, and a union or a validator could read it as something else. Each write is therefore
+read back through the class, and refused unless the field would hold the value that was written.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import datetime
+import decimal
+import enum
+import re
+import uuid
+from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Set as AbstractSet
+from typing import Any, Final
+
+from replikv.errors import EncodingError, SchemaError, ValueTooLargeError
+from replikv.machine.values import DEPTH_MAX, encode_value
+from replikv.store.bound.binding import Binding, Refusal, Values
+from replikv.store.bound.effective import EffectiveValues
+from replikv.store.bound.fields import ATOMS, MISSING, fields_of, is_secret_class, library_of
+from replikv.store.bound.objects import lacks
+from replikv.store.bound.secrets import HIDDEN
+from replikv.store.bound.stored import Stored
+from replikv.store.typed.texts import is_stored_as_text, to_text
+
+__all__ = ["Converted", "check_round_trip", "converted", "stored_equivalent"]
+
+_PLAIN: Final = ATOMS | {datetime.datetime, datetime.date, decimal.Decimal, uuid.UUID}
+_SEQUENCES: Final = (list, tuple, collections.deque)
+
+
+class Converted(bytes):
+    """The encoded form of a value that is not plain data. Pass it to :func:`check_round_trip` before writing it."""
+
+    original: Any
+
+
+def converted(bindings: list[EffectiveValues], key: str, value: Any, bytes_max: int) -> Converted:
+    """Encode a value for a key that is a live field of each of the bindings, or raise EncodingError."""
+    classes = [each.binding for each in bindings]
+    usual = _Converter(classes, bytes_max, as_library=False)
+    data = usual.encode(key, value)
+    if usual.has_alternative and not _is_equal(value, read := _read_alone(bindings[0], key, data)):
+        with contextlib.suppress(EncodingError):
+            other = _Converter(classes, bytes_max, as_library=True).encode(key, value)
+            other_read = _read_alone(bindings[0], key, other)
+            if _is_equal(value, other_read) or (read is MISSING and other_read is not MISSING):
+                return other
+    return data
+
+
+def stored_equivalent(effective: EffectiveValues, key: str, data: bytes) -> bytes:
+    """Return the key's stored value if it is another spelling of ``data``, as "PT1M" is of 60, or else ``data``."""
+    if (stored := effective.stored(key)) is None or stored.data == data:
+        return data
+    wanted, found = _read_alone(effective, key, data), _read_alone(effective, key, stored.data)
+    return stored.data if wanted is not MISSING and _is_equal(wanted, found, is_strict=True) else data
+
+
+def check_round_trip(effective: EffectiveValues, writes: Values) -> None:
+    """Raise SchemaError unless these writes would give each field the original of its converted value."""
+    binding = effective.binding
+    if not (originals := {key: data for key, data in writes.items() if isinstance(data, Converted)}):
+        return
+    changes = {key: None if data is None else Stored(data) for key, data in writes.items()}
+    unconverted = {key: Stored(data, data.original) for key, data in originals.items()}
+    if isinstance(made := effective.made_with(changes), Refusal):
+        if not isinstance(effective.made_with(changes | unconverted), Refusal):
+            made = made._replace(reason=f"{made.reason} (the class must accept the value as plain data)")
+        raise binding.error_for(made)
+    for key, data in originals.items():
+        path = binding.paths[key]
+        if _is_equal(data.original, read := binding.value_at(path, made.settings)):
+            continue
+        # A validator may normalize the value. That is fine if it makes the same of the original.
+        direct = effective.made_with(changes | {key: unconverted[key]})
+        if not isinstance(direct, Refusal) and _is_equal(binding.value_at(path, direct.settings), read, is_strict=True):
+            continue
+        deeper = [each for each in _keys_below(binding, key) if changes.get(each, effective.used(each))]
+        reason = (
+            f"{', '.join(deeper)} would take precedence over this value: write to the deeper keys, or delete them"
+            if deeper and _is_equal(data.original, _read_alone(effective, key, data))
+            else f"this {type(data.original).__name__} is stored as plain data, which {binding.name} would read as a"
+            " different value: annotate the field with the exact type, or write plain data that the class accepts"
+        )
+        raise SchemaError(f"{key}: {reason}", key, ".".join(path), binding.masked(key, Stored(data).plain))
+
+
+def _keys_below(binding: Binding, key: str) -> list[str]:
+    return [each for each in binding.paths if each.startswith(f"{key}/")]
+
+
+def _read_alone(effective: EffectiveValues, key: str, data: bytes) -> Any:
+    """Return what a field would hold with this value and no deeper keys, or MISSING if the class rejects that."""
+    binding = effective.binding
+    made = effective.made_with(dict.fromkeys(_keys_below(binding, key)) | {key: Stored(data)})
+    return MISSING if isinstance(made, Refusal) else binding.value_at(binding.paths[key], made.settings)
+
+
+class _Converter:
+    """Converts one value.
+
+    The usual form suits every kind of class: a duration is a number of seconds, and an object is a dict of its fields.
+    With ``as_library``, it is that of a typed map, with ISO 8601 durations, pydantic's serializers and msgspec's tags.
+    """
+
+    def __init__(self, bindings: list[Binding], bytes_max: int, *, as_library: bool) -> None:
+        self._bindings = bindings
+        self._bytes_max = self._items_left = bytes_max
+        self._as_library = as_library
+        self.has_alternative = False
+        """Whether ``as_library`` may make a difference to the value."""
+
+    def encode(self, key: str, value: Any) -> Converted:
+        data = Converted(encode_value(self._plain(key, value, DEPTH_MAX), self._bytes_max))
+        data.original = value
+        return data
+
+    def _plain(self, key: str, value: Any, depth: int) -> Any:
+        """Convert a part of the value. ``key`` is that of the innermost field that contains the part."""
+        kind = type(value)
+        if kind in _PLAIN:
+            return value
+        if not depth:
+            raise ValueTooLargeError(f"the value is nested deeper than {DEPTH_MAX} levels, or contains itself")
+        depth -= 1
+        if _is_secret(value):
+            self._check_is_secret(key)
+            return self._plain(key, _revealed(value), depth)
+        if isinstance(value, enum.Enum):
+            return self._plain(key, value.value, depth)
+        if library_of(kind) or _is_root_model(value):
+            return self._plain(key, self._unpacked(key, value), depth + (not _is_root_model(value)))
+        if isinstance(value, Mapping):
+            pairs = [
+                (self._plain(key, name, depth), self._plain(self._key_of(key, name), item, depth))
+                for name, item in self._counted(value.items())
+            ]
+            try:
+                return dict(pairs)
+            except TypeError:
+                raise EncodingError("an object with fields cannot be a dict key: use a list of pairs") from None
+        if isinstance(value, (*_SEQUENCES, AbstractSet)):
+            items = [self._plain(key, item, depth) for item in self._counted(value)]
+            return _unordered(items) if isinstance(value, AbstractSet) else tuple(items)
+        return self._scalar(value)
+
+    def _counted(self, items: Collection[Any]) -> list[Any]:
+        self._items_left -= len(items)  # each takes at least a byte
+        if self._items_left < 0:
+            raise ValueTooLargeError(f"the value is larger than {self._bytes_max} bytes; raise value_bytes_max")
+        return list(items)
+
+    def _scalar(self, value: Any) -> Any:
+        if isinstance(value, datetime.timedelta):
+            self.has_alternative = True
+            if not self._as_library:
+                return value.total_seconds() if value.microseconds else value // datetime.timedelta(seconds=1)
+        if is_stored_as_text(type(value)):
+            try:
+                return to_text(value)
+            except ValueError as exc:
+                raise EncodingError(str(exc)) from None
+        if isinstance(value, re.Pattern):
+            return value.pattern
+        if isinstance(value, bytes | bytearray):
+            return bytes(value)
+        if isinstance(value, int | float):
+            return int(value) if isinstance(value, int) else float(value)
+        # Other classes are built from their text. An object without one is left for the encoder to refuse.
+        return value if lacks(value, "__str__") and not isinstance(value, complex) else str.__str__(str(value))
+
+    def _unpacked(self, key: str, value: Any) -> Any:
+        """Return an object's fields under the names that its class takes."""
+        is_model = _is_root_model(value) or library_of(type(value)) == "pydantic"
+        config: Any = getattr(value, "__struct_config__", None)
+        tag = {} if config is None or config.tag_field is None else {config.tag_field: config.tag}
+        is_array = config is not None and config.array_like
+        self.has_alternative |= is_model or bool(tag) or is_array
+        if is_model and self._as_library:
+            try:
+                return value.model_dump(by_alias=True, round_trip=True, warnings=False)
+            except (TypeError, ValueError):
+                raise EncodingError("the model cannot be serialized") from None
+        if _is_root_model(value):
+            return value.root
+        entries = dict(tag if self._as_library else (is_model and value.model_extra) or ())
+        for name, field in fields_of(value.__class__).items():
+            if not field.shown:
+                self._check_is_secret(self._key_of(key, name))
+            if (item := getattr(value, name, MISSING)) is not MISSING:
+                entries[field.argument] = item
+        return list(entries.values()) if is_array and self._as_library else entries
+
+    def _key_of(self, key: str, name: object) -> str:
+        """Return the key of the nested field with this name or alias. If there is none, return ``key``."""
+        for binding in self._bindings:
+            if (one := binding.fields.get(key)) is not None and one.is_nested:
+                for each, field in fields_of(one.field.nested_class(one.initial)).items():
+                    if name in (each, field.argument):
+                        return f"{key}/{each}"
+        return key
+
+    def _check_is_secret(self, key: str) -> None:
+        for binding in self._bindings:
+            if not binding.hides(key):
+                reason = (
+                    f"the value contains a secret, but this field of {binding.name} is not one, so the CLI would show"
+                    " it: declare the field as SecretStr or with repr=False, or unwrap the value yourself"
+                )
+                raise SchemaError(f"{key}: {reason}", key, ".".join(binding.paths.get(key, ())), HIDDEN)
+
+
+def _unordered(items: list[Any]) -> Any:
+    """Return a form that is equal for equal sets."""
+    try:
+        return frozenset(items)
+    except TypeError:  # the elements have become dicts
+        return sorted(items, key=repr)
+
+
+def _is_root_model(value: Any) -> bool:
+    return bool(getattr(type(value), "__pydantic_root_model__", False))
+
+
+def _is_secret(value: Any) -> bool:
+    return hasattr(type(value), "get_secret_value") or is_secret_class(type(value))
+
+
+def _revealed(value: Any) -> Any:
+    if not _is_secret(value):
+        return value
+    return value.get_secret_value() if hasattr(value, "get_secret_value") else str(value)  # as with Starlette's
+
+
+def _is_equal(written: Any, read: Any, *, is_strict: bool = False) -> bool:
+    """Return whether a field holds what was written.
+
+    Unless ``is_strict`` is true, the class may convert the plain data outside of objects, as it does in any write.
+    """
+    if read is MISSING:
+        return False
+    if written is read or (type(written) in _PLAIN and not is_strict):
+        return True
+    if _is_secret(written):
+        return _is_equal(_revealed(written), _revealed(read), is_strict=True)
+    if library_of(type(written)) and not isinstance(written, enum.Enum):
+        return type(read) is type(written) and _is_equal(_entries(written), _entries(read), is_strict=True)
+    if isinstance(written, Mapping | list | tuple | collections.deque):
+        return all(_is_equal(one, other, is_strict=is_strict) for one, other in _pairs(written, read))
+    if type(written) is type(read) and (lacks(written, "__eq__") or isinstance(written, datetime.datetime)):
+        # In the hour that repeats when daylight saving time ends, datetimes in different zones are never equal.
+        return bool(written == read) or str(written) == str(read)
+    return bool(written == read or (written != written and read != read))  # only NaN differs from itself
+
+
+def _entries(value: Any) -> dict[str, Any]:
+    extras = value.model_extra if library_of(type(value)) == "pydantic" else None
+    return {name: getattr(value, name, None) for name in fields_of(value.__class__)} | (extras or {})
+
+
+def _pairs(written: Any, read: Any) -> Iterator[tuple[Any, Any]]:
+    """Pair each part of a container with the part that it has become, or with MISSING."""
+    if isinstance(written, Mapping) and library_of(type(read)):
+        entries = _entries(read)
+        entries = {field.argument: entries[name] for name, field in fields_of(read.__class__).items()} | entries
+        yield from ((item, entries[name]) for name, item in written.items() if name in entries)
+    elif isinstance(written, Mapping) and isinstance(read, Mapping) and len(written) == len(read):
+        if written.keys() == read.keys():
+            yield from ((item, read[name]) for name, item in written.items())
+        else:
+            yield from zip(written.items(), read.items(), strict=True)
+    elif isinstance(written, _SEQUENCES) and isinstance(read, _SEQUENCES) and len(written) == len(read):
+        yield from zip(written, read, strict=True)
+    else:
+        yield written, MISSING
