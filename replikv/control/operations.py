@@ -26,6 +26,7 @@ import trio
 from replikv.control.inspection import describe_record, holders, search
 from replikv.control.jobs import describe_job, describe_jobs, steer_job
 from replikv.control.leases import describe_leases
+from replikv.control.nested_settings import find_secrets, unions_of
 from replikv.control.notices import read_notices
 from replikv.control.rendering import is_large, render
 from replikv.control.settings import LiveSettings
@@ -54,6 +55,7 @@ from replikv.store.entry import Entry
 from replikv.store.inspection import newest_changes, versions
 from replikv.store.leadership import candidates
 from replikv.store.leases import KEEP, Keep
+from replikv.store.txn import Compare, Delete, Put
 
 if TYPE_CHECKING:
     from replikv.cluster.cluster import Cluster
@@ -79,13 +81,19 @@ class Operations:
     # -- the map -------------------------------------------------------------------------------------------------------
 
     async def get(
-        self, key: str, revision: int | None = None, local: bool = False, masked: bool = False
+        self,
+        key: str,
+        revision: int | None = None,
+        local: bool = False,
+        masked: bool = False,
+        secret_paths: bool = False,
     ) -> dict[str, Any] | None:
         """Return a key's entry, or None if it does not exist. The read is linearizable unless ``revision`` is given.
 
         An entry has ``key``, ``value``, ``create_revision``, ``mod_revision``, ``version`` and ``lease``. With
         ``local``, read from this peer's replica, which works even without a leader. With ``masked``, hide the
-        credentials of bound settings, as the browsing calls do.
+        credentials of bound settings, as the browsing calls do. ``secret_paths`` adds a field of that name, which
+        locates each secret or credential in a nested setting's value as a list of names.
         """
         store = self._cluster.store
         if revision is not None:
@@ -96,7 +104,14 @@ class Operations:
         if (entry := next(iter(found), None)) is None:
             return None
         mask = self._for_display if masked else self._masked
-        return await render(lambda: mask(_entry(entry)), in_thread=masked and is_large(entry.value))
+        result = await render(lambda: mask(_entry(entry)), in_thread=masked and is_large(entry.value))
+        if secret_paths:
+            bindings = [each for each in self._bindings if key in each.fields]
+            result["secret_paths"] = await render(
+                lambda: [path for each in bindings for path in find_secrets(each, key, entry.value)],
+                in_thread=is_large(entry.value),
+            )
+        return result
 
     async def put(
         self,
@@ -126,9 +141,25 @@ class Operations:
             return store.entry(key).mod_revision if key in store else store.revision
         return None
 
-    async def update(self, values: dict[str, Any]) -> int:
-        """Store several keys atomically and return the new revision."""
-        return await self._cluster.store.update({key: from_json(value) for key, value in values.items()})
+    async def update(
+        self, values: dict[str, Any], deleted: Sequence[str] | None = None, revisions: dict[str, int] | None = None
+    ) -> int | None:
+        """Store several keys atomically and return the new revision.
+
+        The keys of ``values`` that are also in ``deleted`` are deleted instead, which must leave the bound settings
+        valid. Unless each key in ``revisions`` has that ``mod_revision``, nothing changes and None is returned.
+        """
+        store = self._cluster.store
+        if deleted is None and revisions is None:
+            return await store.update({key: from_json(value) for key, value in values.items()})
+        await self.check(values, deleted, revisions)
+        await trio.lowlevel.checkpoint()  # the write validates the values again
+        gone = set(deleted or ())
+        result = await store.txn(
+            [Compare.mod_revision(key, "==", at) for key, at in (revisions or {}).items()],
+            [Delete(key) if key in gone else Put(key, from_json(value)) for key, value in values.items()],
+        )
+        return result.revision if result else None
 
     async def delete(self, key: str | None = None, prefix: str | None = None) -> int:
         """Delete a key, or all keys with a prefix, and return the number of keys deleted."""
@@ -237,17 +268,26 @@ class Operations:
         Each description has the object's ``prefix``, its ``keys``, the keys whose values are ``secrets``, and the
         ``spellings`` of the keys as environment variables. ``credentials`` maps each field's key to whether its name
         marks it as a credential, or to None if that depends on its value. ``not_secret`` lists the keys marked with
-        ``NOT_SECRET``, and ``overwritten`` lists the keys whose stored values the class replaces.
+        ``NOT_SECRET``, and ``overwritten`` lists the keys whose stored values the class replaces. ``unions`` lists
+        the nested objects that can be replaced by another type, whose fields have no keys.
         """
-        return self._bindings.describe()
+        pairs = zip(self._bindings.describe(), self._bindings, strict=False)  # another thread may bind one more
+        return [description | {"unions": [*unions_of(binding)]} for description, binding in pairs]
 
-    async def check(self, values: dict[str, Any]) -> None:
+    async def check(
+        self, values: dict[str, Any], deleted: Sequence[str] | None = None, revisions: dict[str, int] | None = None
+    ) -> None:
         """Validate values against the settings objects passed to ``Cluster.bind``, without writing anything.
 
-        Raise SchemaError as ``update`` would.
+        Raise SchemaError as ``update`` would with the same arguments. The ``revisions`` are not compared.
         """
-        store = self._cluster.store
-        self._bindings.check({key: store._value(key, from_json(value)) for key, value in values.items()})
+        if type(deleted or []) is not list or type(revisions or {}) is not dict:
+            raise ConfigurationError("deleted must be a list of keys, and revisions must map keys to integers")
+        store, gone = self._cluster.store, set(map(str, deleted or ()))
+        if gone:
+            await store.barrier()
+        writes = {key: None if key in gone else store._value(key, from_json(value)) for key, value in values.items()}
+        self._bindings.check(writes, deletions=True)
 
     async def as_written(self, values: dict[str, Any], literals: dict[str, Any]) -> dict[str, Any]:
         """Return values from a file, with the file's own text wherever a bound field takes text.

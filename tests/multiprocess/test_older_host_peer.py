@@ -110,3 +110,15 @@ def test_a_worker_without_the_state_machine_does_not_copy_the_state_during_an_ou
         wait_until(lambda: not hosting.status().leader)
         with pytest.raises(UpgradeRequiredError, match="StateMachine"), Cluster(**a, workers=True):
             pass
+
+
+@pytest.mark.parametrize("commit", ["9509c7b"])
+def test_an_earlier_release_refuses_to_prune(tmp_path, start):
+    peer = start(node_id="a", address=f"127.0.0.1:{ports_in_a_row(4)}", data_dir=tmp_path / "a").wait_started()
+    peer.request(items={"s/old": 1}, snapshot=False)
+    command, where = [sys.executable, "-m", "replikv"], ["--data-dir", tmp_path / "a"]
+    words = [*command, "import", "-", "--prefix", "s/", "--prune", *where]
+    refused = subprocess.run(words, input=b'{"new": 1}', capture_output=True, check=False)
+    assert (1, True) == (refused.returncode, b"after 0.4.0" in refused.stderr)
+    listing = subprocess.check_output([*command, "ls", *where], text=True)
+    assert (True, False) == ("s/old" in listing, "s/new" in listing)

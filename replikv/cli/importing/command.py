@@ -14,16 +14,19 @@ from typing import Any, BinaryIO, Final
 from replikv.cli.arguments import hiding_passwords, read_address, read_path
 from replikv.cli.comments import attach_comment
 from replikv.cli.escapes import printable
-from replikv.cli.importing.files import FORMATS, ReadOptions, literals_of, read_file
+from replikv.cli.importing.bound_fields import BoundFields
+from replikv.cli.importing.document import IsOneValue
+from replikv.cli.importing.files import FORMATS, ReadOptions, check_complete, literals_of, read_file
 from replikv.cli.importing.live_state import LiveState
-from replikv.cli.importing.running import Difference, compare, fit_to_settings, masked, write
-from replikv.cli.importing.side_effects import changed_lifetimes, rewound_counters
+from replikv.cli.importing.pruning import Pruning, check_prefix
+from replikv.cli.importing.running import Difference, check_settings, compare, fit_to_settings, masked, write
+from replikv.cli.importing.side_effects import changed_lifetimes, overridden_entries, rewound_counters
 from replikv.cli.restore import checked_address, leased_keys_note, report
 from replikv.cluster.config import check_node_id
 from replikv.control.client import socket_of
 from replikv.control.host_client import HostClient
 from replikv.control.lookalikes import ineffective_writes
-from replikv.errors import ConfigurationError, EncodingError, StorageError, UnavailableError
+from replikv.errors import ConfigurationError, EncodingError, ReplikvError, StorageError, UnavailableError
 from replikv.machine.json_values import to_json
 from replikv.machine.jsonlines import ExportReader
 from replikv.machine.values import decode_value
@@ -44,10 +47,20 @@ The file can be a replikv export, JSON, YAML, TOML, a .env file, or the output o
 
 If any part of the file is invalid, nothing is imported. A running cluster keeps the state of the jobs and queues that
 it already uses.
+
+To make the settings match a file that you keep in Git:
+
+    replikv import live.yaml --prefix settings/ --prune
 """
 
 PREVIEW_CHARACTERS: Final = 100
 """The maximum number of characters of a value that a dry run shows."""
+
+KEPT_LINES_MAX: Final = 20
+"""How many spared keys are listed for each reason. A queue may have thousands."""
+
+CONFLICTS_MAX: Final = 5
+"""How often to try to prune keys that other clients keep changing."""
 
 INTERRUPTED: Final = 130
 """The exit code after Ctrl-C, following shell convention."""
@@ -65,11 +78,20 @@ def add_import(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--dry-run", action="store_true", help="validate the file and show what would change")
     parser.add_argument("--prefix", default="", metavar="TEXT", help="prepend this to each key, e.g. app/")
+    # These abbreviations of --prefix would be ambiguous with --prune.
+    parser.add_argument("--p", "--pr", dest="prefix", default="", help=argparse.SUPPRESS)
+    parser.add_argument(
+        "--prune",
+        action="store_true",
+        help="in the same atomic change, delete the keys under --prefix that the file lacks, except for secrets,"
+        " leased keys and the state of recipes",
+    )
     parser.add_argument(
         "--no-flatten",
         dest="flatten",
         action="store_false",
-        help='store a nested object as one value; by default, {"a": {"b": 1}} becomes the key a/b',
+        help='store a nested object as one value; by default, {"a": {"b": 1}} becomes the key a/b, unless a is'
+        " a live setting that holds a dict",
     )
     parser.add_argument(
         "--format", choices=FORMATS, help="the file format (default: detected from the name and contents)"
@@ -114,6 +136,8 @@ def run_import(parser: argparse.ArgumentParser, options: argparse.Namespace) -> 
 def _import_new(options: argparse.Namespace) -> None:
     if options.comment is not None:
         raise ConfigurationError("--comment only applies to a running cluster; remove either it or --node-id")
+    if options.prune:
+        raise ConfigurationError("--prune only applies to a running cluster; remove either it or --node-id")
     check_node_id(options.node_id)
     settings = Settings()
     if options.value_bytes_max is not None:
@@ -143,32 +167,87 @@ def _import_running(options: argparse.Namespace) -> None:
             raise ConfigurationError(
                 f"--{name.replace('_', '-')} only applies to a new cluster; add --node-id to create one"
             )
+    if options.prune:
+        check_prefix(options.prefix)
     try:
         peer = HostClient(socket_of(options.data_dir))
     except UnavailableError as exc:
         raise UnavailableError(f"{exc}. To create a new cluster there, add --node-id") from exc
     with peer:
-        limits = peer.call("limits")
-        with _items(options, limits["key_bytes_max"], limits["value_bytes_max"]) as items:
+        limits, fields = peer.call("limits"), BoundFields(peer)
+        with _items(options, limits["key_bytes_max"], limits["value_bytes_max"], fields.is_one_value) as items:
             read = dict(items.items())
-            found, ttls_ms, bindings = fit_to_settings(peer, read, ttls_of(items), lambda: literals_of(items))
-        attach_comment(peer, options.comment, found)
-        difference = compare(peer, found, ttls_ms)
-        is_export = isinstance(items, ExportReader)
-        fields = {key for each in bindings for key in each["keys"]}
-        live = LiveState(peer, found, difference.same, difference.changed, is_export=is_export, settings=fields)
-        difference.skip({key for keys in live.skipped.values() for key in keys})
-        for label in live.skipped:
-            print(f"skipped  {printable(label)}: the cluster keeps its own state")
-        if is_export:  # warn first, because a second attempt after an interruption no longer sees the old values
-            for warning in (*rewound_counters(difference, found), *changed_lifetimes(difference, ttls_ms)):
-                _warn(warning)
+            found, ttls_ms = fit_to_settings(peer, fields, read, ttls_of(items), lambda: literals_of(items))
+            job = _RunningImport(peer, fields, limits, found, ttls_ms, isinstance(items, ExportReader))
+            if options.prune:
+                check_complete(items, len(found))
+                attach_comment(peer, options.comment, [options.prefix], prefix=True)
+                difference = job.prune(options.prefix, dry_run=options.dry_run)
+            else:
+                check_settings(peer, fields, found)
+        if not options.prune:
+            attach_comment(peer, options.comment, found)
+            difference = job.merge(dry_run=options.dry_run)
+        _print_pruned(difference, with_values=options.dry_run)
         if options.dry_run:
-            _print_dry_run(difference, found, ttls_ms, items.leased, bindings)
+            _print_dry_run(difference, found, ttls_ms, items.leased, fields.bindings)
         else:
-            write(peer, {key: value for key, value in found.items() if difference.writes(key)}, ttls_ms, limits, live)
             print(f"imported: {_format_counts(difference, items.leased)}", flush=True)
         for warning in ineffective_writes(peer.call, found):
+            _warn(warning)
+
+
+@dataclasses.dataclass
+class _RunningImport:
+    """A file's items, and the running cluster that they are written to."""
+
+    peer: HostClient
+    fields: BoundFields
+    limits: dict[str, int]
+    found: dict[str, bytes]
+    ttls_ms: dict[str, int]
+    is_export: bool
+
+    def merge(self, *, dry_run: bool) -> Difference:
+        """Write the items that differ, in as many steps as it takes."""
+        difference, live, writes = self._compare()
+        # Warn first, because a second attempt after an interruption no longer sees the old values.
+        self._print_side_effects(difference, live)
+        if not dry_run:
+            write(self.peer, writes, self.ttls_ms, self.limits, live)
+        return difference
+
+    def prune(self, prefix: str, *, dry_run: bool) -> Difference:
+        """Write the items that differ and delete the other keys under the prefix, in one transaction."""
+        for _ in range(CONFLICTS_MAX):
+            pruning = Pruning(self.peer, self.fields, prefix, self.found)
+            difference, live, writes = self._compare()
+            if live.counters or writes.keys() & self.ttls_ms.keys():
+                raise EncodingError(
+                    "queues and keys with a TTL cannot be written in one transaction; import without --prune first"
+                )
+            if pruning.write(writes, self.limits, dry_run=dry_run):
+                difference.deleted, difference.kept = pruning.deleted, pruning.kept
+                self._print_side_effects(difference, live)
+                return difference
+        raise ReplikvError("another client keeps changing the keys to prune, so nothing was imported; try again")
+
+    def _compare(self) -> tuple[Difference, LiveState, dict[str, bytes]]:
+        peer, found = self.peer, self.found
+        difference = compare(peer, found, self.ttls_ms)
+        live = LiveState(
+            peer, found, difference.same, difference.changed, is_export=self.is_export, settings=self.fields.keys
+        )
+        difference.skip({key for keys in live.skipped.values() for key in keys})
+        return difference, live, {key: value for key, value in found.items() if difference.writes(key)}
+
+    def _print_side_effects(self, difference: Difference, live: LiveState) -> None:
+        for label in live.skipped:
+            print(f"skipped  {printable(label)}: the cluster keeps its own state")
+        if self.is_export:
+            for warning in (*rewound_counters(difference, self.found), *changed_lifetimes(difference, self.ttls_ms)):
+                _warn(warning)
+        for warning in overridden_entries(self.peer, self.fields, difference, self.found):
             _warn(warning)
 
 
@@ -177,13 +256,16 @@ def _warn(message: str) -> None:
 
 
 @contextlib.contextmanager
-def _items(options: argparse.Namespace, key_bytes_max: int, value_bytes_max: int) -> Iterator[MapItems]:
+def _items(
+    options: argparse.Namespace, key_bytes_max: int, value_bytes_max: int, is_one_value: IsOneValue | None = None
+) -> Iterator[MapItems]:
     """Yield the file's items. If the ``with`` body raises EncodingError, prefix its message with the file name."""
     read_options = ReadOptions(
         format=options.format,
         encoding=options.encoding,
         prefix=options.prefix,
         flatten=options.flatten,
+        is_one_value=is_one_value,
         key_bytes_max=key_bytes_max,
         value_bytes_max=value_bytes_max,
     )
@@ -210,6 +292,17 @@ def _opened(file: str) -> Iterator[BinaryIO]:
                 raise StorageError("FILE must be a file, not a URL; download or export the keys first") from None
             raise StorageError(f"cannot open {file}: {exc.strerror or exc}") from exc
         yield opened
+
+
+def _print_pruned(difference: Difference, *, with_values: bool) -> None:
+    for reason in dict.fromkeys(difference.kept.values()):
+        keys = [key for key, each in difference.kept.items() if each == reason]
+        for key in keys[:KEPT_LINES_MAX]:
+            print(f"kept     {printable(key)}: {reason}")
+        if len(keys) > KEPT_LINES_MAX:
+            print(f"kept     {len(keys) - KEPT_LINES_MAX} more for the same reason")
+    for key, value in (difference.deleted or {}).items():
+        print(f"deleted  {printable(key)}" + (f": {_preview(value)}" if with_values else ""))
 
 
 def _print_dry_run(
@@ -242,6 +335,10 @@ def _preview(value: Any) -> str:
 
 def _format_counts(difference: Difference, leased: int) -> str:
     counts = f"{len(difference.new)} new, {len(difference.changed)} changed, {len(difference.same)} unchanged"
+    if difference.deleted is not None:
+        counts += f", {len(difference.deleted)} deleted"
+    if difference.kept:
+        counts += f", {len(difference.kept)} kept"
     if difference.skipped:
         counts += f", {len(difference.skipped)} skipped"
     return f"{counts}; {leased_keys_note(leased)}" if leased else counts

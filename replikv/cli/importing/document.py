@@ -5,13 +5,23 @@ from __future__ import annotations
 import dataclasses
 import re
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from replikv.errors import EncodingError
 from replikv.machine.commands import encode_key
 from replikv.machine.values import encode_value
 
-__all__ = ["DEPTH_MAX", "SEPARATOR", "Document", "DocumentEntry", "DocumentItems", "at_line", "flattened", "unparsable"]
+__all__ = [
+    "DEPTH_MAX",
+    "SEPARATOR",
+    "Document",
+    "DocumentEntry",
+    "DocumentItems",
+    "IsOneValue",
+    "at_line",
+    "flattened",
+    "unparsable",
+]
 
 SEPARATOR: Final = "/"
 """The separator that joins the names of nested objects into a key."""
@@ -19,6 +29,9 @@ SEPARATOR: Final = "/"
 
 DEPTH_MAX: Final = 1000
 """The maximum nesting depth, the same as libyaml's. A YAML mapping that contains itself hits this limit."""
+
+IsOneValue: TypeAlias = Callable[[str, Iterable[str]], bool]
+"""Given a mapping's key and the names of its entries, returns whether flattening stops there."""
 
 
 class DocumentEntry(NamedTuple):
@@ -44,6 +57,10 @@ class Document:
     """Warnings about the file to show to the user."""
     literals: Callable[[], Iterable[DocumentEntry]] = tuple
     """A function that reads the entries again, with the text of each literal that loses information when parsed."""
+    has_mapping: bool = False
+    """Whether the file spells out its top-level mapping, which tells ``{}`` from a blank file."""
+    is_partial: bool = False
+    """Whether the file says that keys are missing from it."""
 
 
 class DocumentItems:
@@ -59,6 +76,8 @@ class DocumentItems:
         self._value_bytes_max = value_bytes_max
         self.revision = document.revision
         self.leased = document.leased
+        self.has_mapping = document.has_mapping
+        self.is_partial = document.is_partial
 
     def items(self) -> Iterator[tuple[str, bytes]]:
         """Yield each key with its encoded value. Raise EncodingError, with the line number, for an invalid entry."""
@@ -100,11 +119,10 @@ def unparsable(language: str, text: str, line: int | None, reason: object) -> En
     return EncodingError(at_line(line, f"invalid {language}: {reason}{hint}"))
 
 
-def flattened(tree: dict[str, Any], *, flatten: bool) -> Iterator[DocumentEntry]:
+def flattened(tree: dict[str, Any], *, is_one_value: IsOneValue) -> Iterator[DocumentEntry]:
     """Yield the entries of nested dicts. Each entry's location is the tuple of dict keys that leads to it.
 
-    With ``flatten``, those dict keys are joined to form the entry's key, so a dict is only kept as a value if it is
-    empty. Otherwise there is one entry for each key of the top-level dict.
+    Those dict keys are joined to form the entry's key. A dict is kept whole if it is empty or ``is_one_value``.
     """
     # A stack that holds each dict's path and its remaining items.
     pending: list[tuple[tuple[str, ...], Iterator[tuple[str, Any]]]] = [((), iter(tree.items()))]
@@ -112,7 +130,7 @@ def flattened(tree: dict[str, Any], *, flatten: bool) -> Iterator[DocumentEntry]
         path, items = pending[-1]
         for name, value in items:
             here = (*path, name)
-            if flatten and type(value) is dict and value:
+            if type(value) is dict and value and not is_one_value(SEPARATOR.join(here), value):
                 if len(here) > DEPTH_MAX:
                     raise EncodingError("the data is nested too deeply")
                 pending.append((here, iter(value.items())))

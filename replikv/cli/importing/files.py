@@ -7,11 +7,11 @@ import io
 import itertools
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import PurePath
 from typing import Any, BinaryIO, Final
 
-from replikv.cli.importing.document import Document, DocumentItems
+from replikv.cli.importing.document import Document, DocumentItems, IsOneValue
 from replikv.cli.importing.exports import RedactingExportReader
 from replikv.cli.importing.json_files import read_json
 from replikv.cli.importing.text import decode
@@ -21,7 +21,7 @@ from replikv.machine.commands import encode_key
 from replikv.machine.jsonlines import FORMAT
 from replikv.offline.restore import MapItems
 
-__all__ = ["FORMATS", "ReadOptions", "literals_of", "read_file"]
+__all__ = ["FORMATS", "ReadOptions", "check_complete", "literals_of", "read_file"]
 
 MIB: Final = 1 << 20
 
@@ -63,6 +63,8 @@ class ReadOptions:
     """A prefix to prepend to every key in the file."""
     flatten: bool = True
     """Whether the names of nested objects are joined into keys."""
+    is_one_value: IsOneValue | None = None
+    """Where flattening stops. The keys that it is given include the prefix."""
     key_bytes_max: int
     value_bytes_max: int
 
@@ -101,16 +103,27 @@ def literals_of(items: MapItems) -> dict[str, Any]:
     return items.literals() if isinstance(items, DocumentItems) else {}
 
 
+def check_complete(items: MapItems, count: int) -> None:
+    """Raise EncodingError if a file with this many keys may lack others by accident."""
+    if isinstance(items, DocumentItems) and items.is_partial:
+        raise EncodingError("--prune needs all the keys; export them again without --limit")
+    if not count and not (isinstance(items, DocumentItems) and items.has_mapping):
+        raise EncodingError("the file has no keys; to prune every key, import a YAML or JSON file that contains {}")
+
+
 def _read(kind: str, text: str, options: ReadOptions) -> Document:
+    def is_one_value(key: str, names: Iterable[str]) -> bool:
+        return not options.flatten or bool(options.is_one_value and options.is_one_value(options.prefix + key, names))
+
     if kind == "toml":
-        return read_toml(text, flatten=options.flatten)
+        return read_toml(text, is_one_value=is_one_value)
     if kind not in {"yaml", "env"}:
-        return read_json(text, flatten=options.flatten, kind=options.format)
+        return read_json(text, is_one_value=is_one_value, kind=options.format)
     try:
         if kind == "yaml":
             from replikv.cli.importing.yaml_files import read_yaml  # noqa: PLC0415 - PyYAML is optional
 
-            return read_yaml(text, flatten=options.flatten)
+            return read_yaml(text, flatten=options.flatten, is_one_value=is_one_value)
         from replikv.cli.importing.env_files import read_env  # noqa: PLC0415 - python-dotenv is optional
 
         return read_env(text)

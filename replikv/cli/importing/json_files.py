@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, NoReturn
 
-from replikv.cli.importing.document import Document, DocumentEntry, at_line, flattened, unparsable
+from replikv.cli.importing.document import Document, DocumentEntry, IsOneValue, at_line, flattened, unparsable
 from replikv.errors import EncodingError
 
 __all__ = ["read_consul", "read_etcd", "read_json"]
@@ -23,7 +23,7 @@ Path = tuple[str | int, ...]
 """The sequence of names and indices that locates a value in a JSON document."""
 
 
-def read_json(text: str, *, flatten: bool, kind: str | None = None) -> Document:
+def read_json(text: str, *, is_one_value: IsOneValue, kind: str | None = None) -> Document:
     """Read a JSON object, or an array of objects that each have a "key" and a "value".
 
     If ``kind`` is None, the output of ``etcdctl`` and ``consul`` is detected from the contents.
@@ -37,10 +37,13 @@ def read_json(text: str, *, flatten: bool, kind: str | None = None) -> Document:
         raise EncodingError("line 1: expected an object, such as {" + '"name": "value"}')
 
     def entries(tree: Any) -> Iterable[DocumentEntry]:
-        return flattened(tree, flatten=flatten) if type(tree) is dict else list(_pairs(text, tree))
+        return flattened(tree, is_one_value=is_one_value) if type(tree) is dict else list(_pairs(text, tree))
 
     return Document(
-        entries(data), lambda path: _line_of(text, path), literals=lambda: entries(json.loads(text, parse_float=str))
+        entries(data),
+        lambda path: _line_of(text, path),
+        literals=lambda: entries(json.loads(text, parse_float=str)),
+        has_mapping=type(data) is dict,
     )
 
 
@@ -89,6 +92,7 @@ def read_etcd(text: str, data: Any, *, explicit: bool) -> Document:
     document.revision = revision
     document.leased = len(found) - len(kept)
     if data.get("more"):
+        document.is_partial = True
         document.notes.append(
             f"the file has only {len(found)} of {data.get('count')} keys because it was written with --limit"
         )

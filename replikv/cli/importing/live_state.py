@@ -21,7 +21,7 @@ from replikv.jobs.state import PREFIX, JobKeys, JobState
 from replikv.machine.json_values import from_json, to_json
 from replikv.machine.values import decode_value
 
-__all__ = ["LiveState", "is_marker"]
+__all__ = ["LiveState", "is_marker", "is_queue_state"]
 
 MARKER: Final = "replikv-import"
 """The marker's name under a queue's prefix. Its value is the highest number that the import has reserved."""
@@ -53,6 +53,11 @@ class _Reservation(NamedTuple):
 def is_marker(key: str) -> bool:
     """Return whether a key marks an unfinished import, which concerns only the cluster that it is in."""
     return key.endswith(MARKER) and re.search(rf"queues/[^/]+/{MARKER}\Z", key) is not None
+
+
+def is_queue_state(key: str) -> bool:
+    """Return whether a key has the form of a queue's stored state."""
+    return is_marker(key) or _QUEUE_KEY.fullmatch(key) is not None
 
 
 def _owner_of(key: str) -> _Owner | None:

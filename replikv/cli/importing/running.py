@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from decimal import Decimal
 from typing import Any, Final
 
+from replikv.cli.importing.bound_fields import BoundFields
 from replikv.cli.importing.live_state import LiveState, is_marker
 from replikv.control.client import ControlClient
 from replikv.control.protocol import LINE_BYTES_MAX
@@ -23,9 +24,9 @@ from replikv.machine.values import decode_value, encode_value
 from replikv.store.bound.credentials import Credentials
 from replikv.store.bound.effective import LAST_VALID_PREFIX
 
-__all__ = ["Difference", "compare", "fit_to_settings", "masked", "write"]
+__all__ = ["REQUEST_BYTES", "Difference", "check_settings", "compare", "fit_to_settings", "masked", "write"]
 
-_REQUEST_BYTES: Final = 1024
+REQUEST_BYTES: Final = 1024
 """The space reserved in a request for everything other than keys and values."""
 
 _TTL_FLOORS_S: Final = (0.0, 1.0, 10.0, 60.0)
@@ -43,6 +44,10 @@ class Difference:
     leased: set[str] = dataclasses.field(default_factory=set)
     """The keys that currently have a lease."""
     skipped: set[str] = dataclasses.field(default_factory=set)
+    deleted: dict[str, Any] | None = None
+    """With ``--prune``, maps each key to delete to its current value."""
+    kept: dict[str, str] = dataclasses.field(default_factory=dict)
+    """Maps each key that ``--prune`` spares to the reason."""
 
     def skip(self, keys: set[str]) -> None:
         """Count these keys as skipped instead of new or changed."""
@@ -56,45 +61,49 @@ class Difference:
 
 
 def fit_to_settings(
-    peer: ControlClient, items: dict[str, bytes], ttls_ms: Mapping[str, int], literals: Callable[[], dict[str, Any]]
-) -> tuple[dict[str, bytes], dict[str, int], list[dict[str, Any]]]:
+    peer: ControlClient,
+    fields: BoundFields,
+    items: dict[str, bytes],
+    ttls_ms: Mapping[str, int],
+    literals: Callable[[], dict[str, Any]],
+) -> tuple[dict[str, bytes], dict[str, int]]:
     """Match the imported items to the settings objects that the application has passed to ``Cluster.bind``.
 
     A key spelled like an environment variable, such as ``app/MAX_RETRIES``, is renamed to the key of the corresponding
     field, ``app/max_retries``. A field that takes text gets it as written, from ``literals``. Return the resulting
-    items, their TTLs and the peer's description of its bindings.
+    items and their TTLs.
 
     The history of settings in an export is left out. It is that of another cluster, and an undo must restore the value
     that this one had. The same goes for the copies of bound settings' last valid values.
-
-    Raise EncodingError if a settings class rejects a value.
     """
-    try:
-        bindings = peer.call("bindings")
-    except ConfigurationError:  # the peer runs an earlier release that lacks this call
-        bindings = []
-    fields = {key for each in bindings for key in each["keys"]}
-    spellings = {name: key for each in bindings for name, key in each["spellings"].items()}
-    prefixes = tuple(each["prefix"] for each in bindings)
-    left_out = (HISTORY_PREFIX, *(LAST_VALID_PREFIX + key for key in fields))
+    left_out = (HISTORY_PREFIX, *(LAST_VALID_PREFIX + key for key in fields.keys))
     fitted: dict[str, bytes] = {}
     names: dict[str, str] = {}
     for name, value in items.items():
         if name.startswith(left_out) or is_marker(name):
             continue
-        key = spellings.get(name.lower(), name) if name.startswith(prefixes) and name not in fields else name
+        key = fields.key_for(name)
         if key in fitted:
             raise EncodingError(f"{key} occurs twice, with different spellings")
         fitted[key], names[key] = value, name
-    if bound := {key: to_json(decode_value(value)) for key, value in fitted.items() if key.startswith(prefixes)}:
+    if bound := _under_bound_prefixes(fields, fitted):
         written = literals()
         texts = {key: to_json(written[names[key]]) for key in bound if names[key] in written}
         if texts := {key: text for key, text in texts.items() if text != bound[key]}:
-            with contextlib.suppress(ConfigurationError):  # as above
+            with contextlib.suppress(ConfigurationError):  # the peer runs an earlier release that lacks this call
                 bound |= peer.call("as_written", values={key: bound[key] for key in texts}, literals=texts)
                 fitted |= {key: encode_value(from_json(bound[key]), sys.maxsize) for key in texts}
+    return fitted, {key: ttls_ms[name] for key, name in names.items() if name in ttls_ms}
+
+
+def check_settings(peer: ControlClient, fields: BoundFields, items: dict[str, bytes]) -> None:
+    """Raise EncodingError if a settings class rejects a value."""
+    if bound := _under_bound_prefixes(fields, items):
         peer.call("check", values=bound)
-    return fitted, {key: ttls_ms[name] for key, name in names.items() if name in ttls_ms}, bindings
+
+
+def _under_bound_prefixes(fields: BoundFields, items: dict[str, bytes]) -> dict[str, Any]:
+    return {key: to_json(decode_value(value)) for key, value in items.items() if key.startswith(fields.prefixes)}
 
 
 def masked(bindings: list[dict[str, Any]], key: str, value: Any) -> Any:
@@ -190,7 +199,7 @@ def _batches(items: dict[str, bytes], limits: dict[str, int]) -> Iterator[list[s
     for key, value in items.items():
         in_command = ITEM.size + len(key.encode()) + len(value)
         in_request = len(json.dumps({key: to_json(decode_value(value))}, ensure_ascii=False).encode())
-        if in_request + _REQUEST_BYTES > LINE_BYTES_MAX:
+        if in_request + REQUEST_BYTES > LINE_BYTES_MAX:
             raise ValueTooLargeError(
                 f"the key {key!r:.100}: its value is {in_request} bytes as JSON, but a request is limited to"
                 f" {LINE_BYTES_MAX} bytes; store it through the Python API instead"
@@ -198,7 +207,7 @@ def _batches(items: dict[str, bytes], limits: dict[str, int]) -> Iterator[list[s
         if batch and (
             len(batch) == limits["operations_per_command_max"]
             or UPDATE.size + command + in_command > limits["command_bytes_max"]
-            or _REQUEST_BYTES + request + in_request > LINE_BYTES_MAX
+            or REQUEST_BYTES + request + in_request > LINE_BYTES_MAX
         ):
             yield batch
             batch, command, request = [], 0, 0

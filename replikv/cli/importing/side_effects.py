@@ -1,4 +1,4 @@
-"""Warnings about changes that are easy to overlook when an old export is imported into a running cluster."""
+"""Warnings about changes that are easy to overlook when a file is imported into a running cluster."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Final
 
+from replikv.cli.importing.bound_fields import BoundFields
 from replikv.cli.importing.running import Difference
+from replikv.control.client import ControlClient
 from replikv.machine.values import decode_value
 
-__all__ = ["changed_lifetimes", "rewound_counters"]
+__all__ = ["changed_lifetimes", "overridden_entries", "rewound_counters"]
 
 EXAMPLES_MAX: Final = 5
 
@@ -37,6 +39,17 @@ def changed_lifetimes(difference: Difference, ttls_ms: Mapping[str, int]) -> Ite
         yield f"these keys lose their TTL or lease, because they are permanent in the file: {_examples(keys)}"
     if keys := (difference.changed.keys() & ttls_ms.keys()) - difference.leased:
         yield f"these permanent keys will expire, because they have a TTL in the file: {_examples(keys)}"
+
+
+def overridden_entries(
+    peer: ControlClient, fields: BoundFields, difference: Difference, items: Mapping[str, bytes]
+) -> Iterator[str]:
+    """Yield a warning for each entry of a union's new value that a field's own key takes precedence over."""
+    for key in sorted(fields.nested.intersection(items)):
+        if type(value := decode_value(items[key])) is dict and fields.is_one_value(key, map(str, value)):
+            for own in (f"{key}/{name}" for name in value):
+                if own in fields.keys and own not in (difference.deleted or ()) and peer.call("get", key=own):
+                    yield f"{own} overrides that field in {key}; delete it to use the file's value"
 
 
 def _examples(keys: set[str]) -> str:

@@ -9,7 +9,7 @@ from typing import Any, Final
 from yaml import MappingNode, MarkedYAMLError, Node, ScalarNode, SequenceNode
 from yaml.reader import ReaderError
 
-from replikv.cli.importing.document import DEPTH_MAX, SEPARATOR, Document, DocumentEntry, unparsable
+from replikv.cli.importing.document import DEPTH_MAX, SEPARATOR, Document, DocumentEntry, IsOneValue, unparsable
 from replikv.errors import EncodingError
 
 try:
@@ -35,10 +35,13 @@ Without a limit, YAML aliases could expand a few lines into billions of keys.
 """
 
 
-def read_yaml(text: str, *, flatten: bool) -> Document:
+def read_yaml(text: str, *, flatten: bool, is_one_value: IsOneValue) -> Document:
     """Parse YAML. PyYAML converts values according to YAML 1.1, while keys are kept exactly as written."""
     return Document(
-        _entries(SafeLoader, text, flatten), lambda line: line, literals=lambda: _entries(_LiteralLoader, text, flatten)
+        _entries(SafeLoader, text, flatten, is_one_value),
+        lambda line: line,
+        literals=lambda: _entries(_LiteralLoader, text, flatten, is_one_value),
+        has_mapping=any(re.search("[{:]", line.partition("#")[0]) for line in text.splitlines()),
     )
 
 
@@ -50,7 +53,7 @@ for _tag in ("bool", "int", "float", "timestamp"):
     _LiteralLoader.add_constructor(f"tag:yaml.org,2002:{_tag}", lambda _, node: node.value)
 
 
-def _entries(kind: type[SafeLoader], text: str, flatten: bool) -> Iterator[DocumentEntry]:
+def _entries(kind: type[SafeLoader], text: str, flatten: bool, is_one_value: IsOneValue) -> Iterator[DocumentEntry]:
     line: int | None = None
     try:
         loader = kind(text)
@@ -71,8 +74,10 @@ def _entries(kind: type[SafeLoader], text: str, flatten: bool) -> Iterator[Docum
                 if flatten and value.tag == _MAP and value.value:
                     if len(here) > DEPTH_MAX:
                         raise EncodingError(f"line {line}: the data is nested too deeply")
-                    pending.append((here, _pairs(loader, value)))
-                    break
+                    if not is_one_value(SEPARATOR.join(here), (each.value for each, _ in _pairs(loader, value))):
+                        pending.append((here, _pairs(loader, value)))
+                        break
+                    _check_distinct(loader, value)
                 count += 1
                 if count > _KEYS_MAX + len(text):
                     raise EncodingError(f"line {line}: the aliases expand to more than {count - 1} keys")
@@ -84,7 +89,8 @@ def _entries(kind: type[SafeLoader], text: str, flatten: bool) -> Iterator[Docum
         reason = ", ".join(_unquoted(part) for part in (exc.context, exc.problem) if part)
         if re.search(r"\b(tag|alias|anchor)\b", reason):
             reason += "; put quotes around a value that starts with !, * or &"
-        if mark and text.split("\n", mark.line + 1)[mark.line][mark.column : mark.column + 1] == "\t":
+        # The mark is past the last line if a truncated file does not end with a newline.
+        if mark and "".join(text.split("\n")[mark.line : mark.line + 1]).startswith("\t", mark.column):
             reason = "tabs are not allowed for indentation; use spaces"
         raise unparsable("YAML", text, mark.line + 1 if mark else None, reason) from None
     except ReaderError as exc:
@@ -133,6 +139,24 @@ def _check_names(root: Node) -> None:
         fresh = [child for child in children if id(child) not in seen]
         seen.update(map(id, fresh))
         pending += fresh
+
+
+def _check_distinct(loader: Any, root: Node) -> None:
+    """Raise EncodingError if two names in a value, such as 1.1 and 1.10, would become the same dict key."""
+    pending, seen = [root], {id(root)}
+    while pending:
+        node = pending.pop()
+        children = list(node.value) if isinstance(node, SequenceNode) else []
+        lines: dict[Any, int] = {}
+        for name, value in _pairs(loader, node) if isinstance(node, MappingNode) else ():
+            if (key := loader.construct_object(name, deep=True)) in lines:
+                raise EncodingError(
+                    f"line {_line(name)}: YAML reads this name like that in line {lines[key]}; put quotes around both"
+                )
+            lines[key] = _line(name)
+            children.append(value)
+        pending += [child for child in children if id(child) not in seen]
+        seen.update(map(id, children))
 
 
 def _line(node: Node) -> int:

@@ -1,0 +1,47 @@
+"""What an import knows about the settings that the host's processes have bound."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from replikv.cli.importing.document import SEPARATOR
+from replikv.control.client import ControlClient
+from replikv.errors import ConfigurationError
+
+__all__ = ["BoundFields", "parents_of"]
+
+
+def parents_of(key: str) -> Iterator[str]:
+    """Yield ``a`` and ``a/b`` for the key ``a/b/c``."""
+    return (key[:end] for end, character in enumerate(key) if character == SEPARATOR)
+
+
+class BoundFields:
+    """The fields of all bound objects, according to the peer's ``bindings`` call."""
+
+    def __init__(self, peer: ControlClient) -> None:
+        try:
+            self.bindings: list[dict[str, Any]] = peer.call("bindings")
+        except ConfigurationError:  # the peer runs an earlier release that lacks this call
+            self.bindings = []
+        self.prefixes = tuple(each["prefix"] for each in self.bindings)
+        self.keys, self.secrets, self._unions = (
+            {key for each in self.bindings for key in each.get(name, ())} for name in ("keys", "secrets", "unions")
+        )
+        self.nested = self.keys.intersection(parent for key in self.keys for parent in parents_of(key))
+        """The keys of the objects whose fields have keys of their own."""
+        self._spellings: dict[str, str] = {name: key for one in self.bindings for name, key in one["spellings"].items()}
+
+    def key_for(self, name: str) -> str:
+        """Return the key that a file means by a name, which may be spelled like an environment variable."""
+        if name in self.keys or not name.startswith(self.prefixes):
+            return name
+        return self._spellings.get(name.lower(), name)
+
+    def is_one_value(self, name: str, entries: Iterable[str]) -> bool:
+        """Return whether a mapping with these entries is a field's value, and so must not be flattened."""
+        key = self.key_for(name)
+        if key in self._unions:  # only one of its members has keys for its fields
+            return any(key + SEPARATOR + entry not in self.keys for entry in entries)
+        return key in self.keys and key not in self.nested

@@ -1,0 +1,172 @@
+"""``replikv import --prune``, which also deletes the keys under the prefix that the file lacks.
+
+Invariant: a key is deleted by name, and only at the revision at which it was examined. A key that gains a lease or a
+secret in the meantime therefore fails the whole transaction.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from replikv.cli.importing.bound_fields import BoundFields, parents_of
+from replikv.cli.importing.live_state import is_queue_state
+from replikv.cli.importing.running import REQUEST_BYTES, masked
+from replikv.control.client import ControlClient
+from replikv.control.protocol import LINE_BYTES_MAX
+from replikv.errors import ConfigurationError, EncodingError, SchemaError, UpgradeRequiredError, ValueTooLargeError
+from replikv.machine.json_values import from_json, to_json
+from replikv.machine.reserved_keys import HISTORY_PREFIX, RESERVED_PREFIX
+from replikv.machine.txn import Comparison, Delete, Put, RawTxn, Relation, Target, encode_transact
+from replikv.machine.values import decode_value
+from replikv.store.bound.conversion import structured
+from replikv.store.bound.credentials import Credentials
+from replikv.store.bound.history import setting_of
+
+__all__ = ["Pruning", "check_prefix"]
+
+# A recipe's scope can end with any character.
+_COUNTER: Final = re.compile(r"counters/[^/]+\Z")
+_CLAIM: Final = re.compile(r"(locks|semaphores|barriers|elections)/[^/]+/[^/]*[0-9a-f]{16}\Z")
+"""A claim lacks its lease for a moment after it is overwritten (see ``store/claim_keys.py``)."""
+
+
+def check_prefix(prefix: str) -> None:
+    """Raise ConfigurationError unless the prefix can be pruned. Its separators are those that ``bind`` accepts."""
+    if not prefix or prefix[-1].isalnum():
+        raise ConfigurationError("--prune needs a --prefix that ends with a separator, such as --prefix settings/")
+    if RESERVED_PREFIX in prefix:
+        raise ConfigurationError(f"--prune cannot delete replikv's own keys; use a --prefix without {RESERVED_PREFIX}")
+
+
+class Pruning:
+    """One attempt to make the keys under a prefix match a file's items.
+
+    The constructor examines the keys, and raises ReplikvError if the result would be invalid or could lose a secret.
+    """
+
+    def __init__(self, peer: ControlClient, fields: BoundFields, prefix: str, items: Mapping[str, bytes]) -> None:
+        self._peer, self._fields, self._prefix, self._items = peer, fields, prefix, items
+        self.deleted: dict[str, Any] = {}
+        """Maps each key to delete to its current value."""
+        self.kept: dict[str, str] = {}
+        """Maps each key that stays, although the file lacks it, to the reason."""
+        self._revisions: dict[str, int] = {}
+        self._recorded = {setting_of(entry["key"]) for entry in self._list(HISTORY_PREFIX + prefix, values=False)}
+        with _needing_current_release():
+            for entry in self._list(prefix):
+                self._examine(entry)
+            self._validate()
+
+    def _list(self, prefix: str, *, values: bool = True) -> list[dict[str, Any]]:
+        return list(itertools.chain.from_iterable(self._peer.items("list", prefix=prefix, values=values)))
+
+    def _examine(self, entry: dict[str, Any]) -> None:
+        key, value = entry["key"], from_json(entry["value"])
+        if key in self._recorded and not key.startswith(self._fields.prefixes):
+            raise EncodingError(
+                f"{key} is a setting that no process on this host has bound, so --prune cannot validate the change or"
+                " recognize secrets; run the command where the application is running, or delete the key if it is"
+                " obsolete"
+            )
+        if key in self._items:
+            if key in self._fields.nested:
+                self._check_replacement(key)
+                self._revisions[key] = entry["mod_revision"]
+        elif RESERVED_PREFIX in key:
+            self.kept[key] = "it is one of replikv's own keys"
+        elif key not in self._fields.keys and _is_recipe_state(key, value):
+            self.kept[key] = "it is the state of a recipe"
+        elif entry["lease"]:
+            self.kept[key] = "it has a lease or TTL"
+        elif self._is_secret(key, value):
+            self.kept[key] = "it holds a secret or credential"
+        else:
+            self.deleted[key], self._revisions[key] = value, entry["mod_revision"]
+
+    def _is_secret(self, key: str, value: Any) -> bool:
+        fields = self._fields
+        if key in fields.nested:
+            return bool(self._secret_paths(key))
+        if key in fields.secrets:
+            return True
+        if key not in fields.keys:  # it may be a secret to another release of the application
+            if not fields.secrets.isdisjoint(parents_of(key)):
+                return True
+            records = self._peer.call("setting_history", key=key)["records"] if key in self._recorded else []
+            if any((record["new"] or {}).get("omitted") == "secret" for record in records):
+                return True
+        if key.startswith(fields.prefixes):
+            return bool(to_json(masked(fields.bindings, key, value)) != to_json(value))
+        return bool(to_json(Credentials(self._prefix, {}, ()).masked(key, value)) != to_json(value))
+
+    def _secret_paths(self, key: str) -> list[list[str]]:
+        entry = self._peer.call("get", key=key, secret_paths=True)
+        return entry["secret_paths"] if entry else []
+
+    def _check_replacement(self, key: str) -> None:
+        """Raise EncodingError if the file's dict for a nested object omits a secret that the stored dict has."""
+        for path in self._secret_paths(key):
+            value = decode_value(self._items[key])
+            for name in path:
+                if not isinstance(value := structured(value), dict):
+                    break
+                if name not in value:
+                    raise EncodingError(
+                        f"replacing {key} would delete the secret {'.'.join(path)} inside it; give the secret a key of"
+                        " its own if you need it, and then import the file once without --prune"
+                    )
+                value = value[name]
+
+    def _validate(self) -> None:
+        prefixes = self._fields.prefixes
+        values = {key: to_json(decode_value(data)) for key, data in self._items.items() if key.startswith(prefixes)}
+        deleted = [key for key in self.deleted if key in self._fields.keys]
+        try:
+            self._peer.call("check", values=values | dict.fromkeys(deleted), deleted=deleted)
+        except SchemaError as exc:
+            if deleted and (kept := [key for key in self.kept if key in self._fields.keys]):
+                raise EncodingError(f"{exc} (--prune keeps {', '.join(kept):.300})") from exc
+            raise
+
+    def write(self, writes: Mapping[str, bytes], limits: dict[str, int], *, dry_run: bool) -> bool:
+        """Write and delete in one transaction. Return False, and change nothing, if an examined key has changed."""
+        if not writes and not self.deleted:
+            return True
+        values = {key: to_json(decode_value(data)) for key, data in writes.items()} | dict.fromkeys(self.deleted)
+        revisions = {key: at for key, at in self._revisions.items() if key in values}
+        arguments = {"values": values, "deleted": list(self.deleted), "revisions": revisions}
+        compares = [Comparison(Target.MOD_REVISION, key, Relation.EQUAL, at) for key, at in revisions.items()]
+        steps: list[Put | Delete] = [*(Put(key, data, 0) for key, data in writes.items()), *map(Delete, self.deleted)]
+        if len(compares) + len(steps) > (limit := limits["operations_per_command_max"]):
+            exceeded = f"operations_per_command_max is {limit}, and a deletion counts twice"
+        elif len(encode_transact(RawTxn(compares, steps, ()))) > (limit := limits["command_bytes_max"]):
+            exceeded = f"command_bytes_max is {limit}"
+        elif len(json.dumps(arguments, ensure_ascii=False).encode()) + REQUEST_BYTES > LINE_BYTES_MAX:
+            exceeded = f"a request is limited to {LINE_BYTES_MAX} bytes"
+        else:
+            with _needing_current_release():
+                return dry_run or self._peer.call("update", **arguments) is not None
+        raise ValueTooLargeError(
+            f"the changes ({len(writes)} to write, {len(self.deleted)} to delete) do not fit in one transaction:"
+            f" {exceeded}; import without --prune first, or remove fewer keys at a time"
+        )
+
+
+def _is_recipe_state(key: str, value: Any) -> bool:
+    return is_queue_state(key) or bool(_CLAIM.search(key) or (type(value) is int and _COUNTER.search(key)))
+
+
+@contextlib.contextmanager
+def _needing_current_release() -> Iterator[None]:
+    try:
+        yield
+    except ConfigurationError as exc:  # the peer does not know an argument
+        raise UpgradeRequiredError(
+            f"--prune needs a release of replikv after 0.4.0 in the application on this host ({exc!s:.100}); upgrade"
+            " it, or import without --prune; nothing was imported"
+        ) from exc

@@ -1,0 +1,54 @@
+"""What ``replikv import`` needs to know about nested settings objects, and cannot tell from their keys."""
+
+from __future__ import annotations
+
+import types
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+from replikv.machine.json_values import to_json
+from replikv.store.bound.annotations import alternatives
+from replikv.store.bound.conversion import structured
+from replikv.store.bound.fields import fields_of, is_secret, library_of
+
+if TYPE_CHECKING:
+    from replikv.store.bound.binding import Binding
+
+__all__ = ["find_secrets", "unions_of"]
+
+
+def unions_of(binding: Binding) -> Iterator[str]:
+    """Yield the keys of the live nested objects that can be replaced by a value of another type, other than None."""
+    for key in binding.paths:
+        one = binding.fields[key]
+        if one.is_nested and sum(each is not types.NoneType for each in alternatives(one.field.annotation)) > 1:
+            yield key
+
+
+def find_secrets(binding: Binding, key: str, value: Any) -> Iterator[list[str]]:
+    """Yield the path to each field with a secret or credential in a field's plain value. Thread-safe.
+
+    An entry that matches no field may be a secret of another class or release, so it counts if the object has any.
+    """
+    if value is None:
+        return
+    one = binding.fields.get(key)
+    if one is not None and one.is_nested and isinstance(entries := structured(value), dict):
+        aliases = {each.field.argument: at for at, each in binding.fields.items() if each.path[:-1] == one.path}
+        for name, item in entries.items():
+            for path in find_secrets(binding, aliases.get(name, f"{key}/{name}"), item):
+                yield [str(name), *path]
+    elif _is_declared_secret(binding, key) or to_json(binding.credentials.masked(key, value)) != to_json(value):
+        yield []
+
+
+def _is_declared_secret(binding: Binding, key: str) -> bool:
+    above, _, name = key.rpartition("/")
+    is_shown = all(one.field.shown for at, one in binding.fields.items() if key.startswith(f"{at}/"))
+    if key not in binding.fields and is_shown and (parent := binding.fields.get(above)):
+        members = filter(library_of, alternatives(parent.field.annotation))
+        if found := [
+            field for each in members for at, field in fields_of(each).items() if name in (at, field.argument)
+        ]:
+            return any(not field.shown or is_secret(field.annotation) for field in found)
+    return binding.hides(key)
