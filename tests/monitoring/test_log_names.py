@@ -152,6 +152,7 @@ EVENTS = [
     "snapshot sending fails again",
     "snapshot sent",
     "snapshot taken",
+    "starting before a callback has finished",
     "the dashboard has no login",
     "the last copy of the data is stopping",
     "the own address can be bound",
