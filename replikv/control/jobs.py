@@ -3,7 +3,7 @@
 The ``jobs`` and ``job`` calls describe a job with the fields below, which are part of the control protocol. Times are
 Unix timestamps in seconds.
 
-- ``name``, ``when``: the job's name and a description of its schedule.
+- ``name``, ``when``: the job's name and a description of its schedule, which is ``forever`` for a permanent task.
 - ``next``: when the next scheduled run is due, or null if the job is paused or no run is planned.
 - ``retry_at``: when the pending retry may start, or null. Scheduled runs wait for it.
 - ``paused``: whether the job is paused.
@@ -39,7 +39,7 @@ import trio
 
 from replikv.errors import ConfigurationError
 from replikv.jobs import state as job_state
-from replikv.jobs.state import NEVER, PREFIX, JobKeys, PastRun
+from replikv.jobs.state import FOREVER, NEVER, PREFIX, JobKeys, PastRun
 from replikv.jobs.status import SLICE_JOBS, JobStatus, job_names, job_statuses
 from replikv.store.store import Store
 from replikv.store.transact import Transaction
@@ -98,7 +98,8 @@ def _described_run(run: PastRun) -> dict[str, Any]:
 async def steer_job(store: Store, name: str, action: str) -> None:
     """Apply the action "run", "pause" or "resume" to a job.
 
-    Raise ConfigurationError for an unknown job or action. Errors from ``store.transact`` propagate.
+    Raise ConfigurationError for an unknown job or action, or for running a permanent task that is running or paused.
+    Errors from ``store.transact`` propagate.
     """
     if str(action) not in _ACTIONS:
         raise ConfigurationError(f"the job action must be run, pause or resume, not {action!r:.100}")
@@ -107,6 +108,13 @@ async def steer_job(store: Store, name: str, action: str) -> None:
     def steer(tx: Transaction) -> bool:
         if not isinstance(state := tx.get(key), dict):
             return False
+        if action == "run" and state.get("when") == FOREVER:
+            if state.get("paused"):
+                raise ConfigurationError(f"the permanent task {name!r} is paused; resume it instead")
+            if JobKeys(name).running in tx:
+                raise ConfigurationError(
+                    f"the permanent task {name!r} is already running; to restart it, pause and resume it"
+                )
         if action != "resume" or state.get("paused"):
             tx.put(key, state | _ACTIONS[action])
         return True

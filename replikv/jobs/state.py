@@ -23,9 +23,11 @@ from replikv.store import leadership
 
 __all__ = [
     "CANDIDATES",
+    "FOREVER",
     "NEVER",
     "OUTCOMES",
     "PREFIX",
+    "STABLE_S",
     "JobHistory",
     "JobKeys",
     "JobState",
@@ -49,6 +51,12 @@ RUNS_MAX: Final = 20
 
 NEVER: Final = 32_503_680_000.0
 """The value of ``next`` while no run is planned. It is a real date, in the year 3000, for earlier releases to show."""
+
+FOREVER: Final = "forever"
+"""The value of ``when`` for a permanent task. See ``recipes/jobs/permanent.py``."""
+
+STABLE_S: Final = 60.0
+"""How long a permanent task has to run before its last error and its backoff are forgotten."""
 
 _origin: Final = trio.lowlevel.RunVar[float]("the time of day at the zero of a mock clock")
 

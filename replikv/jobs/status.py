@@ -18,7 +18,7 @@ import trio
 
 from replikv.errors import ClusterClosedError
 from replikv.jobs import state as job_state
-from replikv.jobs.state import NEVER, OUTCOMES, PREFIX, JobHistory, JobKeys, JobState, PastRun
+from replikv.jobs.state import FOREVER, NEVER, OUTCOMES, PREFIX, STABLE_S, JobHistory, JobKeys, JobState, PastRun
 from replikv.process.logs import get_logger
 from replikv.store.store import Store
 
@@ -120,6 +120,8 @@ class JobStatus:
         state, last = self.state, self.last_finished
         if last is None or last.outcome not in _FAILURES:
             return {}
+        if state.when == FOREVER and state.outcome == "running" and job_state.time_of_day() >= state.started + STABLE_S:
+            return {}
         is_completed = state.completed and last.due == state.due
         if last.outcome == "cut off" and is_completed:
             return {}
@@ -130,7 +132,7 @@ class JobStatus:
             advice = "another run is in progress"
         elif is_completed:
             advice = "the function returned later, so it is not retried; consider raising the job's timeout_s"
-        elif state.retry_at:
+        elif state.retry_at or state.when == FOREVER:
             advice = "it will be tried again" + (" once the job is resumed" if state.paused else "")
         else:
             advice = f"to run it again now, use: replikv jobs run {shlex.quote(self.name)}"
@@ -193,8 +195,10 @@ async def collect_job_findings(store: Store, *, is_current: bool) -> list[str]:
 def _suspect(store: Store, name: str) -> list[JobStatus]:
     """Return a list with the job's status, unless the job is obviously healthy. Most are, and this is much faster."""
     match store.local.get(f"{PREFIX}{name}/state"):
-        case {"outcome": "done", "conflict": "", "due": float(due), "next": float(following)} as stored if (
-            due <= job_state.time_of_day() < following and "schedule_error" not in stored
+        case {"schedule_error": _}:
+            pass
+        case {"outcome": "done", "conflict": "", "due": float(due), "next": float(following)} if (
+            due <= job_state.time_of_day() < following
         ):
             return []
     return [job] if (job := JobStatus(store, name)).exists else []

@@ -17,6 +17,7 @@ from replikv.recipes.arguments import check_seconds
 from replikv.recipes.jobs.job import CutOff, Job, Missed
 from replikv.recipes.jobs.manual import traced, unfenced_run
 from replikv.recipes.jobs.origins import origin_of
+from replikv.recipes.jobs.permanent import PERMANENT, PermanentJob
 from replikv.recipes.jobs.scheduler import Scheduler
 from replikv.recipes.jobs.threads import call_in_new_thread
 from replikv.recipes.jobs.triggers import Cron, Every, Never, Trigger, declare_trigger
@@ -93,7 +94,7 @@ class Schedule:
         is no cluster at all, the function is simply called, with a :class:`Run` whose token is 0.
 
         Raises:
-            ConfigurationError: This schedule has no job with that name.
+            ConfigurationError: This schedule has no job with that name, or it is a permanent task that is running.
             LeaseExpiredError: The run lost its lease, so another run may have started.
             TimeoutError: The run exceeded the job's ``timeout_s``. The job's ``retries`` do not apply to this call.
         """
@@ -206,6 +207,27 @@ class Schedule:
             grace_s=grace_s,
         )
 
+    def forever(self, *, name: str | None = None) -> Callable[[JobFunction], JobFunction]:
+        """Return a decorator that keeps a function, such as a feed consumer, running in one process.
+
+        If the function returns or raises an exception, or its process dies, it is started again. The delay starts at
+        about a second and doubles up to about a minute. Once the function has run for a minute, the delay is reset, and
+        :meth:`Cluster.doctor` stops reporting the last error.
+
+        A shutdown, a pause or the loss of the lease stops the task without a grace period: a coroutine is
+        interrupted, and a regular function must take a :class:`Run` and return once ``run.lost`` is set. A shutdown
+        waits up to ``settings.shutdown_timeout_s`` for that. A run stopped by a shutdown or pause counts as done.
+
+        Args:
+            name: The job's cluster-wide name. Defaults to the function's name.
+
+        Raises:
+            ConfigurationError: The name is invalid, or the function cannot be used as a job.
+        """
+        return self._decorator(
+            PERMANENT, name, "once", "repeat", timeout_s=None, retries=0, grace_s=0, kind=PermanentJob
+        )
+
     def _decorator(
         self,
         when: Trigger | Callable[[], Trigger],
@@ -216,6 +238,7 @@ class Schedule:
         timeout_s: float | None,
         retries: int,
         grace_s: float | None,
+        kind: type[Job] = Job,
     ) -> Callable[[JobFunction], JobFunction]:
         if missed not in ("once", "all", "skip"):
             raise ConfigurationError(f"missed must be 'once', 'all' or 'skip', not {missed!r:.100}")
@@ -236,7 +259,7 @@ class Schedule:
                 raise ConfigurationError(
                     f"a job needs a name= of 1 to 200 characters without '/', not {job_name!r:.100}"
                 )
-            job = Job(
+            job = kind(
                 name=str.__str__(job_name),
                 function=function,
                 takes_run=_takes_run(function),

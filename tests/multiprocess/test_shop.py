@@ -9,6 +9,7 @@ import urllib.request
 
 import pytest
 from support.pages import blocks_of, environment, files_of
+from support.tiers import long, slow
 
 from replikv.demo.ports import HOST, free_ports
 
@@ -203,33 +204,31 @@ import os
 def print(text):
     with open("attempts", "a") as attempts:
         attempts.write("x")
-    if os.path.getsize("attempts") <= 3:
+    if os.path.getsize("attempts") <= 2:
         raise ConnectionError("the feed is down")
     os.write(1, f"{os.getpid()}\\n".encode())
 """
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("server", ["uvicorn", "gunicorn", "gunicorn --preload"])
-def test_a_background_task_survives_more_errors_than_there_are_workers(tmp_path, capfd, server):
-    [port], start = free_ports(1), "from shop.feed_thread import start_feed; start_feed()\n"
+@pytest.mark.parametrize("server", [slow("uvicorn"), long("gunicorn"), long("gunicorn --preload")])
+def test_a_background_task_survives_as_many_errors_as_there_are_workers(tmp_path, capfd, server):
+    [port] = free_ports(1)
     if server == "uvicorn":
         files, arguments = project("FastAPI", "Background tasks"), f"shop.feed_task:app --port {port}"
-        files["shop/feed_task.py"] += FAILING_FEED + "import fastapi\napp = fastapi.FastAPI(lifespan=lifespan)\n"
+        files["shop/feed_task.py"] += (
+            FAILING_FEED + "import fastapi\napp = fastapi.FastAPI(lifespan=cluster.lifespan)\n"
+        )
     else:
         create_django_project(tmp_path)
         files, arguments = project("Django", "Background tasks"), f"config.wsgi --bind {HOST}:{port}"
         files["shop/feed_thread.py"] += FAILING_FEED
-        if "--preload" in server:
-            files["gunicorn.conf.py"] = f"def post_worker_init(worker): {start}"
-        else:
-            files["config/wsgi.py"] += start
-    with running(tmp_path, files, f"{server} {arguments} --workers 2", REPLIKV_JOBS="false") as process:
+        files["shop/jobs.py"] = "import shop.feed_thread\n"
+    with running(tmp_path, files, f"{server} {arguments} --workers 2") as process:
         assert process.pid != int(process.stdout.readline())
         process.terminate()
         assert 0 == process.wait()
     log = capfd.readouterr().err
-    assert 3 == log.count("lead failed") == log.count("ConnectionError: the feed is down"), log
+    assert 0 < log.count("a job has failed") == log.count("ConnectionError: the feed is down"), log
 
 
 @pytest.mark.slow

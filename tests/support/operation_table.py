@@ -310,6 +310,7 @@ ROWS = [
     Row("Balancer.report_failure", NOTE, ENDPOINT),
     Row("Balancer.report_success", NOTE, ENDPOINT),
     Row("Schedule.every", PLAIN, days=1, gives=Callable),
+    Row("Schedule.forever", PLAIN, gives=Callable),
     Row("Schedule.cron", PLAIN, "0 0 * * *", zone="UTC", gives=Callable),
     Row("Schedule.start", PLAIN),
     Row("Schedule.stop", CONFIGURE),

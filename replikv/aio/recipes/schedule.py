@@ -162,3 +162,22 @@ class Schedule(ScheduleBase):
             retries=retries,
             grace_s=grace_s,
         )
+
+    def forever(self, *, name: str | None = None) -> Callable[[JobFunction], JobFunction]:
+        """Return a decorator that keeps a function, such as a feed consumer, running in one process.
+
+        If the function returns or raises an exception, or its process dies, it is started again. The delay starts at
+        about a second and doubles up to about a minute. Once the function has run for a minute, the delay is reset, and
+        :meth:`Cluster.doctor` stops reporting the last error.
+
+        A shutdown, a pause or the loss of the lease stops the task without a grace period: a coroutine is interrupted,
+        and a regular function must take a :class:`Run` and return once ``run.lost`` is set. A shutdown waits up to
+        ``settings.shutdown_timeout_s`` for that. A run stopped by a shutdown or pause counts as done.
+
+        Args:
+            name: The job's cluster-wide name. Defaults to the function's name.
+
+        Raises:
+            ConfigurationError: The name is invalid, or the function cannot be used as a job.
+        """
+        return self._for_read().forever(name=name)

@@ -220,6 +220,8 @@ def _next(job: Job, now: float) -> Text:
     """Describe when the job's next run or retry will start."""
     if not job["processes"]:
         return Text("no process, paused" if job["paused"] else "no process", "red")
+    if job["when"] == "forever" and job.get("busy"):
+        return Text("pausing", "yellow") if job["paused"] else Text("-")
     if job["paused"] and not job["asked"]:
         return Text("paused", "yellow")
     if "overdue" in job.get("problems", ()):

@@ -63,7 +63,7 @@ class Attempt:
         self.validity = Validity(lease, job.timeout_s)
         self.timed_out = False
         self.graceful = False
-        """Whether the run was aborted by a graceful shutdown."""
+        """Whether the run was aborted by a graceful shutdown or, for a permanent task, by a pause."""
         self.completed = False
         """Whether the function returned, and had no reason to stop early."""
         self._failed = False
@@ -94,7 +94,9 @@ class Attempt:
             return "timed out"
         if self.completed or self._failed:
             return "done" if self.completed else "failed"
-        return "not begun" if self.validity.began is None else "cut off"
+        if self.validity.began is None:
+            return "not begun"
+        return "done" if self.graceful and self.job.is_permanent else "cut off"
 
     @property
     def error(self) -> str:

@@ -8,7 +8,7 @@ import zlib
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Final, Literal, TypeAlias
+from typing import ClassVar, Final, Literal, TypeAlias
 
 from replikv.jobs.state import JobKeys, JobState
 from replikv.recipes.jobs.origins import Origin
@@ -48,6 +48,8 @@ REPEATS_MAX: Final = 20
 @dataclass(frozen=True, slots=True)
 class Job:
     """A job as the application declared it. See :meth:`Schedule.every` for the options."""
+
+    is_permanent: ClassVar[bool] = False
 
     name: str
     function: Callable[..., object]

@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Awaitable, Iterator
 
 import trio
 
-from replikv import Cluster, Compare, Lease, ReplikvError, Store
+from replikv import Cluster, Compare, ConfigurationError, Lease, ReplikvError, Store
 from replikv.jobs import state as job_state
 from replikv.recipes.changes import wait_changed
 from replikv.recipes.jobs import records
@@ -100,6 +100,8 @@ async def _claim(job: Job, cluster: Cluster, lease: Lease) -> tuple[Attempt, Run
     schedule = LiveSchedule(job, cluster.job_host.next_settings_change)
     while True:
         if keys.running in store:
+            if job.is_permanent and not records.read_state(store, job)[0].paused:
+                raise ConfigurationError(f"the permanent task {job.name!r} is already running; pause it first")
             await wait_changed(store, keys.prefix, since=store.revision)
             continue
         now = job_state.time_of_day()

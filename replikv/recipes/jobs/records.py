@@ -74,7 +74,7 @@ async def record_outcome(store: Store, attempt: Attempt, *, release: bool = True
     # Read these once and in this order, because the function may still be running in another thread.
     outcome = attempt.outcome
     facts = {"outcome": outcome, "duration_s": attempt.duration_s, "error": attempt.error}
-    completed, graceful = attempt.completed, attempt.graceful and outcome == "cut off"
+    completed, graceful = attempt.completed, attempt.graceful and (outcome == "cut off" or job.is_permanent)
 
     def ended(state: JobState) -> JobState:
         return dataclasses.replace(state, graceful=graceful, **facts)  # type: ignore[arg-type]

@@ -16,6 +16,7 @@ from replikv import Cluster, ClusterClosedError, Compare, Put, ReplikvError
 from replikv.jobs import state as job_state
 from replikv.jobs.state import JobState
 from replikv.process.logs import get_logger
+from replikv.recipes.changes import wait_changed
 from replikv.recipes.jobs import records
 from replikv.recipes.jobs.attempts import Attempt, Awaiter
 from replikv.recipes.jobs.candidates import Candidates
@@ -175,7 +176,7 @@ class JobRunner:
         log = self.log.bind(attempt=run.attempt)
         on_error = lambda error: log.exception("a job has failed", exc_info=error)  # noqa: E731
         attempt.start(self._process.nursery, run, self._process.awaiter(), on_error)
-        with self._process.cluster.job_host.delaying_shutdown(self.job.grace_s), self._following():
+        with self._process.cluster.job_host.delaying_shutdown(self.job.grace_s), self._following(attempt):
             try:
                 await attempt.wait_until_timeout()
                 if attempt.timed_out or (attempt.is_active and attempt.outcome == "cut off"):
@@ -189,11 +190,13 @@ class JobRunner:
                 attempt.abort()
 
     @contextlib.contextmanager
-    def _following(self) -> Iterator[None]:
+    def _following(self, attempt: Attempt) -> Iterator[None]:
         """React to changes during a run, when the dispatcher does not examine the job."""
         scope = trio.CancelScope()
         if self.job.evaluate is not None:
             self._process.nursery.start_soon(self._repeat, self._follow_settings, scope)
+        elif self.job.is_permanent:
+            self._process.nursery.start_soon(self._repeat, partial(self._follow_pause, attempt), scope)
         try:
             yield
         finally:
@@ -219,6 +222,13 @@ class JobRunner:
         # Write once per change. During a deploy, the job may have a new owner whose function gives a different result.
         if planned == state or await self._store_plan(planned, unchanged):
             await changed.wait()
+
+    async def _follow_pause(self, attempt: Attempt) -> None:
+        # The run keeps its lease until the function has stopped, so that resuming cannot start a second copy.
+        if records.read_state(self._store, self.job)[0].paused and attempt.is_active:
+            attempt.graceful = True
+            attempt.abort()
+        await wait_changed(self._store, self.job.keys.state, since=self._store.revision)
 
     async def _wind_down(self, attempt: Attempt) -> None:
         validity, began = attempt.validity, trio.current_time()
@@ -269,5 +279,5 @@ class JobRunner:
         log = self.log.bind(attempt=state.attempt)
         if state.outcome == "cut off":
             log.warning("a run was cut off", on=state.node)
-        if state.attempt > 1 and not state.retry_at:
+        if state.attempt > 1 and not state.retry_at and not self.job.is_permanent:
             log.error("job has no attempts left")

@@ -112,6 +112,7 @@ function reasonsToWait(job) {
 
 function next(job, now) {
   if (!job.processes) return `${job.paused ? "paused; " : ""}no process runs this job`;
+  if (job.when === "forever" && isBusy(job)) return job.paused ? "pausing" : "restarts if it stops";
   if (job.paused && !job.asked) return "paused";
   if (job.problems?.overdue) return "overdue";
   if (job.next === null && !job.retry_at && !job.asked) return "no run is planned";

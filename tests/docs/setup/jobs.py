@@ -9,6 +9,10 @@ open_database_pool = contextlib.nullcontext
 settings = types.SimpleNamespace(poll_s=60, report_cron="@daily")
 
 
+def import_next_batch():
+    pass
+
+
 def rebuild_shard(shard):
     pass
 
