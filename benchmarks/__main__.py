@@ -23,7 +23,7 @@ from benchmarks.embedded import measure_embedded, measure_failover
 from benchmarks.expiry import measure_expiry
 from benchmarks.features import measure_features
 from benchmarks.frames import measure_frames
-from benchmarks.growth import measure_growth
+from benchmarks.growth import measure_bindings, measure_growth
 from benchmarks.guard import guard
 from benchmarks.host import Host
 from benchmarks.one_host import measure_one_host
@@ -117,7 +117,8 @@ def _growth(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
         restart = measure_restart(directory / "restart", puts=(1, 100, 10_000))
     else:
         growth, restart = measure_growth(directory), measure_restart(directory / "restart")
-    return [dataclasses.replace(growth, curves=[*growth.curves, restart]), *_operations(directory, given)]
+    bindings = measure_bindings((10, 30, 100)) if given.quick else measure_bindings()
+    return [dataclasses.replace(growth, curves=[*growth.curves, restart]), bindings, *_operations(directory, given)]
 
 
 def _operations(_directory: Path, given: argparse.Namespace) -> Sequence[Section]:
@@ -173,7 +174,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
     ),
     "reads": Benchmark("local reads compared with a dict", _reads, by_default=True),
     "growth": Benchmark(
-        "scaling with value size, keys, members, learners and watchers; restart time; includes operations",
+        "scaling with value size, keys, members, learners, watchers and bindings; restart time; includes operations",
         _growth,
         by_default=True,
     ),

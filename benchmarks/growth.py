@@ -7,14 +7,17 @@ where a cost grows faster than it should.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import random
+import statistics
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import trio
+import trio.testing
 
 from benchmarks.children import Child, Pipe, answer, run_child
 from benchmarks.load import VALUE, window
@@ -22,7 +25,7 @@ from benchmarks.member import free_addresses
 from benchmarks.results import Curve, Point, Section
 from replikv import Change, Cluster, Subscription
 
-__all__ = ["constant", "linear", "measure_growth"]
+__all__ = ["constant", "linear", "measure_bindings", "measure_growth"]
 
 VALUE_BYTES: Final = (16, 256, 4096, 65_536, 262_144, 1_048_576 - 16)
 """The value sizes to measure, in bytes.
@@ -33,11 +36,13 @@ KEYS: Final = (1, 1000, 10_000, 100_000, 1_000_000)
 MEMBERS: Final = (1, 3, 5, 7)
 LEARNERS: Final = (0, 2, 5, 10)
 WATCHERS: Final = (0, 10, 100, 1000, 10_000)
+BINDINGS: Final = (30, 100, 300, 1000)
 
 _KEYS_PER_UPDATE: Final = 1000
 _UPDATES_IN_FLIGHT: Final = 4
 _READS: Final = 20_000
 _READS_PER_PAUSE: Final = 1000
+_SAMPLES: Final = 25
 
 
 # -- the expected growth -----------------------------------------------------------------------------------------------
@@ -188,6 +193,50 @@ def _by_learners(directory: Path, learners: Sequence[int], seconds: float) -> Cu
         "at most linear in the number of learners",
         linear(found, 2),
     )
+
+
+def measure_bindings(counts: Sequence[int] = BINDINGS) -> Section:
+    """Measure how a bind and a put scale with the number of bound objects. ``counts`` needs at least two values."""
+    return Section(
+        "Bound objects",
+        "Each tenant has an object with ten fields and a callback, and one more callback follows all tenants. Each"
+        f" figure is the median CPU time of {_SAMPLES} calls on a single peer in memory.",
+        curves=[
+            Curve(f"{name} by bound objects", "objects", "ms", "constant", constant(found, 2))
+            for name, found in trio.run(_by_bindings, counts).items()
+        ],
+    )
+
+
+async def _by_bindings(counts: Sequence[int]) -> dict[str, list[tuple[int, float]]]:
+    tenant = dataclasses.make_dataclass("Tenant", [(f"field{n}", int, 0) for n in range(10)])
+    times: dict[str, dict[int, list[float]]] = {}
+
+    @contextlib.asynccontextmanager
+    async def timing(name: str, count: int) -> AsyncIterator[None]:
+        await trio.testing.wait_all_tasks_blocked()
+        began = time.process_time()
+        yield
+        await trio.testing.wait_all_tasks_blocked()
+        times.setdefault(name, {}).setdefault(count, []).append(1e3 * (time.process_time() - began))
+
+    async with contextlib.AsyncExitStack() as stack:
+        clusters = {count: await stack.enter_async_context(Cluster("a")) for count in counts}
+        for cluster in clusters.values():
+            cluster.on_change("tenants/")(lambda: None)
+        # The clusters take turns and reach their sizes together, so that other load on the host affects them equally.
+        for number in reversed(range(max(counts))):
+            for count, cluster in clusters.items():
+                if number >= count:
+                    continue
+                async with timing("Bind", count):
+                    cluster.bind(f"tenants/{number}/", tenant())
+                cluster.on_change(f"tenants/{number}/field0")(lambda: None)
+                async with timing("Put of a setting", count):
+                    await cluster.store.put(f"tenants/{number}/field0", 1)
+                async with timing("Put of another key", count):
+                    await cluster.store.put("other", number)
+    return {name: [(n, statistics.median(each[n][-_SAMPLES:])) for n in counts] for name, each in times.items()}
 
 
 # -- the processes -----------------------------------------------------------------------------------------------------

@@ -206,8 +206,8 @@ class Cluster(ClusterBase):
             settings.discount  # 15 here, and shortly afterwards in every other process
 
         The object must be an instance of a pydantic model, dataclass, attrs class or msgspec Struct, and may be frozen.
-        If a field's key is missing, the field falls back to the value it had before this call. In this process, putting
-        a value that fails the class's validation raises SchemaError.
+        If a field's key is missing, the field falls back to the value it had before this call. In this process, a key
+        accepts values of its field's type, and a value that fails the class's validation raises SchemaError.
 
         Can be called from any thread, before or after the cluster starts. See docs/live-settings.md.
 

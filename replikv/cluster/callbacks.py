@@ -91,7 +91,8 @@ class Callbacks:
         """Make the callbacks under the binding's prefix follow its object. Thread-safe."""
         self._bindings[binding] = None
         for callback in self._all.copy():
-            self._listeners.call_soon(callback.update_target)
+            if callback.key.startswith(binding.prefix) or binding.prefix.startswith(callback.key):
+                self._listeners.call_soon(partial(callback.add_binding, binding))
 
     def problems(self) -> list[str]:
         """Return a message for each callback that can never be called. Thread-safe."""
@@ -134,7 +135,6 @@ class _Callback:
         self._reported: set[str] = set()
         self._changes: EffectiveChanges | None = None
         self._target: Target | None = None
-        self._field_keys: set[str] = set()
 
     def replaces(self, earlier: _Callback) -> bool:
         """Return whether this repeats an earlier registration, because its module or a lifespan is running again."""
@@ -169,9 +169,14 @@ class _Callback:
             self._changes = None
             changes.close()
 
-    def update_target(self) -> None:
-        """Resolve the key again, because there is a new binding. Call this in the peer's thread."""
-        if self._changes is not None:
+    def add_binding(self, binding: Binding) -> None:
+        """Take a new binding into account. Call this in the peer's thread."""
+        if self._changes is None or self._target is None or binding in self._target.fields:
+            return
+        if self._target.contains(binding) and not self.problem:
+            self._changes.add(binding)
+            self.failures.retain(self._is_followed)
+        else:
             with contextlib.suppress(ClusterClosedError):
                 self._follow(self._changes)
 
@@ -182,13 +187,12 @@ class _Callback:
             if self.problem:
                 self._log.error("a callback will never be called", callback=self.name, reason=self.problem)
             changes.follow(target)
-            self._field_keys = {field.key for field in target.fields}
             self.failures.retain(self._is_followed)
 
     def _is_followed(self, key: str) -> bool:
         """Return whether a later call can supersede a failure. A new binding hides the keys that are not its fields."""
         assert self._target is not None
-        return not self._takes_change or self._target.covers_unbound(key) or key in self._field_keys
+        return not self._takes_change or self._target.covers_unbound(key) or key in self._target.field_keys
 
     @property
     def _retry_at(self) -> float:

@@ -19,6 +19,7 @@ import trio
 from replikv.errors import CompactedError
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.store.bound.binding import Binding
+from replikv.store.bound.index import BindingIndex
 from replikv.store.change import Change
 from replikv.store.store import Store
 from replikv.store.watches.subscriptions import Subscription
@@ -48,10 +49,26 @@ class Target:
 
     def __init__(self, key: str, bindings: Sequence[Binding]) -> None:
         self.key = key
+        bindings = [each for each in bindings if key.startswith(each.prefix) or each.prefix.startswith(key)]
         # A field's name may end with an underscore.
         self.is_prefix = not key[-1:].isalnum() and not any(key in binding.paths for binding in bindings)
-        self.bindings = [each for each in bindings if key.startswith(each.prefix) or self._covers(each.prefix)]
-        self.fields = [field for binding in self.bindings for field in self._fields_of(binding)]
+        self._index = BindingIndex()
+        self.bindings = self._index.all
+        self.fields: dict[Binding, list[_Field]] = {}
+        self.field_keys: set[str] = set()
+        for binding in bindings:
+            if key.startswith(binding.prefix) or self.contains(binding):
+                self.add(binding)
+
+    def contains(self, binding: Binding) -> bool:
+        """Return whether all of a binding's keys are within the target."""
+        return self._covers(binding.prefix)
+
+    def add(self, binding: Binding) -> None:
+        """Include a binding that overlaps the target."""
+        self._index.add(binding)
+        self.fields[binding] = self._fields_of(binding)
+        self.field_keys.update(field.key for field in self.fields[binding])
 
     def _covers(self, key: str) -> bool:
         return key.startswith(self.key) if self.is_prefix else key == self.key
@@ -71,12 +88,12 @@ class Target:
         return (
             self._covers(key)
             and (RESERVED_PREFIX in self.key or RESERVED_PREFIX not in key)
-            and not any(key.startswith(binding.prefix) for binding in self.bindings)
+            and not self._index.above(key)
         )
 
     def problem(self) -> str | None:
         """Return an error message if the target is under a bound prefix but matches no live field."""
-        if self.fields or not any(self.key.startswith(binding.prefix) for binding in self.bindings):
+        if self.field_keys or not self._index.above(self.key):
             return None
         keys = {key.lower(): key for binding in self.bindings for key in binding.paths}
         nearest = difflib.get_close_matches(self.key[:200].lower(), keys, n=1, cutoff=0)
@@ -103,6 +120,9 @@ class EffectiveChanges:
         self._held: Change | None = None
         self._reader, self._writer = trio.lowlevel.ParkingLot(), trio.lowlevel.ParkingLot()
         self._fields: dict[tuple[Binding, str], tuple[Any, list[object]]] = {}
+        # The sequence number of each binding when its fields were last compared, and the revision last handled.
+        self._sequences: dict[Binding, int] = {}
+        self._revision = 0
         # The revision at which each unbound key was last modified.
         self._revisions = dict.fromkeys(reported, -1)
         # During a snapshot, the known keys that it has not listed yet. Otherwise None.
@@ -111,14 +131,20 @@ class EffectiveChanges:
     def follow(self, target: Target) -> None:
         """Subscribe, replacing any earlier subscription. Values that were already queued are not repeated."""
         self.close()
-        self._target = target
-        self._revisions = {key: revision for key, revision in self._revisions.items() if target.covers_unbound(key)}
+        self._target, self._sequences = target, {}
         self._missing = set(self._revisions)
-        widest = min([target.key, *(binding.prefix for binding in target.bindings)], key=len)
+        widest = min([target.key, *(each.prefix for each in target.bindings if target.fields[each])], key=len)
         prefix, key = (widest, None) if target.is_prefix or target.bindings else ("", widest)
         self._subscription = self._store.subscribe(
             self._receive, prefix=prefix, key=key, snapshot=True, progress=True, on_error=self._recover
         )
+
+    def add(self, binding: Binding) -> None:
+        """Follow a new binding that the target contains. The subscription already covers it."""
+        self._target.add(binding)
+        if self._held is None and self._missing is None:  # otherwise, the revision in progress includes it
+            self._compare([binding])
+            self._reader.unpark_all()
 
     def close(self) -> None:
         """Cancel the subscription."""
@@ -161,16 +187,24 @@ class EffectiveChanges:
     def _finish_revision(self, revision: int) -> None:
         for key in sorted(self._missing or ()):
             del self._revisions[key]
-            self._add(Change(key, None, None, revision, "delete"))
-        for field in self._target.fields:
-            value, state = field.read()
-            previous, previous_state = self._fields.get((field.binding, field.key), (None, None))
-            if previous_state is None or not all(map(_is_same, state, previous_state)):
-                self._fields[field.binding, field.key] = value, state
-                self._add(Change(field.key, value, previous, revision, "put"))
+            if self._target.covers_unbound(key):  # it may have been bound since
+                self._add(Change(key, None, None, revision, "delete"))
+        self._revision, self._missing, self.has_initial_state = revision, None, True
+        self._compare([each for each in self._target.bindings if each.sequence != self._sequences.get(each)])
+
+    def _compare(self, bindings: list[Binding]) -> None:
+        """Queue the changes to these bindings' fields, which complete the revision."""
+        for binding in bindings:
+            self._sequences[binding] = binding.sequence
+            for field in self._target.fields[binding]:
+                value, state = field.read()
+                previous, previous_state = self._fields.get((binding, field.key), (None, None))
+                if previous_state is None or not all(map(_is_same, state, previous_state)):
+                    self._fields[binding, field.key] = value, state
+                    self._add(Change(field.key, value, previous, self._revision, "put"))
         if self._held is not None:
             self.queue.append(dataclasses.replace(self._held, last=True))
-        self._held, self._missing, self.has_initial_state = None, None, True
+        self._held = None
 
     def _add(self, change: Change) -> None:
         if self._held is not None:

@@ -38,8 +38,7 @@ class Registrations:
 
     def bind(self, prefix: str, settings: object, fields: Iterable[str] | None) -> None:
         """Implement :meth:`Cluster.bind`."""
-        self.bindings.add(prefix, settings, fields)
-        self.callbacks.add_binding(next(each for each in self.bindings if each.settings is settings))
+        self.callbacks.add_binding(self.bindings.add(prefix, settings, fields))
         self.unstarted_warning.arm()
 
     def problems(self) -> list[str]:

@@ -99,15 +99,16 @@ class LiveSettings:
         until = time.perf_counter() + SLICE_S
         # The secrets are collected only for derived values, and again only if a setting has changed.
         redact: Callable[[str], str] = str
-        redacted_for: list[object] = []
+        next_change: trio.Event | None = None
         for effective in self._bindings.effective_values():
             for key in effective.binding.paths:
-                objects = [each.made.settings for each in self._bindings.effective_values()]  # brings them up to date
+                self._bindings.refresh()
                 if key not in rows and self._is_listed(effective, key):
                     row, values = self._row(effective, key)
                     is_derived = effective.binding.is_derived(effective.binding.paths[key])  # perhaps from a secret
-                    if is_derived and [*map(id, objects)] != [*map(id, redacted_for)]:
-                        redacted_for = objects
+                    if is_derived and (next_change is None or next_change.is_set()):
+                        objects = [each.made.settings for each in self._bindings.effective_values()]
+                        next_change = self._bindings.next_change()
                         redact = await render(self._bindings.redactor, in_thread=is_large(objects))
                     complete = functools.partial(self._completed, row, values, redact if is_derived else None)
                     rows[key] = await render(complete, in_thread=is_large([values, row["last_change"]]))
@@ -126,7 +127,9 @@ class LiveSettings:
     def _row(self, effective: EffectiveValues, key: str) -> tuple[dict[str, Any], _Values]:
         """Read what is known about a field, for :meth:`_completed`."""
         binding = effective.binding
-        is_secret = self._bindings.hides(key) or any(each.credentials.fields.get(key) for each in self._bindings)
+        is_secret = self._bindings.hides(key) or any(
+            each.credentials.fields.get(key) for each in self._bindings.above(key)
+        )
         one, value = binding.fields[key], binding.value_at(binding.paths[key], effective.made.settings)
         default = _default_of(binding, key)
         rejected = {"reason": _reason(effective.refused[key], key)} if key in effective.refused else None

@@ -42,7 +42,7 @@ class Encoder:
     def setting(self, key: str, value: Any, error: EncodingError, *, is_expected: bool = False) -> bytes:
         """Convert a value that failed to encode as plain data. Raise that error if the key is not a setting."""
         bindings, is_too_large = self._link.bindings, isinstance(error, ValueTooLargeError)
-        if is_too_large or not bindings or not bindings.covers(name := self._scope + check_key(key)):
+        if is_too_large or not bindings or not bindings.above(name := self._scope + check_key(key)):
             raise _naming(key, error) from error
         replicator = self._link.resolve().replicator
         replicator.check_open()

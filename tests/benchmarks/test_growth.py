@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.embedded import measure_embedded, measure_failover
-from benchmarks.growth import constant, linear, measure_growth
+from benchmarks.growth import constant, linear, measure_bindings, measure_growth
 from benchmarks.restart import measure_restart
 from benchmarks.tails import measure_tails
 
@@ -23,6 +23,10 @@ def test_a_linear_cost_is_expected_on_the_line_through_the_first_points() -> Non
         point.expected for point in linear([(0, 1.0), (1, 9.0), (2, 5.0), (5, 20.0)], 3)
     ]
     assert [None, None, 4.0] == [point.expected for point in linear([(0, 4.0), (1, 3.0), (2, 5.0)], 2)]
+
+
+def test_binds_and_puts_are_measured_for_each_number_of_bound_objects() -> None:
+    assert 3 * [[1, 2, 4]] == [[point.x for point in curve.points] for curve in measure_bindings((1, 2, 4)).curves]
 
 
 @pytest.mark.slow

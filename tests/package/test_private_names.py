@@ -115,6 +115,7 @@ NAMES = [
     Name(Model, "__pydantic_fields_set__", "model_fields_set is not updated"),
     Name(Model, "__pydantic_private__", "private attributes are looked for among the ordinary ones"),
     Name(lambda: Validated, "__pydantic_fields__", "the fields are described as those of a plain dataclass"),
+    Name(lambda: Struct, "__struct_config__", "writing a tagged or array-like Struct may raise SchemaError"),
     Name(lambda: Struct, "__struct_defaults__", BIND_ERROR),
     Name(lambda: Struct, "__struct_encode_fields__", BIND_ERROR),
     Name(lambda: Struct, "__struct_fields__", UNSUPPORTED),

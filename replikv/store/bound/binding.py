@@ -116,8 +116,8 @@ class Binding:
         # The version built from the map's values, and the one that was last copied into the application's object.
         self._made: Version = self.first
         self._shown: Version = self.first
-        # A sequence lock for other threads. It is odd while the object may not match ``_shown``.
-        self._sequence = 0
+        self.sequence = 0
+        """A sequence lock that advances with every update. It is odd while the object may not match ``_shown``."""
         self._assignments: list[str] = []
         self._former_secrets: deque[frozenset[object]] = deque(maxlen=FORMER_SECRETS_MAX)
         # The values that tests have overridden, outermost first.
@@ -395,19 +395,19 @@ class Binding:
             old = parts_of(self._secrets_of(self.settings, made.settings))
             if old and (replaced := old - parts_of(self._secrets_of(made.settings, self.settings))):
                 self._former_secrets.append(replaced)
-        self._sequence += 1
+        self.sequence += 1
         try:
             update_in_place(self.settings, made.settings, names)
             self._shown = made
         finally:
-            self._sequence += 1
+            self.sequence += 1
 
     def assignments(self, bound: Container[int]) -> list[str]:
         """Return a message for each live field that the application has assigned a different value to. Thread-safe.
 
         Nested objects with an ID in ``bound`` have their own binding. During an update, the last result is returned.
         """
-        sequence, found = self._sequence, {}
+        sequence, found = self.sequence, {}
         for path, value in assigned_fields(self.settings, self._shown.expected, bound):
             # The fields of some members of a union have no keys of their own.
             keys = (self.key_of(path[:length]) for length in range(len(path), 0, -1))
@@ -417,7 +417,7 @@ class Binding:
                     f"{key}: {self.name}.{'.'.join(path)} was assigned in process {os.getpid()}, which changes no other"
                     f" process: use cluster.store.put({key!r}, {literal}) instead, or restart the process to undo it"
                 )
-        if sequence == self._sequence and sequence % 2 == 0:
+        if sequence == self.sequence and sequence % 2 == 0:
             self._assignments = list(found.values())
         return self._assignments
 

@@ -162,14 +162,14 @@ class Bindings:
         if reason := self._unknown(key):
             raise SchemaError(reason, key, "", None)
 
-    def covers(self, key: str) -> bool:
-        """Return whether a key is under a bound prefix. This method is thread-safe."""
-        return bool(self._index.above(key))
+    def above(self, key: str) -> list[Binding]:
+        """Return the bindings whose prefix the key starts with. This method is thread-safe."""
+        return self._index.above(key)
 
     def with_field(self, key: str) -> list[EffectiveValues]:
         """Return the current values of the bindings with this field. Raise SchemaError if the key is misspelled."""
         self._check_is_known(key)
-        self._read()
+        self.refresh()
         return self._effective_for(key)
 
     def branches_of(self, txn: RawTxn) -> Iterator[Values]:
@@ -178,7 +178,7 @@ class Bindings:
 
     def by_binding(self, writes: Values) -> dict[EffectiveValues, dict[str, bytes | None]]:
         """Map the current values of each binding that the writes affect to its share of them."""
-        self._read()
+        self.refresh()
         found: dict[EffectiveValues, dict[str, bytes | None]] = {}
         for key, data in writes.items():
             for effective in self._effective_for(key):
@@ -210,7 +210,7 @@ class Bindings:
 
     def effective_values(self) -> list[EffectiveValues]:
         """Return the values that are in effect for each binding, according to this replica."""
-        self._read()
+        self.refresh()
         return list(self._effective_values.values())
 
     def redact(self, text: str) -> str:
@@ -246,7 +246,7 @@ class Bindings:
     def _follow(self) -> None:
         """React to newly applied commands. A Cluster that does not update the objects reads them only on demand."""
         if self._all and self._owner is None:
-            self._read()
+            self.refresh()
         else:
             self._notice_changes()
 
@@ -289,7 +289,7 @@ class Bindings:
         self._unknown_keys.pop(binding, None)
         self._stale[binding] = None
 
-    def _read(self) -> None:
+    def refresh(self) -> None:
         """Reload each binding whose keys have changed."""
         self._notice_changes()
         if not self._stale or (keyspace := self._keyspace) is None:

@@ -15,6 +15,7 @@ import attrs
 import msgspec
 import pydantic
 import pytest
+import trio
 from pydantic import BaseModel, Field, SecretStr
 
 from replikv import (
@@ -238,6 +239,29 @@ async def test_other_values_and_keys_are_refused(cluster, store):
     for value in cycle, collections.deque([HOUR] * 2**21):
         with pytest.raises(ValueTooLargeError):
             await store.put("anything", value)
+
+
+async def test_an_expired_value_returns_to_the_default(store, live):
+    await store.put("longest", 3 * HOUR)
+    await store.put("longest", 4 * HOUR, ttl_s=5)
+    await trio.sleep(10)
+    assert 2 * HOUR == live.longest
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (str | Path, Path("a")),
+        (Size := enum.Enum("Size", {"SMALL": (1, 2)}), Size.SMALL),
+        (Pair := collections.namedtuple("Pair", "a b"), Pair(1, 2)),
+        (re.Pattern, re.compile("a")),
+        (re.RegexFlag, re.IGNORECASE | re.DOTALL),
+    ],
+)
+async def test_a_value_without_a_stored_form_is_refused(cluster, kind, value):
+    cluster.bind("s/", dataclasses.make_dataclass("Record", [("field", kind)])(value))
+    with pytest.raises(SchemaError, match="as plain data"):
+        await cluster.store.put("s/field", value)
 
 
 async def test_a_closed_cluster_says_that_it_is_closed():
