@@ -13,12 +13,10 @@ from typing import Final
 import trio
 from sortedcontainers import SortedList
 
+from replikv.jobs.backoff import backoff_s
 from replikv.store.change import Change
 
 __all__ = ["Failures"]
-
-BACKOFF_S: Final = (1.0, 600.0)
-"""The delay before the first retry, and the limit up to which it doubles. Jobs use the same delays."""
 
 FAILURES_MAX: Final = 10_000
 """How many keys are tracked per callback. The map's limits do not bound them, because they include deleted keys."""
@@ -44,14 +42,13 @@ class Failures:
         self._retries: SortedList[tuple[float, str]] = SortedList()
         self._dropped = 0
         # Processes fail together, and should not retry together. The global generator belongs to the application.
-        self._jitter = random.SystemRandom().uniform(1, 1.25)
+        self._jitter = random.SystemRandom().random()
 
     def add(self, key: str, change: Change, error: str, attempt: int, retries: int) -> None:
         """Record that a call failed. The first attempt is number 1."""
         if earlier := self._by_key.get(key):
             self._retries.discard((earlier.retry_at, key))
-        first_s, limit_s = BACKOFF_S
-        retry_at = trio.current_time() + min(first_s * 2.0 ** min(attempt - 1, 30), limit_s) * self._jitter
+        retry_at = trio.current_time() + backoff_s(attempt, self._jitter)
         # A retry is a batch of its own, so a function that waits for ``last`` must act on it.
         retry = dataclasses.replace(change, last=True) if attempt <= retries else None
         self._by_key[key] = _Failure(error, attempt, retry, retry_at)

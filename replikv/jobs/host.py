@@ -34,7 +34,7 @@ class JobHost:
         on_add: Callable[[], None],
         redact: Callable[[str], str],
         shutdown_timeout_s: float,
-        next_settings_change: Callable[[], trio.Event] = trio.Event,
+        next_settings_change: Callable[[], trio.Event],
     ) -> None:
         self._tasks = tasks
         self._on_add = on_add

@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import ClassVar, Final, Literal, TypeAlias
 
+from replikv.jobs.backoff import backoff_s
 from replikv.jobs.state import JobKeys, JobState
 from replikv.recipes.jobs.origins import Origin
 from replikv.recipes.jobs.triggers import Cron, Every, Trigger
@@ -31,9 +32,6 @@ If the next run is too far ahead for this much skew to explain, it is assumed to
 
 CLOCK_SLACK_S: Final = 1.0
 """How far the wall clock may fall behind the monotonic clock before an interval job stops waiting for it."""
-
-BACKOFF_S: Final = (1.0, 600.0)
-"""The delay before the second attempt, and the limit up to which it doubles."""
 
 CRASH_REPEATS: Final = 3
 """How often a run is repeated after its process died or lost its lease, unless the job allows more retries.
@@ -203,8 +201,6 @@ class Job:
     def _backoff_s(self, state: JobState) -> float:
         if state.graceful and state.attempt == 1:
             return 0.0
-        first_s, limit_s = BACKOFF_S
+        jitter = zlib.crc32(state.run.encode()) % 256 / 256  # the same in every process
         # Waiting for longer than the interval would make a job with retries recover later than one without.
-        limit_s = max(first_s, min(limit_s, state.interval_s or limit_s))
-        jitter = zlib.crc32(state.run.encode()) % 256 / 1024  # up to 25 %, and the same in every process
-        return min(first_s * 2.0 ** min(state.attempt - 1, 30), limit_s) * (1 + jitter)
+        return backoff_s(state.attempt, jitter, state.interval_s or math.inf)
