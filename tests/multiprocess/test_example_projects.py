@@ -185,6 +185,8 @@ def test_server_and_command_share_the_setting_and_the_job_runs_once(project: Pro
         if project.framework == "django":
             assert [project.request("POST", "/products/tea/like")["likes"] for _ in range(3)] == [1, 2, 3]
         assert [report["stock"] for report in project.request("GET", "/reports")] == [20]
+        project.run("replikv put settings/report_minutes 5")
+        wait_until(lambda: "every 5 min" in project.run("replikv jobs").stdout, 60)
 
         with project.client() as client:
             check_dashboard(project, client)

@@ -15,6 +15,7 @@ class LiveSettings(BaseModel):
     discount: int = Field(default=0, ge=0, le=90, description="The discount on every product, in percent.")
     accept_orders: bool = Field(default=True, description="Turn this off to pause all sales.")
     log_level: Literal["DEBUG", "INFO", "WARNING"] = Field(default="WARNING", description="INFO logs every sale.")
+    report_minutes: int = Field(default=60, ge=1, description="How often the stock is recorded, in minutes.")
 
 
 class Sale(BaseModel):

@@ -19,7 +19,7 @@ logger = logging.getLogger("shop")
 schedule = Schedule(cluster, autostart=False)  # the job needs the database, so the lifespan starts the schedule
 
 
-@schedule.every(hours=1)
+@schedule.every(minutes=lambda: settings.report_minutes)
 def report_stock() -> None:
     """Record the total stock. Each run happens in only one process, however many workers there are."""
     database.execute("INSERT INTO reports (stock) SELECT sum(stock) FROM products")

@@ -17,6 +17,7 @@ class Settings(BaseSettings):
     discount: int = Field(default=0, ge=0, le=90, description="The discount on every product, in percent.")
     accept_orders: bool = Field(default=True, description="Turn this off to pause all sales.")
     log_level: Literal["DEBUG", "INFO", "WARNING"] = Field(default="WARNING", description="INFO logs every sale.")
+    report_minutes: int = Field(default=60, ge=1, description="How often the stock is recorded, in minutes.")
 
     # These are not live, so users of the dashboard cannot see or change them.
     admin_password: SecretStr = SecretStr("")
@@ -34,7 +35,7 @@ class Sale(BaseModel):
 
 
 cluster = Cluster.from_env()
-settings = cluster.bind("settings/", Settings(), fields=["discount", "accept_orders", "log_level"])
+settings = cluster.bind("settings/", Settings(), fields=["discount", "accept_orders", "log_level", "report_minutes"])
 
 # FastAPI runs plain `def` endpoints in threads, so these use the blocking API. For `async def`, leave out `.blocking`.
 latest_sales = cluster.blocking.store.typed("sales/", Sale)
