@@ -20,6 +20,7 @@ from replikv.jobs.host import JobHost
 from replikv.process.exception_groups import is_cancellation, sole_error
 from replikv.process.logs import Logger, get_logger
 from replikv.store.bound.binding import Binding
+from replikv.store.bound.secrets import without_passwords
 from replikv.store.change import Change
 from replikv.store.store import Store
 from replikv.store.watches.subscriptions import log_exit
@@ -252,7 +253,7 @@ class _Callback:
     def _describe(self, error: Exception) -> str:
         cause = sole_error(error) if isinstance(error, ExceptionGroup) else error
         text = self._jobs.redact("".join(traceback.format_exception_only(cause)))  # before truncation splits a secret
-        return " ".join(text[:ERROR_CHARACTERS_MAX].split()).encode(errors="replace").decode()
+        return " ".join(without_passwords(text)[:ERROR_CHARACTERS_MAX].split()).encode(errors="replace").decode()
 
     def _log_failure(self, error: Exception, change: Change) -> None:
         log = self._log.bind(key=change.key, revision=change.revision)

@@ -12,7 +12,7 @@ from replikv.store.bound.conversion import structured
 from replikv.store.bound.fields import fields_of, is_secret, library_of
 
 if TYPE_CHECKING:
-    from replikv.store.bound.binding import Binding
+    from replikv.store.bound.binding import Binding, BoundField
 
 __all__ = ["find_secrets", "unions_of"]
 
@@ -21,7 +21,7 @@ def unions_of(binding: Binding) -> Iterator[str]:
     """Yield the keys of the live nested objects that can be replaced by a value of another type, other than None."""
     for key in binding.paths:
         one = binding.fields[key]
-        if one.is_nested and sum(each is not types.NoneType for each in alternatives(one.field.annotation)) > 1:
+        if _may_hold_object(one) and sum(each is not types.NoneType for each in alternatives(one.field.annotation)) > 1:
             yield key
 
 
@@ -33,13 +33,18 @@ def find_secrets(binding: Binding, key: str, value: Any) -> Iterator[list[str]]:
     if value is None:
         return
     one = binding.fields.get(key)
-    if one is not None and one.is_nested and isinstance(entries := structured(value), dict):
+    if one is not None and _may_hold_object(one) and isinstance(entries := structured(value), dict):
         aliases = {each.field.argument: at for at, each in binding.fields.items() if each.path[:-1] == one.path}
         for name, item in entries.items():
             for path in find_secrets(binding, aliases.get(name, f"{key}/{name}"), item):
                 yield [str(name), *path]
     elif _is_declared_secret(binding, key) or to_json(binding.credentials.masked(key, value)) != to_json(value):
         yield []
+
+
+def _may_hold_object(one: BoundField) -> bool:
+    """A union of several classes is not nested if it starts out as None."""
+    return one.is_nested or any(map(library_of, alternatives(one.field.annotation)))
 
 
 def _is_declared_secret(binding: Binding, key: str) -> bool:

@@ -144,6 +144,7 @@ def test_a_union_changes_to_another_member_and_back(live, load, field):
         assert value == getattr(live, field)
     load(f"{field}: {{kind: bucket, name: b, pin: hunter2}}", "--prune")
     assert "0 deleted, 1 kept" in load("{}", "--prune")
+    assert "would delete the secret pin" in load(f"{field}: {{kind: bucket, name: c}}", code=1)
 
 
 def test_parts_of_a_union_that_have_no_effect_are_reported(live, load):
@@ -185,6 +186,7 @@ def test_secrets_credentials_and_leased_keys_are_kept(cluster, live, load):
         output = load("{}", "--prune", *options)
         assert all(f"kept     s/{key}: it holds a secret" in output for key in kept)
         assert "kept     s/low: it has a lease" in output
+        assert "s/db/host returns to its default only if" in output
     assert kept | {"low": 1} == stored(cluster)
     assert "would delete the secret Login" in load("db: {host: x}", "--prune", "--no-flatten", code=1)
     load("db: {Login: new}\nlow: 2", "--prune", "--no-flatten")
@@ -214,7 +216,7 @@ def test_a_peer_without_the_class_does_not_delete_its_secrets(tmp_path, load):
         cluster.store.barrier()
         assert "no process on this host has bound" in load("{}", "--prune", code=1)
         cluster.bind("s/", Disk())
-        load("{}", "--prune")
+        assert "s/low matches no field on this host" in load("{}", "--prune")
         assert {"pin": "hunter2"} == stored(cluster)
 
 

@@ -205,6 +205,12 @@ async def test_the_notice_is_one_short_line_without_secrets(cluster, autojump_cl
     assert ("swordfish" in notice, "\n" in notice, len(notice) > 700) == (False, False, False)
 
 
+async def test_the_notice_hides_the_password_in_a_url(cluster, autojump_clock):
+    cluster.on_change("db/")(lambda: int("pg://user:swordfish@db"))
+    async with cluster:
+        assert "pg://user:**********@db" in str(cluster.doctor())
+
+
 async def test_a_callback_that_outlasts_startup_is_logged(cluster, autojump_clock):
     cluster.on_change("db/")(trio.sleep_forever)
     register(cluster, "db/", [])

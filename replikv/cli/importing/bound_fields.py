@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from replikv.cli.importing.document import SEPARATOR
 from replikv.control.client import ControlClient
 from replikv.errors import ConfigurationError
+from replikv.machine.values import decode_value
 
 __all__ = ["BoundFields", "parents_of"]
 
@@ -26,7 +27,7 @@ class BoundFields:
         except ConfigurationError:  # the peer runs an earlier release that lacks this call
             self.bindings = []
         self.prefixes = tuple(each["prefix"] for each in self.bindings)
-        self.keys, self.secrets, self._unions = (
+        self.keys, self.secrets, self.unions = (
             {key for each in self.bindings for key in each.get(name, ())} for name in ("keys", "secrets", "unions")
         )
         self.nested = self.keys.intersection(parent for key in self.keys for parent in parents_of(key))
@@ -42,6 +43,12 @@ class BoundFields:
     def is_one_value(self, name: str, entries: Iterable[str]) -> bool:
         """Return whether a mapping with these entries is a field's value, and so must not be flattened."""
         key = self.key_for(name)
-        if key in self._unions:  # only one of its members has keys for its fields
+        if key in self.unions and key in self.nested:  # only one of its members has keys for its fields
             return any(key + SEPARATOR + entry not in self.keys for entry in entries)
         return key in self.keys and key not in self.nested
+
+    def whole_unions(self, items: Mapping[str, bytes]) -> Iterator[tuple[str, dict[Any, Any]]]:
+        """Yield the key and the dict of each item that is a union's member without keys for its fields."""
+        for key in sorted(self.unions.intersection(items)):
+            if type(value := decode_value(items[key])) is dict and self.is_one_value(key, map(str, value)):
+                yield key, value

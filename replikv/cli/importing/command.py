@@ -18,7 +18,7 @@ from replikv.cli.importing.bound_fields import BoundFields
 from replikv.cli.importing.document import IsOneValue
 from replikv.cli.importing.files import FORMATS, ReadOptions, check_complete, literals_of, read_file
 from replikv.cli.importing.live_state import LiveState
-from replikv.cli.importing.pruning import Pruning, check_prefix
+from replikv.cli.importing.pruning import Pruning, check_prefix, check_replacement
 from replikv.cli.importing.running import Difference, check_settings, compare, fit_to_settings, masked, write
 from replikv.cli.importing.side_effects import changed_lifetimes, overridden_entries, rewound_counters
 from replikv.cli.restore import checked_address, leased_keys_note, report
@@ -185,6 +185,9 @@ def _import_running(options: argparse.Namespace) -> None:
                 difference = job.prune(options.prefix, dry_run=options.dry_run)
             else:
                 check_settings(peer, fields, found)
+                if options.flatten and not job.is_export:  # otherwise, the user asked to replace whole values
+                    for key, value in fields.whole_unions(found):
+                        check_replacement(peer, key, value)
         if not options.prune:
             attach_comment(peer, options.comment, found)
             difference = job.merge(dry_run=options.dry_run)
@@ -229,6 +232,8 @@ class _RunningImport:
             if pruning.write(writes, self.limits, dry_run=dry_run):
                 difference.deleted, difference.kept = pruning.deleted, pruning.kept
                 self._print_side_effects(difference, live)
+                for warning in pruning.warnings():
+                    _warn(warning)
                 return difference
         raise ReplikvError("another client keeps changing the keys to prune, so nothing was imported; try again")
 

@@ -27,7 +27,7 @@ from replikv.store.bound.conversion import structured
 from replikv.store.bound.credentials import Credentials
 from replikv.store.bound.history import setting_of
 
-__all__ = ["Pruning", "check_prefix"]
+__all__ = ["Pruning", "check_prefix", "check_replacement"]
 
 # A recipe's scope can end with any character.
 _COUNTER: Final = re.compile(r"counters/[^/]+\Z")
@@ -41,6 +41,26 @@ def check_prefix(prefix: str) -> None:
         raise ConfigurationError("--prune needs a --prefix that ends with a separator, such as --prefix settings/")
     if RESERVED_PREFIX in prefix:
         raise ConfigurationError(f"--prune cannot delete replikv's own keys; use a --prefix without {RESERVED_PREFIX}")
+
+
+def check_replacement(peer: ControlClient, key: str, replacement: Any) -> None:
+    """Raise EncodingError if the file's dict for a nested object omits a secret that the stored dict has."""
+    for path in _secret_paths(peer, key):
+        value = replacement
+        for name in path:
+            if not isinstance(value := structured(value), dict):
+                break
+            if name not in value:
+                raise EncodingError(
+                    f"replacing {key} would delete the secret {'.'.join(path)} inside it, which cannot be undone; leave"
+                    " this setting out of the file, or delete the key first if you no longer need that secret"
+                )
+            value = value[name]
+
+
+def _secret_paths(peer: ControlClient, key: str) -> list[list[str]]:
+    entry = peer.call("get", key=key, secret_paths=True)
+    return entry["secret_paths"] if entry else []
 
 
 class Pruning:
@@ -74,8 +94,8 @@ class Pruning:
                 " obsolete"
             )
         if key in self._items:
-            if key in self._fields.nested:
-                self._check_replacement(key)
+            if key in self._fields.nested or key in self._fields.unions:
+                check_replacement(self._peer, key, decode_value(self._items[key]))
                 self._revisions[key] = entry["mod_revision"]
         elif RESERVED_PREFIX in key:
             self.kept[key] = "it is one of replikv's own keys"
@@ -91,7 +111,7 @@ class Pruning:
     def _is_secret(self, key: str, value: Any) -> bool:
         fields = self._fields
         if key in fields.nested:
-            return bool(self._secret_paths(key))
+            return bool(_secret_paths(self._peer, key))
         if key in fields.secrets:
             return True
         if key not in fields.keys:  # it may be a secret to another release of the application
@@ -104,23 +124,13 @@ class Pruning:
             return bool(to_json(masked(fields.bindings, key, value)) != to_json(value))
         return bool(to_json(Credentials(self._prefix, {}, ()).masked(key, value)) != to_json(value))
 
-    def _secret_paths(self, key: str) -> list[list[str]]:
-        entry = self._peer.call("get", key=key, secret_paths=True)
-        return entry["secret_paths"] if entry else []
-
-    def _check_replacement(self, key: str) -> None:
-        """Raise EncodingError if the file's dict for a nested object omits a secret that the stored dict has."""
-        for path in self._secret_paths(key):
-            value = decode_value(self._items[key])
-            for name in path:
-                if not isinstance(value := structured(value), dict):
-                    break
-                if name not in value:
-                    raise EncodingError(
-                        f"replacing {key} would delete the secret {'.'.join(path)} inside it; give the secret a key of"
-                        " its own if you need it, and then import the file once without --prune"
-                    )
-                value = value[name]
+    def warnings(self) -> Iterator[str]:
+        """Yield a warning for each deletion that may not have the effect that the file's author expects."""
+        for key in self.deleted:
+            if key in self._recorded and key not in self._fields.keys:
+                yield f"{key} matches no field on this host, but another program or release may still use it"
+            for parent in self._fields.nested.intersection(parents_of(key)) & self.kept.keys():
+                yield f"{key} returns to its default only if the kept dict in {parent} does not set it"
 
     def _validate(self) -> None:
         prefixes = self._fields.prefixes

@@ -45,11 +45,10 @@ def overridden_entries(
     peer: ControlClient, fields: BoundFields, difference: Difference, items: Mapping[str, bytes]
 ) -> Iterator[str]:
     """Yield a warning for each entry of a union's new value that a field's own key takes precedence over."""
-    for key in sorted(fields.nested.intersection(items)):
-        if type(value := decode_value(items[key])) is dict and fields.is_one_value(key, map(str, value)):
-            for own in (f"{key}/{name}" for name in value):
-                if own in fields.keys and own not in (difference.deleted or ()) and peer.call("get", key=own):
-                    yield f"{own} overrides that field in {key}; delete it to use the file's value"
+    for key, value in fields.whole_unions(items):
+        for own in (f"{key}/{name}" for name in value):
+            if own in fields.keys and own not in (difference.deleted or ()) and peer.call("get", key=own):
+                yield f"{own} overrides that field in {key}; delete it to use the file's value"
 
 
 def _examples(keys: set[str]) -> str:

@@ -25,7 +25,8 @@ from replikv.store.bound.effective import EffectiveValues
 from replikv.store.bound.fields import ATOMS, MISSING, fields_of, is_secret_class, library_of
 from replikv.store.bound.objects import lacks
 from replikv.store.bound.secrets import HIDDEN
-from replikv.store.bound.stored import Stored
+from replikv.store.bound.stored import Stored, StoredValues
+from replikv.store.bound.templates import Version
 from replikv.store.typed.texts import is_stored_as_text, to_text
 
 __all__ = ["Converted", "check_round_trip", "converted", "stored_equivalent"]
@@ -59,7 +60,7 @@ def stored_equivalent(effective: EffectiveValues, key: str, data: bytes) -> byte
     if (stored := effective.stored(key)) is None or stored.data == data:
         return data
     wanted, found = _read_alone(effective, key, data), _read_alone(effective, key, stored.data)
-    return stored.data if wanted is not MISSING and _is_equal(wanted, found, is_strict=True) else data
+    return stored.data if _is_equal(wanted, found, is_strict=True) else data
 
 
 def check_round_trip(effective: EffectiveValues, writes: Values) -> None:
@@ -74,21 +75,40 @@ def check_round_trip(effective: EffectiveValues, writes: Values) -> None:
             made = made._replace(reason=f"{made.reason} (the class must accept the value as plain data)")
         raise binding.error_for(made)
     for key, data in originals.items():
-        path = binding.paths[key]
-        if _is_equal(data.original, read := binding.value_at(path, made.settings)):
+        path, plain = binding.paths[key], Stored(data).plain
+        read = binding.value_at(path, made.settings)
+        if deeper := _overriding_keys(effective, changes, key, plain, made):
+            reason = f"{', '.join(deeper)} would take precedence over this value: write to deeper keys, or delete them"
+        elif _is_equal(data.original, read) or _is_equal(
+            # A validator may normalize the value. That is fine if it makes the same of the original.
+            _read_with(effective, changes | {key: unconverted[key]}, key),
+            read,
+            is_strict=True,
+        ):
             continue
-        # A validator may normalize the value. That is fine if it makes the same of the original.
-        direct = effective.made_with(changes | {key: unconverted[key]})
-        if not isinstance(direct, Refusal) and _is_equal(binding.value_at(path, direct.settings), read, is_strict=True):
-            continue
-        deeper = [each for each in _keys_below(binding, key) if changes.get(each, effective.used(each))]
-        reason = (
-            f"{', '.join(deeper)} would take precedence over this value: write to the deeper keys, or delete them"
-            if deeper and _is_equal(data.original, _read_alone(effective, key, data))
-            else f"this {type(data.original).__name__} is stored as plain data, which {binding.name} would read as a"
-            " different value: annotate the field with the exact type, or write plain data that the class accepts"
-        )
-        raise SchemaError(f"{key}: {reason}", key, ".".join(path), binding.masked(key, Stored(data).plain))
+        else:
+            reason = (
+                f"this {type(data.original).__name__} is stored as plain data, which {binding.name} would read as a"
+                " different value: annotate the field with the exact type, or write plain data that the class accepts"
+            )
+        raise SchemaError(f"{key}: {reason}", key, ".".join(path), binding.masked(key, plain))
+
+
+def _overriding_keys(
+    effective: EffectiveValues, changes: StoredValues, key: str, plain: Any, made: Version
+) -> list[str]:
+    """Return the deeper keys that give a field a different value from the one in a nested object's new dict."""
+    binding, entries, found = effective.binding, {key: plain}, []
+    for each in _keys_below(binding, key):  # an object precedes its fields
+        one, parent = binding.fields[each], entries.get(each.rpartition("/")[0])
+        if type(parent) is dict:
+            for name in parent.keys() & {one.path[-1], one.field.argument}:
+                entries[each] = parent[name]
+        if each in entries and changes.get(each, effective.used(each)):
+            wanted = _read_with(effective, {**changes, each: None}, each)
+            if not _is_equal(wanted, binding.value_at(one.path, made.settings), is_strict=True):
+                found.append(each)
+    return found
 
 
 def _keys_below(binding: Binding, key: str) -> list[str]:
@@ -97,8 +117,11 @@ def _keys_below(binding: Binding, key: str) -> list[str]:
 
 def _read_alone(effective: EffectiveValues, key: str, data: bytes) -> Any:
     """Return what a field would hold with this value and no deeper keys, or MISSING if the class rejects that."""
-    binding = effective.binding
-    made = effective.made_with(dict.fromkeys(_keys_below(binding, key)) | {key: Stored(data)})
+    return _read_with(effective, dict.fromkeys(_keys_below(effective.binding, key)) | {key: Stored(data)}, key)
+
+
+def _read_with(effective: EffectiveValues, changes: StoredValues, key: str) -> Any:
+    binding, made = effective.binding, effective.made_with(changes)
     return MISSING if isinstance(made, Refusal) else binding.value_at(binding.paths[key], made.settings)
 
 
@@ -243,7 +266,7 @@ def _is_equal(written: Any, read: Any, *, is_strict: bool = False) -> bool:
 
     Unless ``is_strict`` is true, the class may convert the plain data outside of objects, as it does in any write.
     """
-    if read is MISSING:
+    if written is MISSING or read is MISSING:
         return False
     if written is read or (type(written) in _PLAIN and not is_strict):
         return True

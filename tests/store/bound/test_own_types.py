@@ -162,8 +162,11 @@ async def test_the_placeholder_of_a_nested_secret_is_refused(store):
 
 async def test_a_nested_object_is_refused_if_a_deeper_key_would_override_it(store, live):
     await store.put("mail/host", "deeper")
-    with pytest.raises(SchemaError, match="s/mail/host would take precedence"):
-        await store.put("mail", Mail(server="mx"))
+    for value in Mail(server="mx"), Mail(server="mx").model_dump():
+        with pytest.raises(SchemaError, match="s/mail/host would take precedence"):
+            await store.put("mail", value)
+    await store.put("mail", Mail(server="deeper"))
+    await store.put("mail", {"password": SecretStr("new")})
     await store.txn([], [Put("mail", Mail(server="mx")), Delete("mail/host")])
     assert "mx" == live.mail.host
 
