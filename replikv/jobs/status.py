@@ -157,12 +157,15 @@ class JobStatus:
         if self.is_running or state.paused:
             return {}
         due, free_since = state.retry_at or state.next, state.started + max(state.duration_s, 0.0)
-        if now - max(due, free_since) > min(tolerance_s, most_s):
+        # If a permanent task's last process has died, none is left to plan the restart.
+        is_orphaned = state.when == FOREVER and due == NEVER and not self.processes
+        if is_orphaned or now - max(due, free_since) > min(tolerance_s, most_s):
             if self.processes:
                 advice = "check the logs and clocks of the processes that run it"
                 return {} if state.resumed else {"overdue": f"is overdue since {_utc(due)}; {advice}"}
+            what = "is not running" if is_orphaned else f"is overdue since {_utc(due)}"
             text = (
-                f"is overdue since {_utc(due)}, because no process is available to run it; start one, or if the job is"
+                f"{what}, because no process is available to run it; start one, or if the job is"
                 f" obsolete, remove it with: replikv del {shlex.quote(self._keys.prefix)} --prefix"
             )
             return {"overdue": text}

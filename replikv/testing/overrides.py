@@ -26,9 +26,9 @@ class override(Generic[T]):  # noqa: N801  # used like a function, as contextlib
 
     Values are converted and validated like those in the map. Pass a dict to change some fields of a nested object.
 
-    It makes no difference whether the cluster is running, and nothing is written to the map. Inside the block, the
+    It makes no difference whether the cluster is running, and no setting is written to the map. Inside the block, the
     overridden fields ignore the map and the other fields keep following it. Blocks can be nested. An override does
-    not trigger ``on_change`` callbacks.
+    not trigger ``on_change`` callbacks, but a job's live schedule follows it.
 
     Raises:
         SchemaError: The class has no such field, or rejects a value. Nothing is changed.
@@ -69,5 +69,10 @@ def _binding_of(settings: object) -> tuple[Bindings | None, Binding, tuple[str, 
 
 def _call(bindings: Bindings | None, function: Callable[[], None]) -> None:
     """Call the function in the peer's thread if there is one, so that it does not race with a change in the map."""
-    if bindings is None or not bindings.call_in_loop(function):
+
+    def change(bindings: Bindings) -> None:
+        function()
+        bindings.signal_change()
+
+    if bindings is None or not bindings.call_in_loop(lambda: change(bindings)):
         function()

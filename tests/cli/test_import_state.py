@@ -313,6 +313,18 @@ async def test_a_job_moves_into_a_new_cluster_that_has_only_declared_it(running,
         assert {"done": 1} == cluster.store[JOB.history]["counts"]
 
 
+async def test_a_job_moves_into_a_new_cluster_where_it_has_no_valid_schedule_yet(running, export, load):
+    async with running("old") as old:
+        await declare_job(old)
+        await steer_job(old.store, "bill", "pause")
+        text = await export(old)
+    async with running() as cluster:
+        Schedule(cluster).cron(lambda: "", name="bill")(print)
+        await until(lambda: JOB.state in cluster.store)
+        assert "skipped" not in await load(text)
+        assert cluster.store[JOB.state]["paused"]
+
+
 async def test_the_last_valid_value_of_a_bound_setting_is_not_imported(running, load):
     @dataclasses.dataclass
     class Shop:

@@ -15,9 +15,10 @@ from replikv import Cluster, ConfigurationError, aio, blocking
 from replikv.aio import recipes as aio_recipes
 from replikv.blocking import recipes as blocking_recipes
 from replikv.control.jobs import describe_job, steer_job
-from replikv.jobs.state import time_of_day
+from replikv.jobs.state import JobKeys, JobState, time_of_day
 from replikv.recipes import Schedule
 from replikv.recipes.jobs.triggers import Cron, Every, parse_trigger
+from replikv.testing import override
 
 
 @dataclasses.dataclass
@@ -32,7 +33,7 @@ class Poller:
 
     def __init__(self, cluster, *, takes_s=0, fails=False, **options):
         self.schedule, self.starts, self.dues, self.evaluations = Schedule(cluster), [], [], []
-        settings = cluster.bind("settings/", Live())
+        self.settings = settings = cluster.bind("settings/", Live())
 
         def interval():
             self.evaluations.append(settings.poll_s)
@@ -79,8 +80,8 @@ async def test_a_change_after_a_late_run_does_not_repeat_it(autojump_clock):
         assert [0, 30, 38] == poller.starts
 
 
-@pytest.mark.parametrize(("seconds", "dues"), [(2, [0, 10, 20, 27]), (100, [0, 10, 20])])
-async def test_runs_that_were_already_missed_are_neither_multiplied_nor_dropped(seconds, dues, autojump_clock):
+@pytest.mark.parametrize(("seconds", "dues"), [(2, [0, 25, 27]), (100, [0]), (10, [0, 10, 20]), (0, [0, 10, 20])])
+async def test_only_an_unchanged_schedule_catches_up(seconds, dues, autojump_clock):
     async with Cluster("a") as cluster:
         poller = Poller(cluster, missed="all")
         await trio.sleep(1)
@@ -89,6 +90,64 @@ async def test_runs_that_were_already_missed_are_neither_multiplied_nor_dropped(
         poller.schedule.start()
         await trio.sleep_until(28)
         assert dues == [round(due - poller.dues[0]) for due in poller.dues]
+
+
+async def test_correcting_a_short_interval_drops_its_backlog(autojump_clock):
+    async with Cluster("a") as cluster:
+        poller = Poller(cluster, takes_s=1, missed="all")
+        await set_interval(cluster, 0.06, at=2)
+        await set_interval(cluster, 10, at=4.5)
+        await trio.sleep_until(16)
+        assert [0, 2, 3, 4, 14] == poller.starts
+
+
+async def test_a_new_cron_line_replaces_the_backlog_with_one_run(autojump_clock):
+    async with Cluster("a") as cluster:
+        runs, state = [], JobState(when="0 * * * * UTC", next=time_of_day() - 5 * 365 * 86_400)
+        await cluster.store.put(JobKeys("work").state, state.stored())
+
+        @Schedule(cluster).cron(lambda: "@yearly", missed="all")
+        async def work(run):
+            runs.append(run)
+
+        await trio.sleep(1)
+        assert 1 == len(runs)
+
+
+@pytest.mark.parametrize("seconds", [1.1 * 3600, 0])
+async def test_rounding_is_not_taken_for_a_change(seconds, autojump_clock):
+    async with Cluster("a") as cluster:
+        state = JobState(when=Every(0, 1.1, 0, 0).description, next=time_of_day() - 3 * 3600)
+        await cluster.store.update({JobKeys("work").state: state.stored(), "settings/poll_s": seconds})
+        poller = Poller(cluster, missed="all")
+        await trio.sleep(1)
+        assert 3 == len(poller.starts)
+
+
+async def test_an_overridden_interval_lasts_as_long_as_the_override(autojump_clock):
+    async with Cluster("a") as cluster:
+        poller = Poller(cluster)
+        await trio.sleep(1)
+        with override(poller.settings, poll_s=2):
+            await trio.sleep(0.1)
+            assert "every 2 s" == shown(cluster)["when"]
+        await trio.sleep(0.1)
+        assert "every 10 s" == shown(cluster)["when"]
+
+
+async def test_an_owner_that_is_partitioned_during_a_change_causes_no_extra_run(autojump_clock):
+    async with running() as peers:
+        pollers = [Poller(cluster, missed="all") for cluster in peers.all]
+        await until(lambda: sum(len(poller.dues) for poller in pollers) == 2)  # the first run may precede the owner
+        await trio.sleep(1)
+        owner = shown(peers.all[0])["last"]["node"]
+        peers.network.isolate(owner)
+        await next(cluster for cluster in peers.all if id_of(cluster) != owner).store.put("settings/poll_s", 20)
+        await trio.sleep(12)
+        peers.network.heal()
+        await trio.sleep(14)
+        dues = sorted(due for poller in pollers for due in poller.dues)
+        assert [0, 10, 30] == [round(due - dues[0]) for due in dues]
 
 
 async def test_a_change_during_a_run_is_shown_at_once(autojump_clock):

@@ -24,7 +24,7 @@ def shown(cluster):
     return describe_job(cluster.store, "feed")
 
 
-def declare(cluster, events):
+def declare(cluster, events, *, cleanup_s=0):
     schedule, node = Schedule(cluster), id_of(cluster)
 
     @schedule.forever()
@@ -33,6 +33,9 @@ def declare(cluster, events):
         try:
             await trio.sleep_forever()
         finally:
+            if cleanup_s:
+                with trio.CancelScope(shield=True):
+                    await trio.sleep(cleanup_s)
             events.append("stop")
 
     return schedule
@@ -111,6 +114,83 @@ async def test_a_task_that_loses_its_lease_is_stopped_and_restarted(autojump_clo
         peers.network.isolate(first)
         await until(lambda: len(events) == 3)
         assert ("stop", True) == (events[1], events[2] != first)
+        peers.network.heal()
+        await trio.sleep(8)
+        assert 3 == len(events)
+
+
+async def test_a_name_conflict_appears_and_disappears_during_a_run(autojump_clock):
+    async with running() as peers:
+        first, second, third = peers.all
+        declare(first, events := [])
+        await until(lambda: events)
+        declare(second, events)
+        other = Schedule(third)
+
+        @other.forever()
+        async def feed(): ...
+
+        await trio.sleep(1)
+        assert ["name conflict"] == list(shown(first)["problems"])
+        await other.stop()
+        await trio.sleep(1)
+        assert ({}, 1) == (shown(first)["problems"], len(events))
+
+
+@pytest.mark.parametrize("prefix", [KEYS.prefix, KEYS.running, KEYS.state])
+async def test_deleting_its_keys_restarts_the_task(prefix, autojump_clock):
+    async with Cluster("a") as cluster:
+        declare(cluster, events := [])
+        await trio.sleep(1)
+        await cluster.store.delete_prefix(prefix)
+        await trio.sleep(3)
+        assert (["a", "stop", "a"], True) == (events, shown(cluster)["busy"])
+
+
+async def test_a_takeover_waits_for_a_function_that_outlasts_its_schedule(autojump_clock):
+    async with running() as peers:
+        first, second, _ = peers.all
+        schedule = declare(first, events := [], cleanup_s=15)
+        await until(lambda: events)
+        declare(second, events)
+        with trio.fail_after(3):
+            await schedule.stop()
+        for wait_s, expected in ((12, []), (2, ["stop", id_of(second)])):
+            await trio.sleep(wait_s)
+            assert (expected, {}) == (events[1:], shown(second)["problems"])
+
+
+async def test_doctor_says_that_the_only_process_has_died(autojump_clock):
+    async with running() as peers:
+        first, second, _ = peers.all
+        declare(first, events := [])
+        await until(lambda: events)
+        await peers.kill(id_of(first))
+        await until(lambda: any("is not running, because no process" in finding for finding in second.doctor()))
+
+
+@pytest.mark.parametrize("line", ["0 0 29 2 *", lambda: "0 0 29 2 *"])
+@pytest.mark.parametrize("outcome", ["done", "running", "not begun"])
+async def test_a_task_that_becomes_a_cron_job_waits_for_its_time(line, outcome, autojump_clock):
+    async with Cluster("a") as cluster:
+        state = JobState(when="forever", next=time_of_day(), run="old", outcome=outcome, attempt=1)
+        await cluster.store.put(KEYS.state, state.stored())
+        Schedule(cluster).cron(line, name="feed", cut_off="repeat")(trio.lowlevel.checkpoint)
+        await trio.sleep(3)
+        assert ("old", "0 0 29 2 * UTC") == (cluster.store[KEYS.state]["run"], shown(cluster)["when"])
+
+
+async def test_a_pause_does_not_stop_a_manual_run(autojump_clock):
+    async with Cluster("a") as cluster:
+        schedule = Schedule(cluster, autostart=False)
+
+        @schedule.forever()
+        async def feed(run):
+            await steer_job(cluster.store, "feed", "pause")
+            await trio.sleep(1)
+            return run.lost.is_set()
+
+        assert await schedule.run_now("feed") is False
 
 
 async def test_a_pause_stops_the_task_until_it_is_resumed(autojump_clock, caplog):

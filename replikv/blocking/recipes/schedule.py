@@ -79,9 +79,9 @@ class Schedule(ScheduleBase):
 
         To follow a live setting, pass a function: ``every(seconds=lambda: settings.poll_s)``. It is called in the
         peer's event loop once the settings are live, and whenever a bound object changes, so it must not block. A new
-        interval is measured from the start of the last run, including a manual one. With ``missed="all"``, it takes
-        effect after the runs that were already missed. If the function raises an exception or its result is invalid,
-        the job keeps its last valid schedule, or waits for its first one, and :meth:`Cluster.doctor` reports that.
+        interval is measured from the start of the last run, including a manual one. A change replaces any missed runs
+        with at most one, even with ``missed="all"``. If the function raises an exception or its result is invalid, the
+        job keeps its last valid schedule, or waits for its first one, and :meth:`Cluster.doctor` reports that.
 
         Args:
             days: The days in the interval. The four units are added together.
@@ -170,9 +170,14 @@ class Schedule(ScheduleBase):
         about a second and doubles up to about a minute. Once the function has run for a minute, the delay is reset, and
         :meth:`Cluster.doctor` stops reporting the last error.
 
-        A shutdown, a pause or the loss of the lease stops the thread without a grace period: a coroutine is
-        interrupted, and a regular function must take a :class:`Run` and return once ``run.lost`` is set. A shutdown
-        waits up to ``settings.shutdown_timeout_s`` for that. A run stopped by a shutdown or pause counts as done.
+        A shutdown, a pause or the loss of the lease ends the run without a grace period: a coroutine is interrupted,
+        and ``run.lost`` is set. A regular function should take a :class:`Run` and check ``run.lost``, because nothing
+        else can stop it. A run stopped by a shutdown or pause counts as done.
+
+        A shutdown and :meth:`stop` wait up to ``settings.shutdown_timeout_s`` for the function. If it is still running,
+        the next run waits for it, but only until ``ttl_s`` after this process has shut down its cluster.
+
+        A run started by :meth:`run_now` belongs to its caller, and a pause does not stop it.
 
         Args:
             name: The job's cluster-wide name. Defaults to the function's name.

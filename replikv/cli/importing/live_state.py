@@ -116,7 +116,8 @@ class LiveState:
         if (entry := self._peer.call("get", key=name)) is None:
             return
         state = JobState.of(from_json(entry["value"]))
-        is_only_declared = entry["version"] == 1 and state == JobState(when=state.when, next=state.next)
+        declared = JobState(when=state.when, next=state.next, schedule_error=state.schedule_error)
+        is_only_declared = entry["version"] == 1 and state == declared
         if not is_only_declared:
             loses_pause = JobState.of(self._value_in_file(name)).paused and not state.paused
             self._skip(job.label + (", which is paused only in the file" if loses_pause else ""), keys)

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import ClassVar, Final, Literal, TypeAlias
 
 from replikv.jobs.backoff import backoff_s
-from replikv.jobs.state import JobKeys, JobState
+from replikv.jobs.state import FOREVER, NEVER, JobKeys, JobState
 from replikv.recipes.jobs.origins import Origin
 from replikv.recipes.jobs.triggers import Cron, Every, Trigger
 from replikv.recipes.runs import Run
@@ -89,13 +89,17 @@ class Job:
         """Return the state after any change to a live schedule. Unlike the other rules, this applies during a run."""
         if state.schedule_error != self.schedule_error:
             state = dataclasses.replace(state, schedule_error=self.schedule_error)
+        if state.when == FOREVER and not self.is_permanent:  # a former permanent task's restart is not owed
+            is_interrupted = state.outcome in ("cut off", "not begun")
+            state = dataclasses.replace(state, next=NEVER, completed=state.completed or is_interrupted)
         trigger = self.trigger
         if self.evaluate is None or state.when == trigger.description:
             return state
         if isinstance(trigger, Every) and state.run:
             due = max(now, trigger.after(state.due, state.started))
         elif isinstance(trigger, Cron) and 0 < state.next <= now:
-            due = state.next  # this run was due before the change
+            # A run was due before the change. It keeps its time, unless catch-up runs would follow from that.
+            due = now if self.missed == "all" and trigger.after(state.next, state.next) <= now else state.next
         else:
             due = trigger.first(now, state.due)
         if state.retry_at:  # the interval limits the backoff

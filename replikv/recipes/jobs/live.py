@@ -37,11 +37,10 @@ class LiveSchedule:
         self._outdated: trio.Event | None = None
         self._trigger: Trigger | None = None
         self._error = ""
-        self._changed_at = 0.0
         self.recheck_at = math.inf
         """When to call :meth:`current` again, on trio's clock, even if no setting changes."""
 
-    def current(self, state: JobState, now: float) -> Job:
+    def current(self, state: JobState) -> Job:
         """Return the job with the trigger that is in effect. A job with a fixed schedule is returned unchanged."""
         job = self._job
         if job.evaluate is None:
@@ -49,18 +48,13 @@ class LiveSchedule:
         is_outdated = self._outdated is None or self._outdated.is_set()
         if is_outdated or trio.current_time() >= self.recheck_at:
             self._outdated = self._next_change()
-            self._evaluate(job.evaluate, now)
+            self._evaluate(job.evaluate)
             self.recheck_at = trio.current_time() + RECHECK_S if self._error and is_outdated else math.inf
-        # Runs that were missed before the change keep their times. A new schedule would multiply or drop them.
-        has_backlog = job.missed == "all" and state.next <= self._changed_at and not (state.paused or state.resumed)
-        stored = parse_trigger(state.when) if self._error or has_backlog else None
+        stored = parse_trigger(state.when) if self._error else None
         return dataclasses.replace(job, trigger=stored or self._trigger or job.trigger, schedule_error=self._error)
 
-    def _evaluate(self, evaluate: Callable[[], Trigger], now: float) -> None:
+    def _evaluate(self, evaluate: Callable[[], Trigger]) -> None:
         try:
-            trigger, self._error = evaluate(), ""
+            self._trigger, self._error = evaluate(), ""
         except (Exception, SystemExit) as exc:
             self._error = describe_error(self._job, exc)
-        else:
-            if self._trigger is None or trigger.description != self._trigger.description:
-                self._trigger, self._changed_at = trigger, now

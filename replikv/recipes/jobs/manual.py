@@ -109,7 +109,7 @@ async def _claim(job: Job, cluster: Cluster, lease: Lease) -> tuple[Attempt, Run
         if not records.is_settled(state):
             await records.settle(store, job)
             continue
-        job = schedule.current(state, now)
+        job = schedule.current(state)
         if not state.when:  # the job is new, and its first scheduled run needs a due time that differs from this one's
             state = job.planned(state, now + 0.001)
         # If a run has to be retried or repeated, this run takes its place.

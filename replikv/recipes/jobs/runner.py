@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 
 import trio
 
-from replikv import Cluster, ClusterClosedError, Compare, Put, ReplikvError
+from replikv import Cluster, ClusterClosedError, Compare, LeaseExpiredError, Put, ReplikvError
 from replikv.jobs import state as job_state
 from replikv.jobs.state import JobState
 from replikv.process.logs import get_logger
@@ -89,7 +89,7 @@ class JobRunner:
         if not candidates.is_owner:
             return check_in_s
         state, revision = records.read_state(self._store, self.job)
-        job = self._schedule.current(state, now)
+        job = self._schedule.current(state)
         check_in_s = min(check_in_s, self._schedule.recheck_at - trio.current_time())
         unchanged = [candidates.fence, Compare.mod_revision(job.keys.state, "==", revision)]
         if job.keys.running in self._store:
@@ -145,7 +145,7 @@ class JobRunner:
             async with self._store.lease(self._process.ttl_s) as lease:
                 await trio.lowlevel.checkpoint_if_cancelled()
                 now = job_state.time_of_day()  # granting the lease may have taken a long time
-                job = self._schedule.current(state, now)
+                job = self._schedule.current(state)
                 if job.planned(state, now) != state or (claimed := job.claimed(state, now)) is None:
                     return
                 attempt = Attempt(job, claimed, lease, self._process.node_id, now)
@@ -192,15 +192,17 @@ class JobRunner:
     @contextlib.contextmanager
     def _following(self, attempt: Attempt) -> Iterator[None]:
         """React to changes during a run, when the dispatcher does not examine the job."""
-        scope = trio.CancelScope()
+        followers: list[Callable[[], Awaitable[None]]] = []
         if self.job.evaluate is not None:
-            self._process.nursery.start_soon(self._repeat, self._follow_settings, scope)
+            followers = [self._follow_settings]
         elif self.job.is_permanent:
-            self._process.nursery.start_soon(self._repeat, partial(self._follow_pause, attempt), scope)
-        try:
+            followers = [partial(self._follow_state, attempt), partial(self._follow_candidates, attempt)]
+        with contextlib.ExitStack() as stack:
+            for follow in followers:
+                scope = trio.CancelScope()
+                stack.callback(scope.cancel)
+                self._process.nursery.start_soon(self._repeat, follow, scope)
             yield
-        finally:
-            scope.cancel()
 
     @trio.lowlevel.enable_ki_protection
     async def _repeat(self, follow: Callable[[], Awaitable[None]], scope: trio.CancelScope) -> None:
@@ -217,18 +219,33 @@ class JobRunner:
     async def _follow_settings(self) -> None:
         changed, now = self._process.cluster.job_host.next_settings_change(), job_state.time_of_day()
         state, revision = records.read_state(self._store, self.job)
-        planned = self._schedule.current(state, now).rescheduled(state, now)
+        planned = self._schedule.current(state).rescheduled(state, now)
         unchanged = [Compare.mod_revision(self.job.keys.state, "==", revision)]
         # Write once per change. During a deploy, the job may have a new owner whose function gives a different result.
         if planned == state or await self._store_plan(planned, unchanged):
             await changed.wait()
 
-    async def _follow_pause(self, attempt: Attempt) -> None:
-        # The run keeps its lease until the function has stopped, so that resuming cannot start a second copy.
-        if records.read_state(self._store, self.job)[0].paused and attempt.is_active:
+    async def _follow_state(self, attempt: Attempt) -> None:
+        """Stop a permanent task if it is paused or its keys are deleted."""
+        keys, state = self.job.keys, records.read_state(self._store, self.job)[0]
+        if not attempt.state.run == state.run == self._store.local.get(keys.running):
+            attempt.abort()
+        elif state.paused and attempt.is_active:
+            # The run keeps its lease until the function has stopped, so that resuming cannot start a second copy.
             attempt.graceful = True
             attempt.abort()
-        await wait_changed(self._store, self.job.keys.state, since=self._store.revision)
+        await wait_changed(self._store, keys.prefix, since=self._store.revision)
+
+    async def _follow_candidates(self, attempt: Attempt) -> None:
+        """Keep a permanent task's name conflict up to date, which the owner does only between runs."""
+        keys, since = self.job.keys, self._store.revision
+        state, revision = records.read_state(self._store, self.job)
+        candidates = Candidates(self._store, self.job, attempt.validity.lease, is_standby=False)
+        conflict, conflict_at = self._check_name(candidates, job_state.time_of_day())
+        planned = dataclasses.replace(state, conflict=conflict, conflict_at=conflict_at)
+        unchanged = [Compare.mod_revision(keys.state, "==", revision)]
+        if planned == state or state.run != attempt.state.run or await self._store_plan(planned, unchanged):
+            await wait_changed(self._store, keys.candidates, since=since)
 
     async def _wind_down(self, attempt: Attempt) -> None:
         validity, began = attempt.validity, trio.current_time()
@@ -269,6 +286,17 @@ class JobRunner:
     @trio.lowlevel.enable_ki_protection
     async def _record_later(self, attempt: Attempt) -> None:
         """Record how a run really ended, after it has lost its lease. If it completed, it must not be repeated."""
+        lease = attempt.validity.lease
+        # After ``Schedule.stop``, the next copy of a permanent task waits for this one. A shutdown cancels this loop.
+        while self.job.is_permanent and attempt.graceful and attempt.is_active:
+            with trio.move_on_after(lease.ttl_s / 3):
+                try:
+                    await self._store.keep_alive(lease.id)
+                except LeaseExpiredError:
+                    break
+                except ReplikvError:  # the lease may survive until the next renewal
+                    pass
+                await attempt.wait()
         await attempt.wait()
         with contextlib.suppress(ClusterClosedError):
             await self._record(attempt)

@@ -175,7 +175,9 @@ def parse_trigger(description: str) -> Every | Cron | None:
     try:
         match description.split():
             case ["every", number, unit] if unit in _UNITS:
-                return Every(0, 0, 0, float(number) * _UNITS[unit])
+                trigger = Every(0, 0, 0, float(number) * _UNITS[unit])
+                trigger.description = description  # rounding may change the unit, which would look like a new schedule
+                return trigger
             case [*fields, zone] if len(fields) == 5:
                 return Cron(" ".join(fields), zone)
     except (ConfigurationError, ValueError):

@@ -308,6 +308,10 @@ class Bindings:
                 self._copies.track(effective)
         if self._owner is None:
             self._copies.update()
+        self.signal_change()
+
+    def signal_change(self) -> None:
+        """Set the event that :meth:`next_change` has returned. Call this in the peer's event loop."""
         changed, self._changed = self._changed, trio.Event()
         changed.set()
 
