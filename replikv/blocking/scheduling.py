@@ -53,7 +53,7 @@ class ScheduleBase(Wrapper[recipes.Schedule]):
         is no cluster at all, the function is simply called.
 
         Raises:
-            ConfigurationError: This schedule has no job with that name, or it is a permanent task that is running.
+            ConfigurationError: This schedule has no job with that name, or it is a ``forever`` job that is running.
             LeaseExpiredError: The run lost its lease, so another run may have started.
             TimeoutError: The run exceeded the job's ``timeout_s``. The job's ``retries`` do not apply to this call.
         """

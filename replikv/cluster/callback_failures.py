@@ -13,7 +13,7 @@ from typing import Final
 import trio
 from sortedcontainers import SortedList
 
-from replikv.jobs.backoff import backoff_s
+from replikv.jobs.state import backoff_s
 from replikv.store.change import Change
 
 __all__ = ["Failures"]

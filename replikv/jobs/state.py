@@ -13,6 +13,7 @@ Each process that can run the job also has a leased key under ``_replikv/leading
 from __future__ import annotations
 
 import dataclasses
+import math
 import time
 from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple, Self, TypeAlias, TypeVar
@@ -33,6 +34,7 @@ __all__ = [
     "JobState",
     "PastRun",
     "RunOutcome",
+    "backoff_s",
     "time_of_day",
 ]
 
@@ -49,6 +51,9 @@ OUTCOMES: Final = ("done", "failed", "timed out", "cut off")
 RUNS_MAX: Final = 20
 """How many past runs are kept for each job."""
 
+BACKOFF_S: Final = (1.0, 600.0)
+"""The delay before the second attempt of a job or a callback, and the limit up to which it doubles."""
+
 NEVER: Final = 32_503_680_000.0
 """The value of ``next`` while no run is planned. It is a real date, in the year 3000, for earlier releases to show."""
 
@@ -59,6 +64,12 @@ STABLE_S: Final = 60.0
 """How long a permanent task has to run before its last error and its backoff are forgotten."""
 
 _origin: Final = trio.lowlevel.RunVar[float]("the time of day at the zero of a mock clock")
+
+
+def backoff_s(attempt: int, jitter: float, limit_s: float = math.inf) -> float:
+    """Return the delay after a failed attempt, counting from 1. A ``jitter`` from 0 to 1 adds up to 25 %."""
+    first_s, last_s = BACKOFF_S
+    return min(first_s * 2.0 ** min(attempt - 1, 30), last_s, max(first_s, limit_s)) * (1 + jitter / 4)
 
 
 def time_of_day() -> float:

@@ -94,7 +94,7 @@ class Schedule:
         is no cluster at all, the function is simply called, with a :class:`Run` whose token is 0.
 
         Raises:
-            ConfigurationError: This schedule has no job with that name, or it is a permanent task that is running.
+            ConfigurationError: This schedule has no job with that name, or it is a ``forever`` job that is running.
             LeaseExpiredError: The run lost its lease, so another run may have started.
             TimeoutError: The run exceeded the job's ``timeout_s``. The job's ``retries`` do not apply to this call.
         """

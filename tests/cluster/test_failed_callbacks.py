@@ -79,7 +79,7 @@ async def test_any_call_supersedes_the_failure_of_a_function_without_arguments(c
 
 
 async def test_retries_back_off_up_to_a_limit(cluster, autojump_clock, monkeypatch):
-    monkeypatch.setattr("replikv.jobs.backoff.BACKOFF_S", (1, 4))
+    monkeypatch.setattr("replikv.jobs.state.BACKOFF_S", (1, 4))
     times = []
     cluster.on_change("db/user", retries=4)(lambda: (times.append(trio.current_time()), 1 / 0))
     async with cluster:
@@ -229,7 +229,7 @@ def test_invalid_retries_are_rejected(kind):
 
 @pytest.mark.parametrize("kind", [aio.Cluster, blocking.Cluster])
 def test_asyncio_and_threads_retry_and_do_not_wait_for_a_running_retry(kind, monkeypatch):
-    monkeypatch.setattr("replikv.jobs.backoff.BACKOFF_S", (0.01, 0.01))
+    monkeypatch.setattr("replikv.jobs.state.BACKOFF_S", (0.01, 0.01))
     cluster, notices, release = kind("a"), queue.Queue(), queue.Queue()
     cluster.bind("db/", Database())
 

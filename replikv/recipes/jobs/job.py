@@ -11,8 +11,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import ClassVar, Final, Literal, TypeAlias
 
-from replikv.jobs.backoff import backoff_s
-from replikv.jobs.state import FOREVER, NEVER, JobKeys, JobState
+from replikv.jobs.state import FOREVER, NEVER, JobKeys, JobState, backoff_s
 from replikv.recipes.jobs.origins import Origin
 from replikv.recipes.jobs.triggers import Cron, Every, Trigger
 from replikv.recipes.runs import Run
