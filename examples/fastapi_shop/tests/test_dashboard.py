@@ -30,5 +30,5 @@ def test_admin_changes_a_setting(client):
     assert client.get("/products").json()["tea"]["cents"] == 300
 
     rows = client.get("/replikv/api/settings", auth=ADMIN).json()["settings"]
-    assert [row["name"] for row in rows] == ["discount", "accept_orders", "log_level"]
+    assert [row["name"] for row in rows] == ["discount", "accept_orders", "log_level", "report_minutes"]
     assert rows[0]["last_change"]["author"] == "admin"
