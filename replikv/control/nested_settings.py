@@ -1,8 +1,7 @@
-"""What ``replikv import`` needs to know about nested settings objects, and cannot tell from their keys."""
+"""Locates the secrets inside a nested setting's value, which ``replikv import`` cannot tell from its key."""
 
 from __future__ import annotations
 
-import types
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -12,17 +11,9 @@ from replikv.store.bound.conversion import structured
 from replikv.store.bound.fields import fields_of, is_secret, library_of
 
 if TYPE_CHECKING:
-    from replikv.store.bound.binding import Binding, BoundField
+    from replikv.store.bound.binding import Binding
 
-__all__ = ["find_secrets", "unions_of"]
-
-
-def unions_of(binding: Binding) -> Iterator[str]:
-    """Yield the keys of the live nested objects that can be replaced by a value of another type, other than None."""
-    for key in binding.paths:
-        one = binding.fields[key]
-        if _may_hold_object(one) and sum(each is not types.NoneType for each in alternatives(one.field.annotation)) > 1:
-            yield key
+__all__ = ["find_secrets"]
 
 
 def find_secrets(binding: Binding, key: str, value: Any) -> Iterator[list[str]]:
@@ -33,18 +24,13 @@ def find_secrets(binding: Binding, key: str, value: Any) -> Iterator[list[str]]:
     if value is None:
         return
     one = binding.fields.get(key)
-    if one is not None and _may_hold_object(one) and isinstance(entries := structured(value), dict):
+    if one is not None and one.may_hold_object and isinstance(entries := structured(value), dict):
         aliases = {each.field.argument: at for at, each in binding.fields.items() if each.path[:-1] == one.path}
         for name, item in entries.items():
             for path in find_secrets(binding, aliases.get(name, f"{key}/{name}"), item):
                 yield [str(name), *path]
     elif _is_declared_secret(binding, key) or to_json(binding.credentials.masked(key, value)) != to_json(value):
         yield []
-
-
-def _may_hold_object(one: BoundField) -> bool:
-    """A union of several classes is not nested if it starts out as None."""
-    return one.is_nested or any(map(library_of, alternatives(one.field.annotation)))
 
 
 def _is_declared_secret(binding: Binding, key: str) -> bool:

@@ -26,7 +26,7 @@ import trio
 from replikv.control.inspection import describe_record, holders, search
 from replikv.control.jobs import describe_job, describe_jobs, steer_job
 from replikv.control.leases import describe_leases
-from replikv.control.nested_settings import find_secrets, unions_of
+from replikv.control.nested_settings import find_secrets
 from replikv.control.notices import read_notices
 from replikv.control.rendering import is_large, render
 from replikv.control.settings import LiveSettings
@@ -106,7 +106,7 @@ class Operations:
         mask = self._for_display if masked else self._masked
         result = await render(lambda: mask(_entry(entry)), in_thread=masked and is_large(entry.value))
         if secret_paths:
-            bindings = [each for each in self._bindings if key in each.fields]
+            bindings = [each for each in self._bindings.above(key) if key in each.fields]
             result["secret_paths"] = await render(
                 lambda: [path for each in bindings for path in find_secrets(each, key, entry.value)],
                 in_thread=is_large(entry.value),
@@ -271,8 +271,7 @@ class Operations:
         ``NOT_SECRET``, and ``overwritten`` lists the keys whose stored values the class replaces. ``unions`` lists
         the nested objects that can be replaced by another type, whose fields have no keys.
         """
-        pairs = zip(self._bindings.describe(), self._bindings, strict=False)  # another thread may bind one more
-        return [description | {"unions": [*unions_of(binding)]} for description, binding in pairs]
+        return self._bindings.describe()
 
     async def check(
         self, values: dict[str, Any], deleted: Sequence[str] | None = None, revisions: dict[str, int] | None = None

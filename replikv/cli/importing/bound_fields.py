@@ -8,6 +8,7 @@ from typing import Any
 from replikv.cli.importing.document import SEPARATOR
 from replikv.control.client import ControlClient
 from replikv.errors import ConfigurationError
+from replikv.machine.json_values import to_json
 from replikv.machine.values import decode_value
 
 __all__ = ["BoundFields", "parents_of"]
@@ -46,6 +47,10 @@ class BoundFields:
         if key in self.unions and key in self.nested:  # only one of its members has keys for its fields
             return any(key + SEPARATOR + entry not in self.keys for entry in entries)
         return key in self.keys and key not in self.nested
+
+    def json_values(self, items: Mapping[str, bytes]) -> dict[str, Any]:
+        """Return the items that are under a bound prefix, in the form that control calls take."""
+        return {key: to_json(decode_value(data)) for key, data in items.items() if key.startswith(self.prefixes)}
 
     def whole_unions(self, items: Mapping[str, bytes]) -> Iterator[tuple[str, dict[Any, Any]]]:
         """Yield the key and the dict of each item that is a union's member without keys for its fields."""

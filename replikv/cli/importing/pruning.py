@@ -133,8 +133,7 @@ class Pruning:
                 yield f"{key} returns to its default only if the kept dict in {parent} does not set it"
 
     def _validate(self) -> None:
-        prefixes = self._fields.prefixes
-        values = {key: to_json(decode_value(data)) for key, data in self._items.items() if key.startswith(prefixes)}
+        values = self._fields.json_values(self._items)
         deleted = [key for key in self.deleted if key in self._fields.keys]
         try:
             self._peer.call("check", values=values | dict.fromkeys(deleted), deleted=deleted)

@@ -86,7 +86,7 @@ def fit_to_settings(
         if key in fitted:
             raise EncodingError(f"{key} occurs twice, with different spellings")
         fitted[key], names[key] = value, name
-    if bound := _under_bound_prefixes(fields, fitted):
+    if bound := fields.json_values(fitted):
         written = literals()
         texts = {key: to_json(written[names[key]]) for key in bound if names[key] in written}
         if texts := {key: text for key, text in texts.items() if text != bound[key]}:
@@ -98,12 +98,8 @@ def fit_to_settings(
 
 def check_settings(peer: ControlClient, fields: BoundFields, items: dict[str, bytes]) -> None:
     """Raise EncodingError if a settings class rejects a value."""
-    if bound := _under_bound_prefixes(fields, items):
+    if bound := fields.json_values(items):
         peer.call("check", values=bound)
-
-
-def _under_bound_prefixes(fields: BoundFields, items: dict[str, bytes]) -> dict[str, Any]:
-    return {key: to_json(decode_value(value)) for key, value in items.items() if key.startswith(fields.prefixes)}
 
 
 def masked(bindings: list[dict[str, Any]], key: str, value: Any) -> Any:

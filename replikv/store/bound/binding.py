@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import difflib
 import os
+import types
 from collections import deque
 from collections.abc import Container, Iterable, Iterator, Mapping
 from functools import partial
@@ -12,7 +13,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from replikv.errors import ConfigurationError, SchemaError
 from replikv.machine.ranges import KeyRange
-from replikv.store.bound.annotations import notes_of
+from replikv.store.bound.annotations import alternatives, notes_of
 from replikv.store.bound.assignments import assigned_fields, literal_of
 from replikv.store.bound.attribution import current_attribution
 from replikv.store.bound.caches import guard_caches
@@ -56,6 +57,17 @@ class BoundField(NamedTuple):
     """The field's value at ``bind``."""
     is_nested: bool
     """Whether the field holds an object whose own fields have keys, too."""
+
+    @property
+    def may_hold_object(self) -> bool:
+        """Like ``is_nested``, but also true of a union of several classes that starts out as None."""
+        return self.is_nested or any(map(library_of, alternatives(self.field.annotation)))
+
+    @property
+    def is_union(self) -> bool:
+        """Whether the field may hold an object or a value of another type, other than None."""
+        members = alternatives(self.field.annotation)
+        return self.may_hold_object and sum(each is not types.NoneType for each in members) > 1
 
 
 class Refusal(NamedTuple):

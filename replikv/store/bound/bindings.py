@@ -231,6 +231,7 @@ class Bindings:
             {"prefix": one.prefix, "keys": [*one.paths], "secrets": [*one.secrets], "spellings": one.spellings}
             | {"credentials": one.credentials.fields, "not_secret": one.credentials.not_secret}
             | {"overwritten": [*one.overwritten(made.get(one, one.first))]}
+            | {"unions": [key for key in one.paths if one.fields[key].is_union]}
             for one in self._all
         ]
 
