@@ -204,14 +204,14 @@ import os
 def print(text):
     with open("attempts", "a") as attempts:
         attempts.write("x")
-    if os.path.getsize("attempts") <= 2:
-        raise ConnectionError("the feed is down")
+    if (attempt := os.path.getsize("attempts")) <= 3:
+        raise ConnectionError(f"the feed is down ({attempt})")  # identical errors are logged only once
     os.write(1, f"{os.getpid()}\\n".encode())
 """
 
 
 @pytest.mark.parametrize("server", [slow("uvicorn"), long("gunicorn"), long("gunicorn --preload")])
-def test_a_background_task_survives_as_many_errors_as_there_are_workers(tmp_path, capfd, server):
+def test_a_background_task_survives_more_errors_than_there_are_workers(tmp_path, capfd, server):
     [port] = free_ports(1)
     if server == "uvicorn":
         files, arguments = project("FastAPI", "Background tasks"), f"shop.feed_task:app --port {port}"
@@ -228,7 +228,7 @@ def test_a_background_task_survives_as_many_errors_as_there_are_workers(tmp_path
         process.terminate()
         assert 0 == process.wait()
     log = capfd.readouterr().err
-    assert 0 < log.count("a job has failed") == log.count("ConnectionError: the feed is down"), log
+    assert 3 == log.count("a job has failed") == log.count("ConnectionError: the feed is down"), log
 
 
 @pytest.mark.slow
