@@ -496,6 +496,21 @@ class Store(LocalReads[replikv.Store]):
         """
         return await self._call(self._wrapped.get, key, default, revision=revision)
 
+    async def ttl(self, key: str) -> float | None:
+        """Return the seconds until a key expires, or None if the key is missing or permanent.
+
+        Like :meth:`get`, this reflects every write that any process completed before the call. For a key that is
+        attached to a lease, the result is the time left unless that lease is renewed. It is never negative, and is 0.0
+        for a key that is about to be deleted, so compare it with ``is None``.
+
+        The call normally takes two round trips, and neither writes nor renews anything. A cancelled call has no side
+        effects.
+
+        Raises:
+            UnavailableError: There was no answer within ``settings.request_timeout_s``.
+        """
+        return await self._call(self._wrapped.ttl, key)
+
     async def compact(self, revision: int) -> int:
         """Discard the history before ``revision`` on every peer, and return the oldest revision that is still readable.
 
@@ -759,7 +774,7 @@ class Store(LocalReads[replikv.Store]):
     async def time_to_live(self, lease: HeldLease | int) -> LeaseStatus:
         """Return a lease's remaining time, as measured by the leader, and its keys. This does not renew the lease.
 
-        A cancelled call has no side effects.
+        For the time that a key has left, use :meth:`ttl`. A cancelled call has no side effects.
 
         Raises:
             LeaseExpiredError: The lease has expired or was revoked.
@@ -1009,6 +1024,13 @@ class TypedStore(LocalReads[replikv.TypedStore[T]], Generic[T]):
         A cancelled call has no side effects.
         """
         return await self._converting(self._wrapped).get(key, default, revision=revision)
+
+    async def ttl(self, key: str) -> float | None:
+        """Return the seconds until a key expires, or None if the key is missing or permanent.
+
+        The value does not need to match the schema. A cancelled call has no side effects. See :meth:`Store.ttl`.
+        """
+        return await self._call(self._wrapped.ttl, key)
 
     async def barrier(self) -> None:
         """Wait until this replica has applied everything that was committed before the call.

@@ -532,6 +532,24 @@ class Store(LocalReads[replikv.Store, Any]):
         """
         return self._call(timeout_s, self._wrapped.get, key, default, revision=revision)
 
+    def ttl(self, key: str, *, timeout_s: float | None = None) -> float | None:
+        """Return the seconds until a key expires, or None if the key is missing or permanent.
+
+        Like :meth:`get`, this reflects every write that any process completed before the call. For a key that is
+        attached to a lease, the result is the time left unless that lease is renewed. It is never negative, and is 0.0
+        for a key that is about to be deleted, so compare it with ``is None``.
+
+        The call normally takes two round trips, and neither writes nor renews anything. A call that times out or is
+        interrupted has no side effects.
+
+        ``timeout_s`` is the maximum number of seconds to wait before raising TimeoutError.
+
+        Raises:
+            UnavailableError: There was no answer within ``settings.request_timeout_s``.
+            TimeoutError: ``timeout_s`` elapsed.
+        """
+        return self._call(timeout_s, self._wrapped.ttl, key)
+
     def compact(self, revision: int, *, timeout_s: float | None = None) -> int:
         """Discard the history before ``revision`` on every peer, and return the oldest revision that is still readable.
 
@@ -820,7 +838,7 @@ class Store(LocalReads[replikv.Store, Any]):
     def time_to_live(self, lease: HeldLease | int, *, timeout_s: float | None = None) -> LeaseStatus:
         """Return a lease's remaining time, as measured by the leader, and its keys. This does not renew the lease.
 
-        A call that times out or is interrupted has no side effects.
+        For the time that a key has left, use :meth:`ttl`. A call that times out or is interrupted has no side effects.
 
         ``timeout_s`` is the maximum number of seconds to wait before raising TimeoutError.
 
@@ -1109,6 +1127,16 @@ class TypedStore(LocalReads[replikv.TypedStore[T], T]):
         ``timeout_s`` is the maximum number of seconds to wait before raising TimeoutError.
         """
         return self._convert(timeout_s, self._wrapped, lambda typed: typed.get(key, default, revision=revision))
+
+    def ttl(self, key: str, *, timeout_s: float | None = None) -> float | None:
+        """Return the seconds until a key expires, or None if the key is missing or permanent.
+
+        The value does not need to match the schema. A call that times out or is interrupted has no side effects. See
+        :meth:`Store.ttl`.
+
+        ``timeout_s`` is the maximum number of seconds to wait before raising TimeoutError.
+        """
+        return self._call(timeout_s, self._wrapped.ttl, key)
 
     def barrier(self, *, timeout_s: float | None = None) -> None:
         """Wait until this replica has applied everything that was committed before the call.

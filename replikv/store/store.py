@@ -51,6 +51,7 @@ from replikv.store.leases import KEEP, HeldLease, Keep, Lease, LeaseStatus, leas
 from replikv.store.link import Link, Run
 from replikv.store.reads import LocalReads
 from replikv.store.replicator import Propose, Replicator
+from replikv.store.time_left import time_left_s
 from replikv.store.transact import Transaction, run_transaction
 from replikv.store.txn import Compare, Delete, Lowering, Operation, Put, Txn, TxnResult, convert_result, nothing_to_keep
 from replikv.store.typed.schema import Schema, Upgrade
@@ -522,6 +523,23 @@ class Store(LocalReads):
         record = self._keyspace().get_at(self._prefix + key, revision)
         return default if record is None else decode_value(value_of(record))
 
+    @repeatable
+    async def ttl(self, key: str) -> float | None:
+        """Return the seconds until a key expires, or None if the key is missing or permanent.
+
+        Like :meth:`get`, this reflects every write that any process completed before the call. For a key that is
+        attached to a lease, the result is the time left unless that lease is renewed. It is never negative, and is 0.0
+        for a key that is about to be deleted, so compare it with ``is None``.
+
+        The call normally takes two round trips, and neither writes nor renews anything. A cancelled call has no side
+        effects.
+
+        Raises:
+            UnavailableError: There was no answer within ``settings.request_timeout_s``.
+        """
+        name = self._key(key).decode()
+        return await time_left_s(self._replicator, name)
+
     async def compact(self, revision: int) -> int:
         """Discard the history before ``revision`` on every peer, and return the oldest revision that is still readable.
 
@@ -811,7 +829,7 @@ class Store(LocalReads):
     async def time_to_live(self, lease: HeldLease | int) -> LeaseStatus:
         """Return a lease's remaining time, as measured by the leader, and its keys. This does not renew the lease.
 
-        A cancelled call has no side effects.
+        For the time that a key has left, use :meth:`ttl`. A cancelled call has no side effects.
 
         Raises:
             LeaseExpiredError: The lease has expired or was revoked.

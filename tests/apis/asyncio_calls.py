@@ -195,6 +195,7 @@ async def granted_lease(s: Scene) -> None:
         assert 20.0 == await s.store.keep_alive(lease)
         assert await s.store.attach("a", lease)
         assert ("a",) == (await s.store.time_to_live(lease)).keys
+        assert 0 < await s.store.ttl("a") <= 20
         assert lease in s.store.leases()
         assert await s.store.detach("a")
     finally:

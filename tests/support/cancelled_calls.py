@@ -134,6 +134,11 @@ async def time_to_live(s: Scene) -> None:
     assert ("leased",) == (await s.store.time_to_live(s.given)).keys
 
 
+@case("Store.ttl", prepare=granted, tidy=revoke_granted)
+async def ttl(s: Scene) -> None:
+    assert 0 < await s.store.ttl("leased") <= 60
+
+
 @case("Store.revoke_lease", prepare=granted, tidy=revoke_granted)
 async def revoke_lease(s: Scene) -> None:
     assert await s.store.revoke_lease(s.given)

@@ -172,6 +172,7 @@ def map_rows(owner, old, new):
         Row(f"{owner}.scoped", PLAIN, "more/", gives=owner),
         Row(f"{owner}.check_thread", PROBE | {"not_started": CLOSED}),
         Row(f"{owner}.get", READ, "key", gives=old),
+        Row(f"{owner}.ttl", READ, "key"),
         Row(f"{owner}.barrier", READ),
         Row(f"{owner}.put", WRITE, "key", new, gives=int),
         Row(f"{owner}.put", WRITE, "key", new, ttl_s=3, gives=int),

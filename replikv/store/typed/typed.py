@@ -357,6 +357,14 @@ class TypedStore(LocalReads, Generic[T]):
         return default if plain is _MISSING else self._schema.decode(key, plain)
 
     @repeatable
+    async def ttl(self, key: str) -> float | None:
+        """Return the seconds until a key expires, or None if the key is missing or permanent.
+
+        The value does not need to match the schema. A cancelled call has no side effects. See :meth:`Store.ttl`.
+        """
+        return await self._store.ttl(key)
+
+    @repeatable
     async def barrier(self) -> None:
         """Wait until this replica has applied everything that was committed before the call.
 
