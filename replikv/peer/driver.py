@@ -19,14 +19,14 @@ from dataclasses import dataclass
 
 import trio
 
-from replikv.machine.cluster_settings import EXPIRY_VERSION
 from replikv.machine.replica import Replica
 from replikv.peer.applier import Applier
 from replikv.peer.bootstrap.disk_rollback import RollbackCheck
 from replikv.peer.cluster_settings import ClusterSettingsKeeper
 from replikv.peer.divergence import DivergenceCheck
 from replikv.peer.leader_contact import LeaderContact
-from replikv.peer.leases.messages import STOP_NOTICE, LeaseMessages
+from replikv.peer.leases.handover import LeaseHandover
+from replikv.peer.leases.messages import LeaseMessages
 from replikv.peer.leases.server import LeaseServer
 from replikv.peer.membership.admission import Admission
 from replikv.peer.membership.voters import VoterManager
@@ -61,7 +61,6 @@ from replikv.raft.entries import NO_NODE, Entry, EntryKind, SnapshotMetadata
 from replikv.raft.membership import Membership
 from replikv.raft.messages import AppendEntries, InstallSnapshot, Message, RequestVote, TimeoutNow
 from replikv.raft.node import RawNode
-from replikv.raft.quorum import VoteResult, vote_result
 from replikv.raft.roles import Role
 from replikv.settings import Settings
 from replikv.storage.base import Storage
@@ -156,7 +155,8 @@ class Driver:
             randomness.getrandbits(62),
             self.settings_keeper.expect_ttl_write,
         )
-        node.raft.before_transfer = self.checkpoint_leases
+        self.lease_handover = LeaseHandover(self, self._proposer)
+        node.raft.before_transfer = self.lease_handover.checkpoint
         self.persister = factories.persister(storage, self.input_arrived, settings.shutdown_timeout_s)
         snapshot = storage.image.snapshot()
         self.applier = factories.applier(
@@ -218,8 +218,6 @@ class Driver:
         self._role = node.raft.role
         # The last commit index that was sent on its own, without entries.
         self._sent_commit_index = 0
-        # The voters that have announced their shutdown, and have not reconnected since.
-        self._stopping: set[str] = set()
         # The last term that is counted in leader_changes.
         self._led_term = 0
         # The last term in which a leader asked this peer to take over.
@@ -295,7 +293,7 @@ class Driver:
 
     def connected(self, node_id: str) -> None:
         """Handle a new connection. If it is to the leader, resend any requests that may have been lost."""
-        self._stopping.discard(node_id)
+        self.lease_handover.connected(node_id)
         if node_id == self.node.raft.leader:
             self._retry_all()
         self.record_activity()
@@ -351,32 +349,6 @@ class Driver:
         """Persist the commit index, so that the next start replays up to it. The persister must be running."""
         self.node.save_commit()
         self._handle_ready()
-
-    def checkpoint_leases(self) -> None:
-        """Propose a checkpoint of all leases, because this leader is about to hand over or stop.
-
-        A leader with a failing disk does not, because renewals would then have to wait for that disk.
-        """
-        raft, persister, keeper = self.node.raft, self.persister, self.settings_keeper
-        if self.applier.term != raft.term or raft.transferee or not raft.membership.is_voter(raft.id):
-            return
-        if persister.full or persister.lost or self.write_pending_ticks >= self.settings.election_ticks:
-            return
-        if self.lease_messages.lease_server.prepare_handover(trio.current_time()):
-            keeper.is_urgent = True
-            keeper.propose_due(self.ticks, needs_checkpoint=True)
-        if keeper.enables(EXPIRY_VERSION):
-            self._proposer.propose_final_checkpoint()
-        self._woken.set()
-
-    def _voter_stopping(self, node_id: str) -> None:
-        """Propose a checkpoint if this is the last chance, because the leader loses its quorum with that voter."""
-        voters, statistics = self.node.raft.membership.voters, self.transport.statistics()
-        self._stopping = (self._stopping | {node_id}) & voters
-        others = [each for each in voters - self._stopping if statistics.get(each, {}).get("connected")]
-        keeps_quorum = vote_result(voters, dict.fromkeys([self.node_id, *others], True)) is VoteResult.WON
-        if self.node.raft.role is _LEADER and not keeps_quorum:
-            self.checkpoint_leases()
 
     # -- iterations ----------------------------------------------------------------------------------------------------
 
@@ -489,8 +461,8 @@ class Driver:
                 self._proposer.handle_refusal(content)
             elif isinstance(content, LeaseRequests | LeaseResponses):
                 self.lease_messages.handle(sender, content)
-                if isinstance(content, LeaseRequests) and (STOP_NOTICE, True) in content.items:
-                    self._voter_stopping(sender)
+                if isinstance(content, LeaseRequests):
+                    self.lease_handover.handle(sender, content)
             elif isinstance(content, Moved):
                 self._hooks.moved(content)
             elif isinstance(content, LoadReport):

@@ -15,13 +15,12 @@ from functools import partial
 
 import trio
 
-from replikv.errors import AuthenticationError, ReplikvError
+from replikv.errors import AuthenticationError
 from replikv.machine.replica import Replica
 from replikv.peer.bootstrap.decisions import Decisions
 from replikv.peer.bootstrap.static import StaticBootstrap
 from replikv.peer.config import PeerConfig
 from replikv.peer.driver import Driver, DriverHooks
-from replikv.peer.leases.messages import STOP_NOTICE
 from replikv.peer.membership.addresses import AddressBook
 from replikv.peer.membership.admission import Admission
 from replikv.peer.membership.attributes import EMPTY, REJOINS, kind_of
@@ -226,36 +225,16 @@ class Runtime:
         """
         node, driver = self.driver.node, self.driver
         if self.running and node.raft.role is Role.FOLLOWER:
-            await self._notify_leader(deadline)
+            await driver.lease_handover.notify_leader(deadline)
         if not self.running or node.raft.role is not Role.LEADER:
             return
         if not node.transfer_leadership(driver.successor()):
-            await self._checkpoint_without_successor(deadline)
+            await driver.lease_handover.checkpoint_without_successor(deadline)
             return
         driver.wake()
         with trio.CancelScope(deadline=min(deadline, trio.current_time() + self.settings.election_timeout_s)):
             while node.raft.leader in (NO_NODE, self.identity.node_id) and self.running:
                 await driver.leader_changed.wait()
-
-    async def _notify_leader(self, deadline: float) -> None:
-        """Give the leader a chance to record the elapsed time of leases, in case its quorum goes with this voter."""
-        driver, raft = self.driver, self.driver.node.raft
-        if driver.replica.map.leases and raft.leader != NO_NODE and raft.membership.is_voter(raft.id):
-            driver.wake()
-            # The leader sends the entry before its response, and a shutdown flushes the entries that have arrived.
-            with self._briefly(deadline), contextlib.suppress(ReplikvError):
-                await driver.lease_messages.lease_client.request(STOP_NOTICE, renew=True, deadline=deadline)
-
-    async def _checkpoint_without_successor(self, deadline: float) -> None:
-        """Record the elapsed time of leases. A sole voter also applies that entry, so that its final backup has it."""
-        driver, raft = self.driver, self.driver.node.raft
-        driver.checkpoint_leases()
-        with self._briefly(deadline):
-            while raft.membership.voters == {raft.id} and not driver.lease_messages.lease_server.checkpoints.is_settled:  # noqa: ASYNC110  # no event to wait on
-                await trio.sleep(self.settings.heartbeat_interval_s / 50)
-
-    def _briefly(self, deadline: float) -> trio.CancelScope:
-        return trio.move_on_at(min(deadline, trio.current_time() + self.settings.election_timeout_s / 4))
 
     def rejections(self) -> dict[str, str]:
         """Map node ids to the reason why this peer refuses them.

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 import trio
 
 from replikv.peer.leases.client import LeaseClient
@@ -13,10 +11,7 @@ from replikv.raft.node import RawNode
 from replikv.raft.roles import Role
 from replikv.transport.base import Transport
 
-__all__ = ["STOP_NOTICE", "LeaseMessages"]
-
-STOP_NOTICE: Final = 0
-"""No lease has this id. A voter renews it to tell the leader that it is shutting down."""
+__all__ = ["LeaseMessages"]
 
 
 class LeaseMessages:

@@ -8,12 +8,11 @@ from typing import Final
 
 from replikv.machine.keyvalue import KeyValueMachine
 from replikv.machine.leases import Leases, LeasesRestorer
-from replikv.peer.driver import Driver
 from replikv.peer.leases import checkpoints
 from replikv.peer.leases.blocks import PEER_CHOSEN_IDS
 from replikv.peer.leases.checkpoints import Checkpoints
+from replikv.peer.leases.handover import LeaseHandover
 from replikv.peer.leases.server import LeaseServer
-from replikv.peer.runtime import Runtime
 from replikv.storage.lease_notes import LeaseNotes
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, replaces
@@ -70,11 +69,11 @@ def record_lease_ids_in_advance(original: Original, self: LeaseNotes, lease: int
 @bug(_WRITERS, transfers=0.4, seeds=10)
 def hand_over_without_a_checkpoint(patch: Patch) -> None:
     """Bug: a leader hands over without recording how much time its leases have left."""
-    patch.set(Driver, "checkpoint_leases", lambda _: None)
+    patch.set(LeaseHandover, "checkpoint", lambda _: None)
 
 
 @bug(_DRILL, seeds=20)
-@replaces(Runtime, "_notify_leader")
+@replaces(LeaseHandover, "notify_leader")
 async def take_the_quorum_away_without_a_checkpoint(*_: object) -> None:
     """Bug: followers shut down without notifying the leader, which cannot commit a checkpoint once they are gone."""
 
