@@ -35,7 +35,7 @@ from replikv.process.unentered import MustEnter
 from replikv.settings import Settings
 from replikv.store.watches.subscriptions import Relay, WhenNeeded, as_failure
 
-__all__ = ["Caller", "ThreadBlock"]
+__all__ = ["Caller", "ThreadBlock", "ThreadCall"]
 
 T = TypeVar("T")
 
@@ -133,7 +133,7 @@ class Caller(BaseCaller):
             timeout_s, stall_timeout_s = self.settings.request_timeout_s, 0.0
         peer_loop = self.peer_loop
         peer_loop.check_running()
-        call = _ThreadCall(function, args, kwargs, stall_timeout_s)
+        call = ThreadCall(function, args, kwargs, stall_timeout_s)
         try:
             peer_loop.submit(call)
             stalled = call.wait(peer_loop, math.inf if timeout_s is None else timeout_s)
@@ -201,7 +201,7 @@ async def _call_without_waiting(function: Callable[..., Awaitable[T]], /, *args:
         return await function(*args, **kwargs)
 
 
-class _ThreadCall(Call):
+class ThreadCall(Call):
     """A call whose caller blocks on a lock that is released when the call finishes."""
 
     __slots__ = ("_running",)
@@ -218,6 +218,7 @@ class _ThreadCall(Call):
         self._running.acquire()
 
     def answer(self, value: Any, error: BaseException | None) -> None:
+        """Implement :meth:`Call.answer`."""
         self.value = value
         self.error = error
         self.answered = True

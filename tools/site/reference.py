@@ -14,6 +14,7 @@ INTEGRATIONS = [
     "replikv.prometheus",
     "replikv.opentelemetry",
     "replikv.openfeature",
+    "replikv.limits",
     "replikv.control.client",
     "replikv.offline.locations",
     "replikv.offline.recover",
