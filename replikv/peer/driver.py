@@ -154,6 +154,7 @@ class Driver:
             lease_server,
             randomness.getrandbits(62),
             self.settings_keeper.expect_ttl_write,
+            self.wake,
         )
         self.lease_handover = LeaseHandover(self, self._proposer)
         node.raft.before_transfer = self.lease_handover.checkpoint

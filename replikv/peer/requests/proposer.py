@@ -1,7 +1,7 @@
 """Proposes pending commands if this peer is the leader, and forwards them to the leader otherwise.
 
-The leader packs commands into as few entries as possible. Other peers forward their commands in batches. A batch is
-forwarded only one hop, and the receiver replies with a refusal if it does not accept the batch.
+The leader packs commands into as few entries as possible (``batching.py``). Other peers forward their commands in
+batches. A batch is forwarded only one hop, and the receiver replies with a refusal if it does not accept the batch.
 
 The leader also decides when to compact the map's history, and proposes the compaction as a command. All replicas thus
 reject the same reads without needing a clock. The leader measures age in ticks since it was elected. A new leader does
@@ -27,6 +27,7 @@ from replikv.peer.leases.server import LeaseServer
 from replikv.peer.network.fragments import FragmentSender
 from replikv.peer.network.protocol import Forwarded, Refusal, encode_forwarded, encode_refusal
 from replikv.peer.network.sizes import SizeLimits
+from replikv.peer.requests.batching import BatchWindow
 from replikv.peer.requests.proposals import Proposals
 from replikv.process.logs import get_logger
 from replikv.raft.entries import NO_NODE, EntryKind
@@ -71,6 +72,7 @@ class Proposer:
         lease_server: LeaseServer,
         first_batch: int,
         on_ttl_write: Callable[[], None] = lambda: None,
+        wake: Callable[[], None] = lambda: None,
     ) -> None:
         self._settings = settings
         self._sizes = sizes
@@ -80,8 +82,9 @@ class Proposer:
         self._proposals = proposals
         self._lease_server = lease_server
         self._on_ttl_write = on_ttl_write
+        self._window = BatchWindow(node.raft, wake)
         self._ticks = 0
-        # Batches forwarded by other peers, to be proposed in this driver iteration.
+        # Batches forwarded by other peers, which are proposed when the window closes.
         self._forwarded: list[Batch] = []
         # Identifies recent batches by (sender, batch number), to avoid refusing a duplicate of one already proposed.
         self._recently_forwarded: dict[tuple[str, int], None] = {}
@@ -129,8 +132,9 @@ class Proposer:
             return
         if self._forwarded:
             forwarded, self._forwarded = self._forwarded, []
+            self._window.close()
             for batch in forwarded:
-                batch.dropped()  # this peer lost leadership during this driver iteration
+                batch.dropped()  # this peer lost leadership after accepting the batch
         if raft.leader != NO_NODE and self._proposals.waiting and self._ticks >= self._paused_until_ticks:
             self._forward(raft.leader)
 
@@ -202,7 +206,7 @@ class Proposer:
 
     def _propose(self) -> None:
         batches = self._forwarded
-        forwarded = bool(batches)
+        forwarded = len(batches)
         entry_bytes_max = self._sizes.entry_bytes_max
         if (floor := self._compactor.floor(self._replica.keyspace)) is not None:
             batches.append(self._floor_command(floor))
@@ -215,6 +219,9 @@ class Proposer:
             batches += self._lease_command()
         if not batches:
             return
+        if forwarded == len(batches) and self._window.extend(forwarded, sum(len(each.commands) for each in batches)):
+            return
+        self._window.close()
         self._forwarded = []
         entry: list[Batch] = []
         size = 0
