@@ -34,6 +34,7 @@ from benchmarks.results import Section
 from benchmarks.service import Effort, measure_service
 from benchmarks.simulator import measure_simulator
 from benchmarks.startup import measure_startup
+from benchmarks.sustained import measure_sustained
 from benchmarks.svg import draw
 from benchmarks.tails import measure_tails
 from benchmarks.workers import measure_workers
@@ -58,6 +59,17 @@ def _service(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
 
 def _one_host(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
     return [measure_one_host(directory, rounds=given.rounds or (1 if given.quick else 8), baseline=given.baseline)]
+
+
+def _sustained(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
+    seconds, rounds = (0.5, 1) if given.quick else (1, 7)
+    return measure_sustained(
+        directory,
+        seconds=given.seconds or seconds,
+        rounds=given.rounds or rounds,
+        workers=given.workers or ((4, 16) if given.quick else (4, 16, 48)),
+        baseline=given.baseline,
+    )
 
 
 def _compare(
@@ -162,6 +174,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         _one_host,
         by_default=True,
     ),
+    "sustained": Benchmark("writes per second when all workers of a host write, compared with Redis", _sustained),
     "service": Benchmark(
         "the README's setup, with three hosts of asyncio workers: latency compared with etcd, idle CPU, failover",
         _service,
@@ -233,6 +246,7 @@ def _parse() -> argparse.Namespace:
         metavar="N",
         help="operations in flight (default: 1 64 512)",
     )
+    parser.add_argument("--workers", type=int, nargs="+", metavar="N", help="for sustained (default: 4 16 48)")
     parser.add_argument("--frames", type=int, help="maximum frames per round in the frames benchmark")
     parser.add_argument("--seeds", type=int, help="number of seeds for the simulator benchmark")
     given = parser.parse_args()

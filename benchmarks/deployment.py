@@ -45,7 +45,7 @@ class Deployment:
 
     def grow(self, per_host: int) -> None:
         """Start workers until every host has this many, and wait until they are ready."""
-        assert per_host <= WORKERS_PER_HOST_MAX
+        assert per_host <= WORKERS_PER_HOST_MAX or not self._members
         for count in (1, per_host):  # a host's first worker starts alone, so that it is the one to run the host's peer
             for host, workers in self.hosts.items():
                 while len(workers) < count:

@@ -18,7 +18,7 @@ from benchmarks.results import Cell, Section
 from benchmarks.systems import SYSTEMS
 from replikv.storage.uring import IoUring
 
-__all__ = ["REDIS", "measure_one_host"]
+__all__ = ["REDIS", "measure_one_host", "start_redis"]
 
 REDIS: Final = dataclasses.replace(
     SYSTEMS["Redis"], packages=["redis"], install="install Redis and run: pip install redis"
@@ -47,9 +47,10 @@ def measure_one_host(
         for deployment in systems.values():
             deployment.grow(workers)
         if REDIS.is_installed():
-            _start_redis(servers, versions["replikv"], directory / "redis")
+            start_redis(servers, versions["replikv"], directory / "redis")
             systems["Redis"] = versions["replikv"]
         medians_ms = _medians_ms(systems, rounds, operations)
+        cpu_bound = _measure_cpu_bound(systems, rounds, operations)
 
     others = [system for system in ("Redis", "baseline") if system in systems]
     rows: list[list[Cell]] = [
@@ -65,11 +66,11 @@ def measure_one_host(
         f" is faster. Rounds: {rounds}.",
         ["operation", *systems, *(f"ratio to {other}" for other in others)],
         rows,
-        notes=list(_notes()),
+        notes=[cpu_bound, *_notes()],
     )
 
 
-def _start_redis(stack: contextlib.ExitStack, deployment: Deployment, directory: Path) -> None:
+def start_redis(stack: contextlib.ExitStack, deployment: Deployment, directory: Path) -> None:
     """Start a server without replicas, and connect the workers to it. Closing ``stack`` kills the server."""
     member = Member("redis", directory, {}, free_addresses(["redis"]))
     stack.callback(Child("Redis", REDIS.serve, member).kill)
@@ -89,6 +90,18 @@ def _medians_ms(systems: Mapping[str, Deployment], rounds: int, count: int) -> d
         operation: {system: 1e3 * statistics.median(found[operation, system]) for system in systems}
         for operation in OPERATIONS
     }
+
+
+def _measure_cpu_bound(systems: Mapping[str, Deployment], rounds: int, count: int) -> str:
+    """Describe what io_uring saves when every thread switch has to wait for the GIL."""
+    found: dict[str, list[float]] = {"replikv": [], _WITHOUT_IO_URING: []}
+    for system in [*found] * rounds:
+        found[system] += systems[system].leader().call("time_while_computing", "put", count, PAUSE_S)
+    with_ms, without_ms = (1e3 * statistics.median(samples) for samples in found.values())
+    return (
+        f"If the worker that runs the host's peer has a CPU-bound thread, its puts take {with_ms:.0f} ms, or"
+        f" {without_ms:.0f} ms {_WITHOUT_IO_URING}, at Python's default GIL switch interval."
+    )
 
 
 def _notes() -> Iterator[str]:

@@ -18,8 +18,10 @@ def test_every_operation_is_compared_with_redis_and_a_baseline(tmp_path):
     checkout = Path(replikv.__file__).parents[1]
     others = set(multiprocessing.active_children())
 
-    rows = measure_one_host(tmp_path, rounds=1, workers=2, operations=1, baseline=checkout).json()["rows"]
+    section = measure_one_host(tmp_path, rounds=1, workers=2, operations=1, baseline=checkout)
 
+    rows = section.json()["rows"]
+    assert "CPU-bound" in section.notes[0]
     assert list(OPERATIONS) == [row["operation"] for row in rows]
     for row in rows:
         assert row["without io_uring"] > 0
