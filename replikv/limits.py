@@ -11,12 +11,12 @@ import math
 import struct
 import time
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import ClassVar, Final, TypeAlias
 
 from replikv import Compare, ConfigurationError, Delete, QuotaExceededError, ReplikvError, Store, aio, blocking
 from replikv.blocking.bounded import BoundedAccess
 from replikv.machine.leases import TTL_MS_MAX
-from replikv.machine.reserved_keys import RESERVED_PREFIX
+from replikv.machine.reserved_keys import LIMITS_PREFIX
 
 try:
     from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
@@ -27,7 +27,9 @@ except ImportError as exc:
 
 __all__ = ["ReplikvStorage"]
 
-PREFIX: Final = RESERVED_PREFIX + "limits/"
+PREFIX: Final = LIMITS_PREFIX + "1/"
+"""The number is that of the format (see docs/format.md)."""
+
 SECOND_US: Final = 1_000_000
 COUNT_MAX: Final = 1 << 62
 
@@ -61,7 +63,8 @@ class ReplikvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     :meth:`~replikv.blocking.Cluster.ready` is true, so they can briefly miss another worker's hit or ``clear()``.
 
     A moving window with over 100 hits may count each for up to 1% of the window longer. A window that outlasts the
-    longest TTL, 49 days, has no TTL: once it has expired, it is deleted when other such windows are created.
+    longest TTL, 49 days, has no TTL: once it has expired, it is deleted when other such windows are created. TTLs run
+    in real time, so a window also ends while a test has frozen the clock. Changing the strategy starts new windows.
 
     Args:
         uri: ``replikv://``.
@@ -69,7 +72,8 @@ class ReplikvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         cluster: a cluster from the asyncio or threads API. It does not have to be running yet. If it starts on first
             use, the first call starts it, and the startup continues even if that call times out.
         timeout_s: how long a call may take, including any wait for the startup. It then raises UnavailableError or,
-            if the hit may still be counted, OutcomeUnknownError.
+            if the hit may still be counted, OutcomeUnknownError. The first calls in a forked worker can take 5 s
+            longer, while it restarts the cluster.
 
     Raises:
         ConfigurationError: an argument is invalid.
@@ -108,44 +112,42 @@ class ReplikvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         """Add to a fixed window, which begins with its first hit, and return its count."""
-        return self._hit(_FixedWindow(_name(key), expiry), amount)
+        return self._hit(_FixedWindow(key, expiry), amount)
 
     def get(self, key: str) -> int:
         """Return the count of a fixed window."""
-        return sum(self._groups(key)[0].values())
+        return sum(self._groups(_FixedWindow, key)[0].values())
 
     def get_expiry(self, key: str) -> float:
         """Return the Unix time at which a fixed window ends."""
-        groups, now_us = self._groups(key)
+        groups, now_us = self._groups(_FixedWindow, key)
         return max(groups, default=now_us) / SECOND_US
 
     def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         """Add to a moving window if it has room, and return whether it did."""
-        return self._hit(_MovingWindow(_name(key), expiry, limit), amount) <= limit
+        return self._hit(_MovingWindow(key, expiry, limit), amount) <= limit
 
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:  # noqa: ARG002
         """Return the Unix time of a moving window's oldest hit, and the window's count."""
-        groups, now_us = self._groups(key)
+        groups, now_us = self._groups(_MovingWindow, key)
         return min(groups) / SECOND_US - expiry if groups else now_us / SECOND_US, sum(groups.values())
 
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         """Add to a sliding window counter if it has room, and return whether it did."""
-        return self._hit(_SlidingWindow(_name(key), expiry, limit), amount) <= limit
+        return self._hit(_SlidingWindow(key, expiry, limit), amount) <= limit
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         """Return the count and the seconds left of the previous period, followed by those of the current one."""
-        previous, current, left_us = _SlidingWindow(_name(key), expiry).periods(*self._groups(key))
+        previous, current, left_us = _SlidingWindow(key, expiry).periods(*self._groups(_SlidingWindow, key))
         return previous, left_us / SECOND_US if previous else 0.0, current, left_us / SECOND_US + expiry
 
     def clear(self, key: str) -> None:
         """Forget one key's hits."""
-        deadline = self._deadline()
-        self._access.call(deadline, self._access.store(deadline).delete, _name(key))
+        self._delete(key)
 
     def clear_sliding_window(self, key: str, expiry: int) -> None:  # noqa: ARG002
         """Forget one key's hits."""
-        deadline = self._deadline()  # calling ``clear`` would wrap an error twice
-        self._access.call(deadline, self._access.store(deadline).delete, _name(key))
+        self._delete(key)  # calling ``clear`` would wrap an error twice
 
     def reset(self) -> int:
         """Forget the hits of all limiters in the cluster, and return the number of keys.
@@ -171,11 +173,16 @@ class ReplikvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         return True
 
     def _deadline(self) -> float:
-        return time.monotonic() + self._timeout_s
+        return self._access.deadline(self._timeout_s)
 
-    def _groups(self, key: str) -> tuple[_Groups, int]:
+    def _delete(self, key: str) -> None:
+        deletes = [Delete(kind.name_of(key)) for kind in (_FixedWindow, _MovingWindow, _SlidingWindow)]
+        deadline = self._deadline()
+        self._access.call(deadline, self._access.store(deadline).txn, (), deletes)
+
+    def _groups(self, kind: type[_Window], key: str) -> tuple[_Groups, int]:
         """Return the groups that still count, and the current time."""
-        state, now_us = _State.read(self._access.fresh_store(self._deadline()), _name(key)), _now_us()
+        state, now_us = _State.read(self._access.fresh_store(self._deadline()), kind.name_of(key)), _now_us()
         return state.live(now_us), now_us
 
     def _hit(self, window: _Window, cost: int) -> int:
@@ -184,11 +191,6 @@ class ReplikvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         store, now_us = self._access.fresh_store(deadline), _now_us()
         count = window.count(_State.read(store, window.name).live(now_us), now_us) + cost
         return count if count > window.limit or not cost else self._access.call(deadline, window.hit, store, cost)
-
-
-def _name(key: str) -> str:
-    """Return the map's key for a limiter's key, which can contain any text, including a client's credentials."""
-    return PREFIX + hashlib.sha256(key.encode(errors="surrogatepass")).hexdigest()[:32]
 
 
 def _now_us() -> int:
@@ -241,10 +243,19 @@ class _Window:
     starve the others. They join the winner's group with an increment instead, which cannot conflict.
     """
 
-    def __init__(self, name: str, length_s: int, limit: int = COUNT_MAX) -> None:
-        self.name = name
+    strategy: ClassVar[str]
+    """Part of the key, because a deploy can change the strategy, and each interprets the value differently."""
+
+    def __init__(self, key: str, length_s: int, limit: int = COUNT_MAX) -> None:
+        self.name = self.name_of(key)
         self.length_us = round(length_s * SECOND_US)
         self.limit = min(limit, COUNT_MAX)
+
+    @classmethod
+    def name_of(cls, key: str) -> str:
+        """Return the map's key for a limiter's key, which can contain any text, including a client's credentials."""
+        digest = hashlib.sha256(key.encode(errors="surrogatepass")).hexdigest()
+        return f"{PREFIX}{digest[:32]}/{cls.strategy}"
 
     def end_us(self, groups: _Groups, now_us: int) -> int:
         """Return when a hit that arrives now stops counting."""
@@ -324,16 +335,22 @@ class _Window:
 
 
 class _FixedWindow(_Window):
+    strategy = "fixed"
+
     def end_us(self, groups: _Groups, now_us: int) -> int:
         return max(groups, default=now_us + self.length_us)
 
 
 class _MovingWindow(_Window):
+    strategy = "moving"
+
     def end_us(self, groups: _Groups, now_us: int) -> int:
         return self.length_us + (now_us if len(groups) < STEPS else self._round_up(now_us))
 
 
 class _SlidingWindow(_Window):
+    strategy = "sliding"
+
     def end_us(self, groups: _Groups, now_us: int) -> int:  # noqa: ARG002
         return (now_us // self.length_us + 2) * self.length_us
 

@@ -7,6 +7,7 @@ the calling thread enforces the limit, and never waits for a cancellation to fin
 from __future__ import annotations
 
 import math
+import os
 import threading
 import time
 from collections.abc import Awaitable, Callable
@@ -28,6 +29,10 @@ T = TypeVar("T")
 
 STARTUP_POLL_S: Final = 0.01
 
+RESTART_GRACE_S: Final = 5.0
+"""The extra time that a forked worker gets, once, to restart its cluster. It serves requests in the meantime, so
+reloading a healthy server would otherwise look like an outage."""
+
 
 class BoundedAccess:
     """Thread-safe access to a cluster. Deadlines are on the clock of ``time.monotonic``."""
@@ -35,6 +40,15 @@ class BoundedAccess:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._starter: _Starter | None = None
+        # When the grace period ends, by process id, because a forked child inherits its parent's.
+        self._grace_until: dict[int, float] = {}
+
+    def deadline(self, timeout_s: float) -> float:
+        """Return the deadline for a call that begins now."""
+        lifecycle, start = self._cluster._lifecycle, time.monotonic()
+        if lifecycle.is_heir and lifecycle.runner.link.run is None:
+            start = max(start, self._grace_until.setdefault(os.getpid(), start + RESTART_GRACE_S))
+        return start + timeout_s
 
     def store(self, deadline: float) -> replikv.Store:
         """Return the trio store of the current run. This counts as a first use, and waits for a startup."""
@@ -51,7 +65,7 @@ class BoundedAccess:
                 raise starter.error
         while link.run is None and lifecycle.state is State.STARTING and not lifecycle.runs_in_parent:
             if time.monotonic() >= deadline:
-                raise UnavailableError("the cluster is still starting; try again, or start it before serving requests")
+                raise UnavailableError("the cluster is still starting; try again, and check for a quorum if this lasts")
             time.sleep(STARTUP_POLL_S)
         return Store(cluster._caller, cluster._wrapped.store._pinned())._for_read()
 

@@ -4,7 +4,7 @@ from typing import Final
 
 from replikv.machine.ranges import KeyRange
 
-__all__ = ["HISTORY_PREFIX", "RESERVED_END", "RESERVED_PREFIX", "hides_reserved", "visible_parts"]
+__all__ = ["HISTORY_PREFIX", "LIMITS_PREFIX", "RESERVED_END", "RESERVED_PREFIX", "hides_reserved", "visible_parts"]
 
 RESERVED_PREFIX: Final = "_replikv/"
 """The prefix of replikv's internal keys, such as those used by ``cluster.leading``.
@@ -17,6 +17,9 @@ RESERVED_END: Final = "_replikv0"
 
 HISTORY_PREFIX: Final = RESERVED_PREFIX + "history/"
 """The prefix of the history of settings (see ``store/bound/history.py``)."""
+
+LIMITS_PREFIX: Final = RESERVED_PREFIX + "limits/"
+"""The prefix of rate limit windows (see ``limits.py``)."""
 
 
 def hides_reserved(keys: KeyRange) -> bool:

@@ -140,6 +140,13 @@ def test_a_clock_that_is_behind_admits_nothing_extra(cluster, clock, strategy):
     assert [True, True, False, False] == results
 
 
+def test_a_change_of_strategy_starts_a_new_window(cluster, clock):
+    for pair in itertools.permutations([FIXED, MOVING, SLIDING], 2):
+        old, new = (limiter_of(cluster, strategy) for strategy in pair)
+        assert old.hit(TWO, *pair)
+        assert [True, True, False] == [new.hit(TWO, *pair) for _ in range(3)]
+
+
 def test_any_key_works_and_stays_hidden(cluster):
     limiter, store = limiter_of(cluster), cluster.store
     keys = ["", "\0", "?", "\ud800", "\ud801", "\ud83d\ude00", "😀", "token" * 10**5, "token" * 10**5 + "x"]
@@ -156,7 +163,7 @@ def test_any_key_works_and_stays_hidden(cluster):
 def test_the_stored_form_is_as_documented(cluster, clock):
     storage = limiter_of(cluster).storage
     assert all(storage.acquire_entry("abc", 10, 60, cost) for cost in (3, 2))
-    entry = cluster.store.entry("_replikv/limits/ba7816bf8f01cfea414140de5dae2223")
+    entry = cluster.store.entry("_replikv/limits/1/ba7816bf8f01cfea414140de5dae2223/moving")
     assert 2 | 7 << 128 | 1_800_000_060_000_000 << 192 | 3 << 256 == entry.value
     assert 60 < cluster.store.time_to_live(entry.lease).ttl_s < 61
 
@@ -263,10 +270,10 @@ def test_invalid_options_are_explained(cluster):
             storage_from_string(uri, **options)
 
 
-def documented_limiter(cluster, package):
+def documented_limiter(cluster, package, timeout_s=60):
     [code] = files_of("docs/frameworks.md", "Rate limits").values()
     code = code.replace("flask_limiter", package).replace("from shop.cluster import cluster", "")
-    exec(code.replace("1.0},", "60}, headers_enabled=True,"), names := {"cluster": cluster})
+    exec(code.replace("1.0},", f"{timeout_s}}}, headers_enabled=True,"), names := {"cluster": cluster})
     return names["limiter"]
 
 
@@ -299,3 +306,11 @@ def test_the_documented_limiter_in_isolated_tests_and_with_its_fallback(clock, a
         assert [200, 200, 429] == [response.status_code for response in responses]
         assert ["1", "0", "0"] == [response.headers["X-RateLimit-Remaining"] for response in responses]
         assert pytest.approx(3000, abs=1) == int(responses[2].headers["Retry-After"])
+
+
+def test_the_documented_limiter_serves_all_requests_that_wait_when_an_outage_begins(cluster):
+    app, limiter = flask.Flask(__name__), documented_limiter(cluster, "flask_limiter", timeout_s=0.1)
+    limiter.init_app(app)
+    app.get("/")(limiter.limit("100/hour")(lambda: ""))
+    with stalled(cluster), ThreadPoolExecutor(4) as pool:
+        assert [200] * 4 == list(pool.map(lambda _: app.test_client().get("/").status_code, range(4)))

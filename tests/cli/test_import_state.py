@@ -378,3 +378,14 @@ async def test_a_full_ttl_quota_stops_the_import_without_making_keys_permanent(r
 async def test_a_new_cluster_that_would_start_with_a_full_ttl_quota_is_reported(load):
     text = with_ttls(**{str(n): 60 for n in range(Settings().leases_max)})
     assert "a higher leases_max" in await load(text, "--node-id", "a")
+
+
+async def test_an_import_does_not_rewind_a_rate_limit(running, export, load):
+    key = "_replikv/limits/1/yearly/fixed"
+    async with running() as cluster:
+        await cluster.store.update({key: 1, "other": 1})
+        text = await export(cluster)
+        assert key in text
+        await cluster.store.update({key: 2, "other": 2})
+        await load(text)
+        assert (2, 1) == (await cluster.store.get(key), cluster.store["other"])

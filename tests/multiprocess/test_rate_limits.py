@@ -133,3 +133,22 @@ def test_workers_share_their_limits(project, command, workers, parts, other_node
     check_exact_counts(project, workers)
     if others:
         check_quorum_loss(project, others)
+
+
+FORKING = """
+    from replikv.limits import ReplikvStorage
+
+    ReplikvStorage(cluster=cluster, timeout_s=60).incr("key", 600)
+    storage = ReplikvStorage(cluster=cluster, timeout_s=0.001)
+    if pid := os.fork():
+        os.waitpid(pid, 0)
+    else:
+        note("counted", hits=storage.incr("key", 600))
+"""
+
+
+@pytest.mark.slow
+def test_a_forked_worker_gets_time_to_restart_its_cluster(project):
+    project.write(CLUSTER, START, FORKING)
+    assert 0 == project.start("python shop.py").wait(DEADLINE_S)
+    assert [2] == [note["hits"] for note in project.notes("counted")]
