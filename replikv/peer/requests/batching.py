@@ -6,8 +6,9 @@ therefore lets its event loop poll the sockets a few times before it proposes. A
 The leader never sleeps here, and does not wait for its disk. Group commit already combines the entries that queue
 behind a write, and holding them back would leave a slow disk idle while the leader sends the previous commit.
 
-Invariant: waiting is indistinguishable from a delay in the network. Commands stay in their order of arrival, and are
-either proposed or refused afterwards. The leader's own commands, such as those that expire leases, never wait.
+Invariant: waiting has the same effect as a slower commit or a lost frame. Commands stay in their order of arrival, and
+are either proposed or refused afterwards. Reads and lease requests can overtake them, as they can any uncommitted
+entry. The leader's own commands, such as those that expire leases, never wait.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ RULES: Final = frozenset(
         *("graceful shutdowns", "reloads", "pods rolled", "simultaneous scale-downs"),
         *("outages survived: crashed", "outages survived: hung", "outages survived: partitioned"),
         *("followers quiesced", "read leases extended", "hosts suspended", "leases expired"),
-        *("keys expired", "leases renewed late"),
+        *("keys expired", "leases renewed late", "waits for more commands"),
         *(f"TTL writes at command version {version}" for version in range(1, KNOWN_VERSION)),
         *("leases that kept their age in a handover", "leases that kept their age in a crash"),
         *("returns: continues", "returns: rejoins", "returns: RemovedError", "returns: WrongClusterError"),

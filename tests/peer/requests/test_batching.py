@@ -76,6 +76,9 @@ async def test_a_busy_leader_whose_disk_hangs_commits_through_its_followers(auto
 async def test_waiting_commands_are_applied_once_after_a_leader_change(autojump_clock, event, seed):
     async with settled(seed=seed) as (peers, leader), contextlib.AsyncExitStack() as stack:
         driver, writers, results = peer_of(peers[leader]).supervisor.driver, peers.others(leader), []
+        await writers[0].store.put("expiring", 1, ttl_s=60)
+        expires_at = trio.current_time() + 60
+        await trio.sleep(3)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(increment_on_each, writers, 10, results)
             while len(driver._proposer._forwarded) < 2:
@@ -89,3 +92,5 @@ async def test_waiting_commands_are_applied_once_after_a_leader_change(autojump_
         assert leader != await peers.leader()
         assert list(range(1, 61)) == sorted(results)
         assert 60 == await writers[0].store.get("counter")
+        extra_s = await writers[0].store.ttl("expiring") + trio.current_time() - expires_at
+        assert 0 <= extra_s < (10 if event == "kill" else 1)  # a handover's checkpoint overtakes the waiting commands

@@ -9,6 +9,7 @@ from replikv.peer.bootstrap.disk_rollback import RollbackCheck
 from replikv.peer.bootstrap.rejoining import Decision, Rejoin
 from replikv.peer.driver import Driver
 from replikv.peer.quiescence import Quiescence
+from replikv.peer.requests.batching import BatchWindow
 from replikv.peer.shutdown import ShutdownDeadline
 from replikv.peer.supervisor import Supervisor
 from replikv.raft.core import Raft
@@ -40,6 +41,7 @@ class LifecycleChecks(Checks):
         self._after(Lifecycle, "finish_jobs", self._check_jobs_finished)
         self._after(Decisions, "caught_up", self._check_caught_up)
         self._after(Quiescence, "sleep", self._check_quiescence)
+        self._after(BatchWindow, "extend", self._count_wait)
         self._after(Lease, "__init__", self._record_lease)
         if self._options.lease_reads:
             self._after(Driver, "_step", lambda process, *step, **_: process.oracle.read_leases.stepped(process, *step))
@@ -69,6 +71,9 @@ class LifecycleChecks(Checks):
                 "failures are noticed",
                 f"{process.name} stayed quiescent for {silent_s:.1f} s without hearing from a leader",
             )
+
+    def _count_wait(self, *_: object, result: bool) -> None:
+        self._world.counts["waits for more commands"] += result
 
     def _record_lease(self, process: Process, lease: Lease, *_: object, **__: object) -> None:
         process.oracle.lease_invariants.record_holder(ManagedLease(process, lease))
