@@ -44,13 +44,13 @@ def measure_one_host(
         contextlib.ExitStack() as servers,
     ):
         systems = {**versions, _WITHOUT_IO_URING: variant["replikv"]}
+        cpu_bound = _measure_cpu_bound(systems, 2 * rounds, operations)
         for deployment in systems.values():
             deployment.grow(workers)
         if REDIS.is_installed():
             start_redis(servers, versions["replikv"], directory / "redis")
             systems["Redis"] = versions["replikv"]
         medians_ms = _medians_ms(systems, rounds, operations)
-        cpu_bound = _measure_cpu_bound(systems, rounds, operations)
 
     others = [system for system in ("Redis", "baseline") if system in systems]
     rows: list[list[Cell]] = [
@@ -96,10 +96,11 @@ def _measure_cpu_bound(systems: Mapping[str, Deployment], rounds: int, count: in
     """Describe what io_uring saves when every thread switch has to wait for the GIL."""
     found: dict[str, list[float]] = {"replikv": [], _WITHOUT_IO_URING: []}
     for system in [*found] * rounds:
+        systems[system].grow(1)  # messages to other workers would wait for the GIL too
         found[system] += systems[system].leader().call("time_while_computing", "put", count, PAUSE_S)
     with_ms, without_ms = (1e3 * statistics.median(samples) for samples in found.values())
     return (
-        f"If the worker that runs the host's peer has a CPU-bound thread, its puts take {with_ms:.0f} ms, or"
+        f"If a host's only worker has a CPU-bound thread, its puts take {with_ms:.0f} ms, or"
         f" {without_ms:.0f} ms {_WITHOUT_IO_URING}, at Python's default GIL switch interval."
     )
 
