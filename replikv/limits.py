@@ -116,11 +116,11 @@ class ReplikvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
 
     def get(self, key: str) -> int:
         """Return the count of a fixed window."""
-        return sum(self._groups(_FixedWindow, key)[0].values())
+        return sum(self._groups(_FixedWindow.name_of(key))[0].values())
 
     def get_expiry(self, key: str) -> float:
         """Return the Unix time at which a fixed window ends."""
-        groups, now_us = self._groups(_FixedWindow, key)
+        groups, now_us = self._groups(_FixedWindow.name_of(key))
         return max(groups, default=now_us) / SECOND_US
 
     def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
@@ -129,7 +129,7 @@ class ReplikvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
 
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:  # noqa: ARG002
         """Return the Unix time of a moving window's oldest hit, and the window's count."""
-        groups, now_us = self._groups(_MovingWindow, key)
+        groups, now_us = self._groups(_MovingWindow.name_of(key))
         return min(groups) / SECOND_US - expiry if groups else now_us / SECOND_US, sum(groups.values())
 
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
@@ -138,7 +138,8 @@ class ReplikvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         """Return the count and the seconds left of the previous period, followed by those of the current one."""
-        previous, current, left_us = _SlidingWindow(key, expiry).periods(*self._groups(_SlidingWindow, key))
+        window = _SlidingWindow(key, expiry)
+        previous, current, left_us = window.periods(*self._groups(window.name))
         return previous, left_us / SECOND_US if previous else 0.0, current, left_us / SECOND_US + expiry
 
     def clear(self, key: str) -> None:
@@ -180,9 +181,9 @@ class ReplikvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         deadline = self._deadline()
         self._access.call(deadline, self._access.store(deadline).txn, (), deletes)
 
-    def _groups(self, kind: type[_Window], key: str) -> tuple[_Groups, int]:
+    def _groups(self, name: str) -> tuple[_Groups, int]:
         """Return the groups that still count, and the current time."""
-        state, now_us = _State.read(self._access.fresh_store(self._deadline()), kind.name_of(key)), _now_us()
+        state, now_us = _State.read(self._access.fresh_store(self._deadline()), name), _now_us()
         return state.live(now_us), now_us
 
     def _hit(self, window: _Window, cost: int) -> int:
@@ -280,7 +281,7 @@ class _Window:
             may_join = newest_us >= self.end_us(groups, began_us) or conflicts >= CONFLICTS_MAX
             if may_join and has_room and cost > 0:
                 # If the key has just been deleted, this creates one without any room.
-                after = _State.unpack(await store.increment(self.name, cost, ttl_s=_ttl_margin_s(store)))
+                after = _State.unpack(await store.increment(self.name, cost, ttl_s=store._ttl_min_s()))
                 if (excess := after.joined - after.room) <= 0:
                     return self.limit + excess
                 if excess < cost:
@@ -304,7 +305,7 @@ class _Window:
 
     async def _replace(self, store: Store, revision: int, groups: _Groups, now_us: int) -> bool:
         """Write the groups unless the key has changed, and return whether they were written."""
-        ttl_s = min(max(groups) - now_us, 2 * self.length_us) / SECOND_US + _ttl_margin_s(store)
+        ttl_s = min(max(groups) - now_us, 2 * self.length_us) / SECOND_US + store._ttl_min_s()
         is_permanent = ttl_s > TTL_MS_MAX / 1000
         if is_permanent and not revision:
             await self._sweep(store, now_us)
@@ -363,8 +364,3 @@ class _SlidingWindow(_Window):
         left_us = self.length_us - now_us % self.length_us
         previous = sum(cost for end_us, cost in groups.items() if end_us <= now_us + left_us)
         return previous, sum(groups.values()) - previous, left_us
-
-
-def _ttl_margin_s(store: Store) -> float:
-    """Return how long a key outlives its hits, which is the shortest valid TTL."""
-    return 2 * store._settings.heartbeat_interval_s

@@ -23,7 +23,7 @@ async def delay_retry(store: Store, claim: Claim, deliveries: int, delay_s: floa
     Invariant: a full quota changes the delay but never skips it. An outage that fails enough items to fill the quota
     would otherwise use up their deliveries within seconds.
     """
-    delay_s = min(max(delay_s, 2 * store._settings.heartbeat_interval_s), DELAY_MAX_S)
+    delay_s = min(max(delay_s, store._ttl_min_s()), DELAY_MAX_S)
     revision = store.entry(claim.key).mod_revision
 
     async def attach(lease: int) -> None:

@@ -881,8 +881,11 @@ class Store(LocalReads):
                 raise LeaseExpiredError(no_lease(number))
         return number
 
+    def _ttl_min_s(self) -> float:
+        return 2 * self._settings.heartbeat_interval_s
+
     def _ttl_ms(self, ttl_s: Any) -> int:
-        least = 2 * self._settings.heartbeat_interval_s
+        least = self._ttl_min_s()
         if isinstance(ttl_s, bool) or not isinstance(ttl_s, int | float) or not least <= ttl_s <= TTL_MS_MAX / 1000:
             rule = f"must be a number of seconds from {least:g} (two heartbeats) to {TTL_MS_MAX // 1000}, not {ttl_s!r}"
             raise with_cli_message(ConfigurationError(f"ttl_s {rule}"), f"--ttl {rule}")
