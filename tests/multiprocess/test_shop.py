@@ -276,7 +276,7 @@ def test_copies_of_the_quickstart_share_a_counter_that_survives_a_restart(tmp_pa
 
 @pytest.mark.slow
 def test_the_standalone_service_stops_gracefully_on_sigterm(tmp_path):
-    with running(tmp_path, files_of("docs/choosing-an-api.md", "Graceful shutdown"), "service") as service:
+    with running(tmp_path, files_of("docs/host-process.md", "Shutdown"), "service") as service:
         assert b"running\n" == service.stdout.readline()
         service.terminate()
         assert (b"stopped\n", 0) == (service.stdout.read(), service.wait())
