@@ -52,7 +52,8 @@ class ControlClient:
             for change in peer.items("watch", prefix="flags/"):
                 ...
 
-    Raises NoPeerError if no peer is listening. ``answer_s`` is the response timeout.
+    Calls block, and raise replikv's usual exceptions. NoPeerError, an UnavailableError, means that no peer is
+    listening, or that :meth:`call` got no response within ``answer_s`` (30 seconds by default).
     """
 
     def __init__(self, path: Path, *, answer_s: float = ANSWER_TIMEOUT_S) -> None:

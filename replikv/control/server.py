@@ -2,6 +2,8 @@
 
 Only the user who runs the peer can connect (see ``listener.py``). Per-client limits keep a slow or broken client from
 affecting the peer.
+
+Each worker serves a socket too, which is how a host's metrics are collected.
 """
 
 from __future__ import annotations

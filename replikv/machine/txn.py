@@ -15,6 +15,9 @@ The rules follow etcd (server/etcdserver/txn), and are the same on every replica
 
 The first half of this module defines the parts of a transaction and their encoding, a fixed big-endian layout
 (``docs/format.md``) that embeds already encoded values as they are. The second half applies them to the keyspace.
+
+A put with ``lease=KEEP`` needs no support here. The store sends a transaction that specifies the key's lease as seen in
+the local replica, and retries if that lease has changed.
 """
 
 from __future__ import annotations

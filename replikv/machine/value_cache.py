@@ -5,6 +5,9 @@ only once cost little. The second read fills the cell with ``(value, copy)``. Re
 immutable, and otherwise ``copy(value)``, which they are free to modify. If there is no room for the decoded value, the
 cell refers to the key's record instead, which takes no extra memory, and each read decodes it.
 
+Scans, ``entry()``, transactions and reads of past revisions always decode. A full cache is emptied every 256 heartbeat
+intervals, to make room for the keys that are now in use.
+
 Any thread may read while the event loop's thread modifies the map, and there is no lock. These rules prevent readers
 from seeing stale values:
 

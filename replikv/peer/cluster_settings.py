@@ -15,6 +15,12 @@
 
 An UPGRADE never lowers a version, and both commands are idempotent. They therefore need no session, and a lost one is
 simply proposed again on the next tick or by the next leader.
+
+The UPGRADE to version 5 is proposed right before the first command that needs it, so even the first write with a TTL
+takes one round.
+
+A replica that encounters an unsupported version in an entry or snapshot stops with UpgradeRequiredError, and a joining
+peer that is too old is refused. A peer without a StateMachine counts as having StateMachine version 0.
 """
 
 from __future__ import annotations

@@ -1,10 +1,18 @@
 """The driver: the event loop of a peer's Raft core, and the only code that changes consensus state.
 
-Other tasks put their input in the driver's inbox and wake it. Each iteration handles everything that has arrived
-(completed writes, frames and ticks), packs the queued commands into as few log entries as possible, carries out the
-core's ``Ready`` work, and applies committed entries. Consensus therefore costs the same per iteration however many
-commands it covers. An iteration never awaits, so other tasks never see intermediate state and cancellation cannot
-interrupt it.
+Other tasks put their input in the driver's inbox and wake it. Each iteration has these steps:
+
+1. It feeds the Raft core any new frames, completed writes and durable snapshots.
+2. It ticks, if a tick is due. A paused process gets only one tick, no matter how many it missed, so that it does not
+   start an election on waking.
+3. If the leader or term has changed, it resends all unanswered commands.
+4. It proposes or forwards the queued commands, in as few entries as possible, and starts a round of linearizable reads.
+5. It carries out the core's ``Ready`` work: sending messages, queuing writes and confirming reads.
+6. It applies committed entries, for at most ``apply_slice_s``.
+7. It starts a snapshot, if one is due.
+
+Consensus therefore costs the same per iteration however many commands it covers. An iteration never awaits, so other
+tasks never see intermediate state and cancellation cannot interrupt it.
 
 While the driver's task is parked, the task that delivers a frame or a completed write runs the iteration inline. A put
 on three peers takes about seven such iterations, each of which would otherwise cost an extra event loop pass.

@@ -1,4 +1,16 @@
-"""Starts the tasks of a peer, keeps it in its cluster, and shuts it down."""
+"""Starts the tasks of a peer, keeps it in its cluster, and shuts it down.
+
+On startup, a peer restores its newest snapshot and replays its log up to the saved commit index, so local reads work as
+soon as the cluster is open. A sole voter replays its whole log. The commit index is saved on a graceful shutdown, and
+once per election timeout if it has changed.
+
+During a graceful shutdown, the peer keeps serving while jobs finish. It then cancels the ``with`` blocks that hold
+leases, and each block revokes its lease as it exits. Meanwhile, an in-memory or ephemeral voter demotes itself to a
+learner. Finally, a leader transfers leadership. The steps after the jobs share one deadline (``shutdown.py``).
+
+The peer's tasks are protected from KeyboardInterrupt. Its blocking calls use dedicated threads, so an application
+cannot starve them by exhausting trio's thread pool.
+"""
 
 from __future__ import annotations
 

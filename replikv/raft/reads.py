@@ -1,5 +1,7 @@
 """Linearizable reads that bypass the log, using either ReadIndex or a leader lease (thesis 6.4, 6.4.1).
 
+A new leader responds to reads only after committing an entry in its own term.
+
 ReadIndex: the leader records its commit index when the read arrives. It responds once a majority has acknowledged a
 heartbeat sent after that point, which proves that it was still the leader. Each read has a position in the leader's
 queue. A heartbeat carries the latest position, and the response confirms all positions up to that one. Positions are

@@ -1,5 +1,8 @@
 """The messages that a leader sends: entries, snapshots, heartbeats and the commit index (paper 5.3, 7; thesis 10.2).
 
+The commit index travels with the next entries. If there are none, it is sent in a message that followers do not
+acknowledge. An acknowledgement that a catch-up or a promotion depends on is never delayed.
+
 A follower normally receives an entry as soon as it is appended, acknowledges it, and later receives the commit index.
 A *lazy learner* (``Config.lazy_learner``) needs one message instead of these three. It receives entries together with
 the commit index that covers them, and acknowledges them once per tick, or when it receives a message without entries.

@@ -12,6 +12,10 @@ cluster needs six proxies. :class:`RoutedTransport` makes each peer dial the oth
 
 The proxy guarantees three things. Faults apply immediately, to both open and new connections. Bytes arrive in order and
 exactly once, or else the connection is closed. Memory use stays bounded under every fault.
+
+A peer's own frames travel ``forward`` through its proxies, while responses and any snapshots that the peer requested
+travel ``backward``. To cut one direction between two peers completely, drop ``forward`` in the sender's proxy and
+``backward`` in the receiver's.
 """
 
 from __future__ import annotations

@@ -132,7 +132,32 @@ class Receiver(Protocol):
 
 
 class Transport(abc.ABC):
-    """Carries frames between this peer and others. Each instance serves one peer and can be run only once."""
+    """Carries frames between this peer and others. Each instance serves one peer and can be run only once.
+
+    A transport supports three kinds of connection:
+
+    - A *link* carries Raft messages in one direction, from :meth:`send` to ``receiver.receive``. :meth:`set_peer` opens
+      it, and the transport keeps redialing until the address is set to None.
+    - A *channel* carries long transfers such as snapshots, in both directions. :meth:`open_channel` opens it, and
+      ``receiver.serve_channel`` serves it.
+    - A *call* is a channel from a process that need not be a member. :meth:`call` opens it, and
+      ``receiver.serve_stranger`` serves it.
+
+    Each connection starts with a handshake:
+
+    1. Both sides send a fresh ``receiver.hello()``, including all of its fields and attributes.
+    2. The dialer checks the node ID and calls ``admit``. If that returns a reason for rejection, pass the reason to
+       ``turned_away`` on the other side.
+    3. The other side calls ``admit``. If that returns a reason, pass it unchanged to the dialer's ``refused``.
+    4. For a link, the dialer calls ``connected``, and later ``disconnected``.
+
+    A call performs only the first step. Set ``Channel.hello`` to the reply, because peers use it to discover their
+    cluster.
+
+    Methods that are not abstract are optional. So is calling ``receiver.unreachable`` when nothing is listening at an
+    address, which lets failover skip the election timeout. Unless an address is ``host:port``, workers and
+    ``connect()`` derive theirs by appending a suffix such as ``.1``.
+    """
 
     @abc.abstractmethod
     async def run(

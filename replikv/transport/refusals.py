@@ -5,6 +5,9 @@ protocol (``docs/format.md``). Build refusals from the constants here, and never
 
 A refusal also contains names and addresses, which may themselves contain any of the phrases. Read it only with the
 functions here. In a new refusal, quote every name with ``!r``, which keeps it out of the classification.
+
+An unquoted name that spells out the sentence of another refusal is ambiguous, and can make ``doctor()`` give that
+refusal's advice.
 """
 
 from __future__ import annotations

@@ -31,4 +31,11 @@ A member that was down in the meantime does not accept it as leader until it has
 **Removed members.** Members forget why a peer was removed once they have compacted their logs and restarted. A removed
 peer with a disk then rejoins if it has ``settings.member_remove_after_s`` and either ``join=`` or ``members=``, even if
 an operator removed it. If it is started with only its directory, it fails with RemovedError (``rejoining.py``).
+
+The cluster ID is a hash of ``Settings.cluster_name`` and the initial members' sorted IDs, so those members all compute
+the same ID. A lone ``Cluster("a")`` picks a random ID, ``expect=`` hashes the initial members' incarnations, and
+joining peers are told the ID.
+
+A peer that has lost its disk rejoins as a learner if it has ``join=``. With ``members=`` alone, it stops with
+WrongClusterError.
 """

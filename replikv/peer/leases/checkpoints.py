@@ -1,5 +1,17 @@
 """Decides when the leader writes the elapsed time of leases to the log. See "Lease expiry" in docs/architecture.md.
 
+A deadline is written once, so in a steady state a checkpoint is a single number. The leader proposes one:
+
+- before a minute of an unrenewed lease's time would be lost in a crash;
+- before it hands over, shuts down or loses its quorum to a shutdown (``handover.py``), with the deadlines of all
+  leases, because any holder may just have died;
+- inside an entry that it proposes anyway, if many key leases are new, which keeps the other checkpoints small.
+
+``FIRST_RENEWAL_S``, ``SILENCE_S`` and ``INTERVAL_SLACK`` define when a lease counts as unrenewed. A ``with`` block
+renews sooner than that, whatever its TTL, and the grant of a lease with a peer-chosen ID, such as a lock's, counts as a
+renewal. Misjudging a lease can cost a log entry, enable command version 5 or delay the lease's expiry, but never makes
+it expire early.
+
 Invariants:
 
 - The lease clock advances only by time that this leader has measured in this term. Every earlier checkpoint was in its

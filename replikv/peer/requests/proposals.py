@@ -13,6 +13,9 @@ by at most half a window.
 Replicas apply each sequence number only once, so sending a command several times is safe. A command that may have been
 lost is therefore retried until its deadline. This happens when the leader changes, a connection drops, a batch is
 rejected, or a result is overdue.
+
+A call that gets no result raises UnavailableError if its command was never sent, or was sent only to peers that refused
+it. Otherwise, it raises OutcomeUnknownError.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
 """A linearizability checker: could a single map, serving one operation at a time, have produced these responses?
 
+For a violation, the checker shows the longest valid order and explains why no operation can come next. Writing unique
+values makes the check faster and more sensitive.
+
 ::
 
     recorder = Recorder(trio.current_time)
