@@ -41,7 +41,9 @@ class Settings:
     cluster_name: str = ""
     """A name that becomes part of the cluster id. Two clusters on the same network need different names if they have
     the same member ids. A new peer with a different name cannot join, so it must be the same on all peers from the
-    first start. Clusters with different names never take over each other's continuous backups."""
+    first start. Clusters with different names never take over each other's continuous backups.
+
+    A joining peer with the wrong name fails with WrongClusterError, while one with no name joins with a warning."""
 
     zone: str = ""
     """This peer's rack or availability zone. Given three zones, none holds half of the votes. The name can be up to 128
@@ -54,16 +56,27 @@ class Settings:
     shorten_switch_interval: bool = True
     """Whether the asyncio and threads APIs may shorten Python's GIL switch interval. They do so while this process
     holds a lease or has a settings object registered with ``Cluster.bind``, and while CPU-bound threads are starving
-    the peer. If this is disabled, a busy application may lose its leases."""
+    the peer. If this is disabled, a busy application may lose its leases.
+
+    Disable it if a hundred or more threads are active at once, because every thread that waits for the GIL wakes up
+    once per interval. Threads that wait for a lock or a queue item do not count. Those in ``lost.wait()`` do, and so do
+    non-daemon threads that iterate over a watch."""
 
     # -- time (Raft paper, section 5.6: broadcast time << election timeout << time between failures) ------------------
     heartbeat_interval_s: float = 0.1
     """The interval between leader heartbeats, which is also the length of a tick. An idle cluster may skip every other
-    heartbeat. It should be at least one network round trip. etcd also defaults to 0.1."""
+    heartbeat. It should be at least one network round trip. etcd also defaults to 0.1.
+
+    A shorter interval makes idle peers use more CPU. The minimum lease TTL is two heartbeats."""
     election_timeout_s: float = 1.0
     """The election timeout. A follower starts an election if it has not heard from a leader for a random period of one
     to two times this value. It must be at least two heartbeats, and should be about ten round trips. Raise it if
-    process pauses come close to it. etcd also defaults to 1.0, which is ten heartbeats."""
+    process pauses come close to it. etcd also defaults to 1.0, which is ten heartbeats.
+
+    Change it by at most a factor of two per rolling restart, because a peer with a much shorter timeout than the
+    leader's mistakes an idle leader for a missing one. A lease needs a TTL of eight election timeouts to survive a
+    failover. ``ready()`` and ``is_leader`` are false once the peer has stalled for one timeout, and ``doctor()``
+    reports stalls of half that length."""
     request_timeout_s: float = 10.0
     """How long an operation waits for the cluster before it raises UnavailableError or OutcomeUnknownError. Keep it at
     several election timeouts or more, or calls will fail during an election."""
@@ -81,20 +94,31 @@ class Settings:
     """Whether the leader serves linearizable reads without a round trip while a majority has promised not to vote for
     another leader (thesis 6.4.1). This must be the same on every peer. It relies on clocks: each peer's clock must be
     accurate to within 10% over an election timeout, and must keep running while the process is suspended or the host is
-    asleep. It is off by default, because ReadIndex does not depend on clocks."""
+    asleep. It is off by default, because ReadIndex does not depend on clocks.
+
+    If peers disagree on ``election_timeout_s`` or ``heartbeat_interval_s``, the leader falls back to asking a majority.
+    When you shorten the timeout or turn lease reads off, keep each peer down for one election timeout, so that its last
+    promise expires before it restarts."""
 
     # -- roles ---------------------------------------------------------------------------------------------------------
     voters_max: int = 5
     """The maximum number of voters. A joining peer becomes a voter while there are fewer than this, unless its zone
     would then hold half of the votes. Other peers remain learners, which support the same reads, puts and watches. Five
-    voters survive the loss of two, and with more voters each put waits for more disks. dqlite defaults to 3 voters."""
+    voters survive the loss of two, and with more voters each put waits for more disks. dqlite defaults to 3 voters.
+
+    Learners play no part in confirming reads, and connect only to voters, so 30 processes with five voters keep 270
+    connections. In an idle cluster, a learner receives one or two heartbeats a second, while a voter receives five."""
     move_busy_leader: bool = True
     """Whether a leader whose application is CPU-bound transfers leadership to a less busy voter. This does not apply to
     a leader that was chosen with ``transfer_leadership``. Turn it off on all peers if only failures and your own
-    transfers should change the leader."""
+    transfers should change the leader.
+
+    A leader whose application uses more than a fifth of a core transfers within about three seconds, provided that an
+    up-to-date voter has less than a third of that load. It then refuses to take leadership back for 30 seconds, a delay
+    that doubles with each further transfer."""
     voter_replace_after_s: float = 30.0
     """How long a voter can be unreachable before a caught-up learner is promoted to replace it. The default allows
-    enough time for a restart or a deployment."""
+    enough time for a restart or a deployment. Raise it if yours take longer."""
     ephemeral_voter_replace_after_s: float = 3.0
     """Like ``voter_replace_after_s``, but for ephemeral voters. An unreachable ephemeral voter is more likely to be
     gone for good than to be restarting. The default is shorter than the time between pod deletions in a rolling update.
@@ -108,7 +132,8 @@ class Settings:
     still running rejoins. Raise it if processes can pause for longer and the map is large."""
     member_remove_after_s: float | None = None
     """How long a durable member can be silent before the leader removes it. A voter is removed only if three voters
-    remain. With None, members stay until you remove them. Consul uses 72 hours."""
+    remain. With None, members stay until you remove them. Set it to a few hours if replacement hosts get new node IDs;
+    Consul uses 72 hours. If it is set, a member that you removed yourself may also rejoin when it is restarted."""
 
     # -- size limits for proposals: value < command < entry < frame ----------------------------------------------------
     value_bytes_max: int = 1 * MIB
@@ -135,7 +160,7 @@ class Settings:
     Keys with a TTL count separately, against a limit of the same size, so that they cannot crowd out locks."""
     sessions_max: int = 1024
     """The maximum number of peer sessions to remember. A peer creates one session each time it starts. Beyond the
-    limit, the least recently used session is evicted, along with the results of its last commands. The default is far
+    limit, the least recently used session is evicted, along with the results of its last commands. Keep it far
     above the number of peers."""
     operations_per_command_max: int = 1024
     """The maximum number of changes in one command. A command is applied without yielding, so this bounds how long it
@@ -162,7 +187,8 @@ class Settings:
     outbox_bytes_max: int = 64 * MIB
     """The maximum number of bytes queued per connection. Further frames are dropped, and Raft retransmits them. Lower
     it to save memory when peers are slow. It also limits the size of commands throughout the cluster: an entry must fit
-    in half of every member's outbox, or in that member's ``entry_bytes_max`` if that is larger."""
+    in half of every member's outbox, or in that member's ``entry_bytes_max`` if that is larger, since any member may
+    become the leader and have to send it. The error for a larger command names the member to reconfigure."""
     apply_slice_s: float = 0.001
     """How long to apply committed commands before yielding to other tasks. The default is long enough to be efficient,
     and short enough that callers who have their result can submit more while the remaining commands are applied. Lower
@@ -177,8 +203,9 @@ class Settings:
     used as the threshold instead."""
     snapshot_log_entries: int = 50_000
     """The number of new log entries that triggers a snapshot. etcd 3.6 uses 10,000, with one command per entry, whereas
-    a replikv entry can hold hundreds of commands. To save memory, a small map is snapshotted sooner, but not before a
-    tenth of this number or 5,000 entries, whichever is more."""
+    a replikv entry can hold hundreds of commands. The log is also kept in memory, so a map of less than 25 MB is
+    snapshotted sooner, in proportion to its size, but not before a tenth of this number or 5,000 entries, whichever is
+    more. Workers keep almost no log."""
     trailing_entries: int = 5_000
     """The number of entries to keep in the log even though a snapshot covers them. They let a follower that was briefly
     offline catch up without being sent a snapshot. Raise it if followers need a snapshot after every restart. etcd also
@@ -212,7 +239,9 @@ class Settings:
     # -- continuous backup (``backup=``) -------------------------------------------------------------------------------
     backup_interval_s: float = 3.0
     """How long the leader accumulates changes before writing a backup. If no backup has been written after twice this
-    time, another voter writes one. Raise it to make fewer requests to the backup location."""
+    time, another voter writes one. Raise it to make fewer requests to the backup location. A backup has the whole map
+    but not its history, so a 2 KB map that changes every 10 seconds uploads about 1 GB a month. An idle cluster writes
+    nothing."""
     backup_bytes_per_s: int = 1 * MIB
     """The average bandwidth limit for backups. To stay within it, a large map is backed up less often than every
     ``backup_interval_s``."""

@@ -164,6 +164,13 @@ class Recovery:
     """A two-step :func:`recover` that lets the operator inspect the data first. The directory stays locked throughout.
 
     The arguments and exceptions are the same as for :func:`recover`. Nothing changes until :meth:`carry_out` is called.
+    Unlike ``replikv recover``, this works for a cluster with a custom state machine::
+
+        members = {"a": None, "b": None, "c": "10.0.0.9:7100"}  # None keeps the old address
+        with Recovery("/var/lib/shop", members, machine=YourMachine()) as recovery:
+            print(recovery.survivor.last_term, recovery.survivor.last_index)
+            if input("Recover from this directory? ") == "yes":
+                recovery.carry_out()
     """
 
     def __init__(

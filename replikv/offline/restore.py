@@ -274,8 +274,16 @@ def export_map(source: str | os.PathLike[str], *, with_ttl: bool = False) -> Exp
     so the export has all acknowledged writes and may include unacknowledged ones. Keys with a lease are omitted, and
     the result reports how many there were. The state of the application's own StateMachine is also omitted.
 
-    With ``with_ttl``, keys with a TTL are included with the time that they have left, but locks and other keys that
-    belong to a process are still omitted. replikv 0.4.0 and earlier refuse such an export.
+    With ``with_ttl``, keys with a TTL are included with the time that they have left, plus at most a minute. Locks,
+    queue claims and expiring rate limit counts are still omitted. An export cannot tell whether any other lease is
+    being renewed, so it includes the lease's keys if the TTL is longer than a minute and the lease holds no lock. It
+    omits those under ``services/NAME/``, which it takes for registrations. These rules also apply to etcd clients'
+    leases, and to ``ttl_s`` before command version 5, where keys start again with their full TTL.
+
+    replikv 0.4.0 and earlier refuse an export with TTLs, and a cluster that is created from one starts at command
+    version 5. Each imported key gets its own lease, which counts against ``leases_max`` and runs from the import or
+    from the start of the new cluster. A running cluster writes these keys one at a time, after the others, so live
+    settings must be valid at each step. A key that already has the same value and a TTL keeps its own TTL.
 
     Raises CorruptionError, DataDirInUseError or StorageError, or ConfigurationError if it is not a data directory.
     """

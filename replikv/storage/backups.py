@@ -3,6 +3,9 @@
 A backup is written under a temporary name in the target directory, synced, and then renamed, unless the target is an
 object store whose uploads are atomic. A file with the final name is therefore complete unless it was damaged later.
 Each chunk has a checksum, and the trailer contains a digest of everything before it.
+
+A one-off backup is readable only by its owner, and a crash leaves at most a ``*.tmp`` file, which can be deleted.
+Taking it does not block the event loop, but keeps the old values of changed keys in memory until it finishes.
 """
 
 from __future__ import annotations

@@ -4,7 +4,15 @@
 serves its control socket only while it holds the lock, so an answer there proves that the lock does not exclude.
 
 The control socket identifies the directory, whereas the peer's port does not: a copy of the directory has the same
-address and identity, but its control socket leads nowhere. ``docs/disks.md`` lists what the check cannot detect.
+address and identity, but its control socket leads nowhere. The exception is a ``control.sock`` that is a regular file:
+a process that shares the peer's network but cannot see the original directory then mistakes the copy for it.
+
+Peers, workers and offline commands run the check before opening the log, except on Windows. It misses a peer that:
+
+- is starting or shutting down, as when a server starts several workers at once;
+- is paused, or does not answer within two seconds;
+- runs on another kernel, or in another network namespace if the folder does not support Unix sockets;
+- has no control socket inside the directory, or has one under a name that the new process does not know.
 """
 
 from __future__ import annotations

@@ -24,6 +24,9 @@ g. In any other case, the log is damaged.
 A torn frame is overwritten with zeros and synced before the next write. When the log is opened, its last frame is also
 written and synced again.
 
+The CRC-32 checksum always catches up to three flipped bits in a frame of up to 11 KiB, but misses about one in four
+billion random corruptions.
+
 The markers overwrite bytes of the frame, and the displaced bytes are stored after the payload, much like the NTFS
 update sequence array. This costs two strided copies, whereas laying out each sector individually would cost more than
 checksumming the whole frame. A reader puts the displaced bytes back in place of the markers. See ``docs/format.md`` for

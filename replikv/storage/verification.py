@@ -2,6 +2,9 @@
 
 A starting peer stops at the first damage it finds. This module continues past damage, which is possible because each
 segment header says where its frames start, and each snapshot can be read independently.
+
+It also checks more. A starting peer checks its log, its ``meta`` file and the header of its newest snapshot. The rest
+of that snapshot is checked when it is read, but only this module checks older snapshots.
 """
 
 from __future__ import annotations

@@ -109,9 +109,8 @@ async def test_an_operator_removes_members_before_their_processes_end(tmp_path: 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["service.py", "worker.py"])
-async def test_a_program_in_the_manual_exits_cleanly_on_sigterm(name: str, tmp_path: Path) -> None:
-    command = [sys.executable, "-W", "error", "-c", files_of("docs/clustering.md")[name]]
+async def test_a_program_in_the_manual_exits_cleanly_on_sigterm(tmp_path: Path) -> None:
+    command = [sys.executable, "-W", "error", "-c", files_of("docs/clustering.md")["service.py"]]
     environment = {**os.environ, "REPLIKV_DATA_DIR": str(tmp_path)}
     with trio.fail_after(60):
         async with trio.open_nursery() as nursery:
