@@ -47,6 +47,9 @@ class ReplikvProvider(AbstractProvider):
     works from any thread. If you ask for a type other than a string, stored text is parsed as JSON. The evaluation
     context is ignored. The provider requires openfeature-sdk 0.8 or later.
 
+    If the key is missing or has the wrong type, or the cluster is not running, you get your default value with an error
+    code.
+
     You can set the provider at import time, because it neither starts the cluster nor waits for it. Its status is READY
     while the cluster is running in this process, even without a quorum. A cluster that starts on first use also counts
     as READY, unless it fails to start. At all other times, including after a fork that leaves the cluster behind, the

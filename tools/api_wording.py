@@ -71,6 +71,8 @@ _BRIDGED_PASSAGES: Final = {
 }
 """Replacements that apply to both the asyncio and the threads API."""
 
+_SHARED_PEER: Final = {"with the block that started it": "when the last block exits, unless you called :meth:`start`"}
+
 _STATE_MACHINE: Final = {
     "replicated alongside the map.": (
         "replicated alongside the map. It runs in the peer's thread, so it must be fast and must not call the cluster."
@@ -86,6 +88,7 @@ ASYNCIO: Final = Wording(
                 f"{_PEER_THREAD} Use the cluster as a context manager, or call :meth:`start` and :meth:`shutdown`"
             ),
             "await nursery.start(cluster.run)": "await cluster.start()",
+            **_SHARED_PEER,
             **_STATE_MACHINE,
         },
         "Store.watch": {
@@ -132,6 +135,7 @@ THREADS: Final = Wording(
                 ":attr:`lost` is set, further calls raise ClusterClosedError, and the block raises the peer's error on"
                 " exit."
             ),
+            **_SHARED_PEER,
             **_STATE_MACHINE,
         },
         "Cluster.from_env": {

@@ -1,4 +1,7 @@
-"""Explains why the jobs that this process declares are not running."""
+"""Explains why the jobs that this process declares are not running.
+
+Tests and commands log their reason only at info level.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,10 @@
 """The health of scheduled jobs, for ``doctor()``, the log, the dashboard and metrics.
 
 Everything is derived from the local replica, so every peer reports the same, whether or not it declares the jobs.
+
+A name conflict is reported immediately, unless the functions differ only in their code or only in their schedule. Such
+differences also occur during a deployment, so they are reported after ten minutes. A conflict between explicit names,
+or between functions with the same module name, code and schedule, cannot be detected.
 """
 
 from __future__ import annotations

@@ -134,6 +134,8 @@ class Acquirable:
 
         This does not wait for other holders, but it does wait for the cluster to respond. A failed attempt may briefly
         join the queue, which can cause a concurrent attempt to fail too.
+
+        The result is not a boolean. It raises TypeError in an ``if``, and emits a RuntimeWarning if you never enter it.
         """
         return self._holders.hold(self._owner, limit=self._limit, nowait=True)
 

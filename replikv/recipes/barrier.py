@@ -51,7 +51,8 @@ class Barrier:
 
     A party that dies while waiting stops counting after ``ttl_s``, and another must arrive in its place. A single
     transaction opens the barrier for all of its parties or for none, so a generation never passes with too few. A party
-    that dies after that transaction counts as having passed.
+    that dies after that transaction counts as having passed. Even if one party gets an error while waiting, the barrier
+    may have opened for the others.
 
     A cancelled call leaves nothing behind: the party has either not arrived, or has passed and left.
 

@@ -35,6 +35,9 @@ class Lock(Acquirable):
     The lock is released however the block exits, even on cancellation. If the cluster is unreachable, the lock's key
     expires with its lease. An exception raised in the body propagates unchanged.
 
+    If the call is cancelled while it is still acquiring the lock, it waits at most 0.25 seconds longer. Its claim is
+    revoked in the background as soon as the cluster responds. The same applies to a leadership or a queue item.
+
     Args:
         store: The map, or a scope of it. The lock's keys are stored under ``locks/NAME/``.
         name: The name that identifies the lock across processes. Must not contain a slash.

@@ -1,4 +1,8 @@
-"""Delays the retry of a failed item, by moving its claim to a lease that is never renewed."""
+"""Delays the retry of a failed item, by moving its claim to a lease that is never renewed.
+
+Beyond ``leases_max``, an item shares another one's lease, and is retried with it. If there is none, the delay counts as
+a key with a TTL. If that quota is full too, the item keeps its consumer's lease for up to ``visibility_s``.
+"""
 
 from __future__ import annotations
 

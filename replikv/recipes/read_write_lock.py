@@ -29,7 +29,8 @@ class ReadWriteLock:
 
     Tasks acquire the lock in order of arrival. A reader that arrives after a waiting writer also waits, so neither
     readers nor writers starve. The lock is not reentrant: a task that already holds it gets RuntimeError if it tries to
-    acquire it again in either mode, because a writer queued in between would cause a deadlock.
+    acquire it again in either mode, because a writer queued in between would cause a deadlock. To upgrade a read lock,
+    release it, acquire the write lock, and read again.
 
     Leases, cancellation and errors work as for :class:`Lock`. A writer's fencing token is greater than that of every
     earlier holder, and a reader's token is greater than that of every earlier writer. The order of concurrent readers'

@@ -20,7 +20,11 @@ class _Expiring(Protocol):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Run:
-    """Details of the current run, passed to job functions that take an argument. Shared by all three APIs."""
+    """Details of the current run, passed to job functions that take an argument. Shared by all three APIs.
+
+    A run that returns after a timeout or a lost lease still counts as complete, unless it saw the loss in :attr:`lost`
+    or :attr:`remaining_s`, or one of its fenced writes may have failed.
+    """
 
     name: str
     """The name of the job."""

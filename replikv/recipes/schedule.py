@@ -43,6 +43,14 @@ class Schedule:
     separate thread. A job that fails is logged and reported by :meth:`Cluster.doctor`, and its next run takes place as
     scheduled. See docs/jobs.md.
 
+    The decorators return your function unchanged. Using a job name twice in one process raises ConfigurationError.
+    However, a lifespan that runs again, as happens in tests, may redeclare its jobs. The old functions can run until
+    they are replaced, unless you call :meth:`stop`.
+
+    Child processes other than a server's workers, such as those of a ``multiprocessing.Pool``, get a job only as a last
+    resort. If a job is already due when the first process starts, that process runs it. Idle jobs cause no extra
+    network traffic.
+
     Args:
         cluster: The cluster, which does not have to be running yet.
         ttl_s: How many seconds the other processes wait before taking over from one that has died. See
@@ -88,7 +96,8 @@ class Schedule:
         This works whether or not the schedule is started, and does not change when the job is next due. It first waits
         for any run that is in progress in the cluster, and no other run starts until this one has finished. An async
         function runs in the calling task, and a regular function in a thread. If this call is cancelled, ``run.lost``
-        is set, and the call waits for the thread.
+        is set, and the call waits for the thread. A job must never call this method on itself, because it would wait
+        for its own run.
 
         If the cluster is not running in this process, the call connects to it as ``cluster.connect()`` does. If there
         is no cluster at all, the function is simply called, with a :class:`Run` whose token is 0.
@@ -127,9 +136,10 @@ class Schedule:
 
         To follow a live setting, pass a function: ``every(seconds=lambda: settings.poll_s)``. It is called in the
         peer's event loop once the settings are live, and whenever a bound object changes, so it must not block. A new
-        interval is measured from the start of the last run, including a manual one. A change replaces any missed runs
-        with at most one, even with ``missed="all"``. If the function raises an exception or its result is invalid, the
-        job keeps its last valid schedule, or waits for its first one, and :meth:`Cluster.doctor` reports that.
+        interval is measured from the start of the last run, including a manual one. If that much time has already
+        passed, the job runs once, immediately. A change replaces any missed runs with at most one, even with
+        ``missed="all"``. If the function raises an exception or its result is invalid, the job keeps its last valid
+        schedule, or waits for its first one, and :meth:`Cluster.doctor` reports that.
 
         Args:
             days: The days in the interval. The four units are added together.
@@ -140,12 +150,14 @@ class Schedule:
             missed: What to do about runs that could not start on time. ``"once"`` performs a single run in place of all
                 of them, ``"all"`` performs each one, and ``"skip"`` drops any run that is more than a minute late.
             cut_off: What to do about a run that was aborted because its process stopped, died or lost its lease.
-                ``"repeat"`` starts the run again, with backoff and up to a limit, and ``"skip"`` does not.
+                ``"repeat"`` starts the run again, with backoff and up to a limit, and ``"skip"`` does not. A run whose
+                process crashed is repeated at most three times (or ``retries`` times, if that is higher), and no run
+                more than 20 times.
             timeout_s: How many seconds a run may take. After that, the run is aborted: ``run.fence`` fails and
                 ``run.lost`` is set. The next run may start once the function has stopped, or else after the schedule's
                 ``ttl_s``. By default, there is no limit.
             retries: How many more times to try a run that raises an exception or times out. The delay starts at about
-                a second and doubles each time.
+                a second and doubles each time. It is capped at the job's interval or ten minutes, whichever is shorter.
             grace_s: How many seconds a shutdown waits for a run in progress before aborting it. Defaults to
                 ``settings.shutdown_timeout_s``. The run can use the cluster as usual in the meantime. An aborted
                 function that does not stop promptly keeps its lease until the lease expires.
@@ -180,6 +192,10 @@ class Schedule:
         When daylight saving time starts or ends, a job with a fixed time of day runs exactly once: at the end of a
         skipped hour, or during the first occurrence of a repeated hour. An expression whose minute or hour starts with
         ``*`` runs whenever the local time matches.
+
+        If the clock is set back, the job waits for its next scheduled time, whereas an :meth:`every` job keeps its
+        usual interval. If that adds more than a day to the wait, the job is rescheduled and may repeat a run. A job of
+        either kind with ``missed="all"`` always waits, because it has already performed every run up to that time.
 
         ``line`` and ``zone`` can be functions that read live settings, as in :meth:`every`.
 

@@ -126,7 +126,8 @@ class LocalReads(Hints, ProcessLocal):
 
         Like a dict's view, it supports ``len``, ``in``, truth tests and set operations. It also supports ``next``,
         after which a loop continues with the remaining keys. Internal keys are left out, unless ``prefix``, ``start``
-        or the scope begins with ``_replikv/``.
+        or the scope begins with ``_replikv/``. A FastAPI route can return a view: :meth:`items` becomes a JSON object,
+        and the others become arrays.
 
         The view shows the map as of this call, so later changes do not affect it. It is an iterator: a second loop
         continues where the first one stopped, and ``close()`` ends it. If you first call ``len``, ``list`` or
@@ -215,7 +216,7 @@ class LocalReads(Hints, ProcessLocal):
     ) -> Values[Entry]:
         """Return a view of each key's :meth:`entry`, in key order and all from the same revision.
 
-        Takes the same arguments as :meth:`keys`.
+        Takes the same arguments as :meth:`keys`. In every API, this view is an iterator over the map as of this call.
 
         >>> [entry.version for entry in store.entries("feature/")]
         [1, 1]

@@ -211,7 +211,9 @@ class Store(LocalReads):
                 not exist, so that an expired key cannot come back without a lease.
             ttl_s: Delete the key after this many seconds, not counting time during which the cluster has no leader. The
                 key gets a lease of its own, which is never renewed. At most ``settings.leases_max`` keys can have a
-                TTL. Cannot be combined with ``lease``.
+                TTL. The lease outlasts a deleted or rewritten key. At that limit, the oldest of these empty leases ends
+                early to make room, unless you have renewed it or attached another key to it. A TTL can be at most 49
+                days, and cannot be combined with ``lease``.
         """
         if ttl_s is not None:
             _check_no_lease(lease)  # takes precedence over an invalid key or value
@@ -259,7 +261,8 @@ class Store(LocalReads):
         """Atomically add ``by`` to an integer value, and return the new value. A missing key counts as 0.
 
         An existing key keeps its lease or TTL, or stays permanent. ``ttl_s`` works as in :meth:`put`, but only if this
-        call creates the key, so later increments do not extend a rate limit's window.
+        call creates the key, so later increments do not extend a rate limit's window. The window lasts about 0.2
+        seconds longer than its TTL.
 
         Raises EncodingError, without changing any replica, if the stored value is not an int. A bool is not accepted as
         an int.
@@ -401,6 +404,11 @@ class Store(LocalReads):
         Up to ``settings.operations_per_command_max`` keys are deleted atomically. Larger ranges are deleted in key
         order in several atomic batches, each with its own revision. If a batch fails, the earlier batches remain in
         effect; call the method again to finish.
+
+        Claims are recognized by their keys, so an empty prefix also spares a key of your own in two cases. Either it
+        ends in a live lease's ID as 16 hex digits, and has that lease or has been written more than once. Or it ends in
+        a slash and its own lease's ID, and has a recipe's prefix, an empty value, or a large ID like those of the etcd
+        gateway.
         """
         data = self._key(check_text("prefix", prefix))
         full = data.decode()
@@ -434,6 +442,9 @@ class Store(LocalReads):
         Txn, are evaluated against the state before the transaction. A key cannot be put twice, or both put and deleted.
         A range covers every key in it, including locks and the internal keys under ``_replikv/``.
 
+        Unlike in etcd, a missing key has the value ``ABSENT``, so it satisfies ``Compare.value(key, "!=", "busy")``.
+        Also, a transaction cannot sort its results, read past revisions, or count keys without reading them.
+
         The comparisons, the operations and the keys in their ranges together must not exceed
         ``settings.operations_per_command_max``. A transaction can read at most 2 MiB, unless it reads only a single
         record. Transactions can be nested up to 16 levels deep. A Put with ``lease=KEEP`` adds comparisons, which count
@@ -445,9 +456,10 @@ class Store(LocalReads):
         Raises:
             DuplicateKeyError: A key would be written twice.
             ConfigurationError: The transaction is invalid in some other way.
+            ValueTooLargeError: There are too many comparisons and operations, or they are nested too deeply.
             RangeTooLargeError: The transaction's ranges contain too many keys. While a member runs an earlier release,
                 its base class QuotaExceededError is raised instead.
-            QuotaExceededError: The map has reached one of its limits.
+            QuotaExceededError: The map has reached one of its limits, or too much data would be read or compared.
             LeaseExpiredError: A Put refers to a lease that no longer exists, or a Put with ``lease=KEEP`` runs for a
                 key that does not exist.
         """
@@ -485,7 +497,8 @@ class Store(LocalReads):
 
         The function must be synchronous. It reads from a single revision of this replica, and its writes are buffered
         until it returns. The writes are then committed at one revision, provided that no peer has changed anything the
-        function read. Otherwise the function runs again on the newer state, so it must have no side effects.
+        function read. Otherwise the function runs again on the newer state, so it must have no side effects. Within a
+        process, transactions that read and write the same key or range take turns, but separate processes compete.
 
         Transactions are strictly serializable: each takes effect at a single point between the call and its return, and
         everything it read, including missing keys and ranges, reflects the state at that point. This also holds for
@@ -496,7 +509,8 @@ class Store(LocalReads):
 
         All attempts share a single ``settings.request_timeout_s``. In addition to the errors listed under
         :class:`Store`, this raises UnavailableError if every attempt conflicts with another write. It raises
-        QuotaExceededError and LeaseExpiredError in the same cases as :meth:`txn`.
+        QuotaExceededError and LeaseExpiredError in the same cases as :meth:`txn`. Reading a key, reading a range and
+        writing a key each count as one of ``settings.operations_per_command_max`` operations.
         """
         return await run_transaction(self._link.resolve(), self._prefix, fn, args)
 
@@ -545,7 +559,7 @@ class Store(LocalReads):
 
         This is rarely needed, because the leader compacts the history automatically according to
         ``settings.history_revisions``, ``history_bytes_max`` and ``history_age_s``. It does so in batches, so the
-        history can exceed the revision limit by 10% and the age limit by 1%.
+        history can exceed the revision limit by 10% and the age limit by 1%. It can lag further after a leader change.
 
         You can still read or watch from ``revision`` itself, but earlier revisions raise CompactedError. The current
         state is unaffected, as are open iterators and watches that are keeping up. Compaction always applies to the
@@ -671,7 +685,8 @@ class Store(LocalReads):
         If that part of the history has been compacted, the callback receives one put or deletion for each key that
         differs from what it last saw, all with the same revision. ``on_error`` then receives a CompactedError, because
         intermediate changes were missed, and delivery resumes from ``error.revision``. With ``snapshot=True``, the
-        callback receives the deletions, and after the error the whole current state again.
+        callback receives the deletions, and after the error the whole current state again. Such a deletion has the kind
+        "expire" if the key's lease has ended by then, even if you deleted the key yourself.
 
         Deletions can be missed only if the subscription covers more than 256 keys, including recently deleted ones, and
         falls more than 64 MiB of changes behind the history. The CompactedError then says so.
@@ -792,7 +807,11 @@ class Store(LocalReads):
         leader's. If the call is cancelled or raises UnavailableError, the lease may still have been renewed.
 
         Regular renewals do not write to the log. The first one may, as may the first after a leader change or after an
-        unusually long gap.
+        unusually long gap. If the leader's disk falls behind the others, renewals wait until it catches up, or until
+        the leader hands over after an election timeout.
+
+        If you renew at intervals above 40 seconds, the first crash of a leader can delay the lease's expiry by 1.5
+        times the longest interval.
 
         Raises:
             LeaseExpiredError: The lease has expired or was revoked.

@@ -118,7 +118,8 @@ class Transaction:
         """Return a view of the keys in order, like ``store.keys``. Later writes do not affect the view.
 
         This counts as a read of the whole range or, with a ``limit``, of the range up to the last key returned. The
-        transaction is retried if another writer puts or deletes a key in that range before it commits.
+        transaction is retried if another writer puts or deletes a key in that range before it commits. In every API,
+        the view is an iterator.
         """
         length = len(self._scope)
         found = self._scan(prefix, start, stop, reverse, limit)
@@ -159,6 +160,8 @@ class Transaction:
 
     def put(self, key: str, value: Any, *, lease: HeldLease | int | Keep | None = None) -> None:
         """Set a key when the transaction commits. ``lease`` works as in ``store.put``, and ``KEEP`` counts as a read.
+
+        ``KEEP`` sees the transaction's own earlier writes.
 
         Raises EncodingError or ValueTooLargeError if the key or value cannot be stored.
         """

@@ -57,7 +57,8 @@ class Compare:
 
     Use the class methods: ``Compare.version("lock", "==", 0)`` or ``Compare.value(None, "!=", "busy",
     prefix="workers/")``. The key's property is the left operand, so ``Compare.version("key", ">", 3)`` holds from the
-    fourth version onwards. All comparisons are evaluated against the state before the transaction.
+    fourth version onwards. All comparisons are evaluated against the state before the transaction. The operators are
+    ``==``, ``!=``, ``<`` and ``>``.
 
     For a missing key, the version, revisions and lease are 0, and the value is ``ABSENT``. A range comparison holds if
     it holds for every key in the range. As in etcd, an empty range is compared like a missing key, so

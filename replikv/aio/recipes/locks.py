@@ -37,6 +37,8 @@ class Acquirable(ContextManagerRecipe[WrappedT, Claim]):
 
         This does not wait for other holders, but it does wait for the cluster to respond. A failed attempt may briefly
         join the queue, which can cause a concurrent attempt to fail too.
+
+        The result is not a boolean. It raises TypeError in an ``if``, and emits a RuntimeWarning if you never enter it.
         """
         return self._block(self._wrapped.acquire_nowait, Claim)
 
@@ -71,6 +73,9 @@ class Lock(Acquirable[recipes.Lock]):
 
     The lock is released however the block exits, even on cancellation. If the cluster is unreachable, the lock's key
     expires with its lease. An exception raised in the body propagates unchanged.
+
+    If the call is cancelled while it is still acquiring the lock, it waits at most 0.25 seconds longer. Its claim is
+    revoked in the background as soon as the cluster responds. The same applies to a leadership or a queue item.
 
     Args:
         store: The map, or a scope of it. The lock's keys are stored under ``locks/NAME/``.
@@ -151,7 +156,8 @@ class ReadWriteLock(RecipeWrapper[recipes.ReadWriteLock]):
 
     Tasks acquire the lock in order of arrival. A reader that arrives after a waiting writer also waits, so neither
     readers nor writers starve. The lock is not reentrant: a task that already holds it gets RuntimeError if it tries to
-    acquire it again in either mode, because a writer queued in between would cause a deadlock.
+    acquire it again in either mode, because a writer queued in between would cause a deadlock. To upgrade a read lock,
+    release it, acquire the write lock, and read again.
 
     Leases, cancellation and errors work as for :class:`Lock`. A writer's fencing token is greater than that of every
     earlier holder, and a reader's token is greater than that of every earlier writer. The order of concurrent readers'

@@ -47,7 +47,10 @@ class Queue(QueueBase):
     requeued item keeps its original position.
 
     Any number of tasks can share one Queue object. Idle consumers write nothing while the queue is empty. Those that
-    lose the race for an item wait in line for later ones, so the cost of an item does not grow with their number.
+    lose the race for an item wait in line for later ones, so the cost of an item does not grow with their number. Each
+    loser spends up to three writes, and holds a lease while it waits. If the first in line hangs or dies, the next one
+    takes the item after 0.1 seconds. Share one Queue object within a process, so that its consumers are all skipped at
+    once. Items that are waiting for a retry do not slow down the others.
 
     Args:
         store: The map, or a scope of it. The queue's keys are stored under ``queues/NAME/``.
@@ -111,6 +114,10 @@ class Queue(QueueBase):
         Raises the same errors as :meth:`put`, and ValueTooLargeError if there are more than
         ``settings.operations_per_command_max`` items (1,024 by default) or they exceed ``settings.command_bytes_max``
         bytes (2 MiB by default).
+
+        Do not purge the queue during a call with more than 1,020 items or almost 2 MiB. Such a batch leaves no room in
+        its command to check for items that another producer has just given the same numbers. It overwrites them, logs a
+        warning and requeues them, so a crash at that moment, or a consumer that already holds one, can lose an item.
         """
         return await self._call(self._wrapped.put_many, items)
 

@@ -39,6 +39,8 @@ class Acquirable(ContextManagerRecipe[WrappedT, Claim]):
         This does not wait for other holders, but it does wait for the cluster to respond. A failed attempt may briefly
         join the queue, which can cause a concurrent attempt to fail too.
 
+        The result is not a boolean. It raises TypeError in an ``if``, and emits a RuntimeWarning if you never enter it.
+
         ``timeout_s`` is the maximum number of seconds to wait when entering the ``with`` block before raising
         TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to respond.
         """
@@ -76,6 +78,10 @@ class Lock(Acquirable[recipes.Lock]):
 
     The lock is released however the block exits, even if the body is interrupted. If the cluster is unreachable, the
     lock's key expires with its lease. An exception raised in the body propagates unchanged.
+
+    If the call times out or is interrupted while it is still acquiring the lock, it waits at most 0.25 seconds longer.
+    Its claim is revoked in the background as soon as the cluster responds. The same applies to a leadership or a queue
+    item.
 
     Args:
         store: The map, or a scope of it. The lock's keys are stored under ``locks/NAME/``.
@@ -174,7 +180,8 @@ class ReadWriteLock(RecipeWrapper[recipes.ReadWriteLock]):
 
     Threads acquire the lock in order of arrival. A reader that arrives after a waiting writer also waits, so neither
     readers nor writers starve. The lock is not reentrant: a thread that already holds it gets RuntimeError if it tries
-    to acquire it again in either mode, because a writer queued in between would cause a deadlock.
+    to acquire it again in either mode, because a writer queued in between would cause a deadlock. To upgrade a read
+    lock, release it, acquire the write lock, and read again.
 
     Leases, timeouts and errors work as for :class:`Lock`. A writer's fencing token is greater than that of every
     earlier holder, and a reader's token is greater than that of every earlier writer. The order of concurrent readers'

@@ -2,7 +2,11 @@
 
 The application shares nested objects with the versions, so each version records what their fields held when it was
 built. The records refer to the values instead of copying them. A field that nobody assigned to is therefore recognized
-by identity, whatever its size, and a list or dict that is modified in place goes unnoticed.
+by identity, whatever its size, and a list or dict that is modified in place goes unnoticed. Only the first 1,000 items
+of an assigned one are compared.
+
+An assignment inside a nested object can be lost when another of its fields changes, and return when all of its keys are
+deleted.
 """
 
 from __future__ import annotations

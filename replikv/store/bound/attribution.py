@@ -1,4 +1,8 @@
-"""Says who is making a write, for the history of settings."""
+"""Says who is making a write, for the history of settings.
+
+The author is the OS user and host for the CLI, the name from ``authorize`` for the dashboard, and the user or address
+for an etcd client. For a program, it is the name, process ID and host.
+"""
 
 from __future__ import annotations
 

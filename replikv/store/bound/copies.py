@@ -6,6 +6,11 @@ whether a value is valid do not undo each other's writes.
 
 Validity can depend on the other fields, so a copy that is still needed is written again whenever one of them changes.
 A rejected deletion gets a copy too. Compaction erases its revision, so it is dated by the latest change to any field.
+
+Saving a copy, under ``_replikv/last-right/``, takes a running process that has bound the class, and room in the map. If
+the history is compacted without a copy, a new process uses as many of the stored values as the class accepts, and
+``doctor()`` reports the rest. Processes can then disagree until the value is corrected, as they can after a compaction
+if a key had several invalid values, or if their classes validate it differently.
 """
 
 from __future__ import annotations

@@ -39,7 +39,11 @@ class _NotSecret(enum.Enum):
 NOT_SECRET: Final = _NotSecret.NOT_SECRET
 """Marks a live setting that only looks like a credential, as in ``routing_key: Annotated[str, NOT_SECRET]``.
 
-Nothing in the field is masked because of its name. Declared secrets and the passwords in URLs are still masked.
+Nothing in the field is masked because of its name. Declared secrets and the passwords in URLs are still masked. For
+objects in a list or a dict, mark the field that holds the collection.
+
+A few common names, such as ``sort_key``, ``api_base`` and ``auth_backend``, are shown without the marker, unless the
+value is a dict or seems to contain a login or a token.
 """
 
 _CREDENTIAL: Final = re.compile(

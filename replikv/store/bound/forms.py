@@ -2,7 +2,12 @@
 
 The forms are those that a class already accepts from the CLI or a file, so earlier releases read them too. A form says
 nothing about its original type, and a union or a validator could read it as something else. Each write is therefore
-read back through the class, and refused unless the field would hold the value that was written.
+read back through the class, and refused unless the field would hold the value that was written. That rules out:
+
+- A nested object that a deeper key would override. Write to the deeper keys, or delete them.
+- An ambiguous type, such as a ``Path`` for a field of type ``Any`` or ``str | Path``.
+- A value that the class cannot build from plain data, such as an enum member whose value is a tuple. In a dataclass or
+  an attrs class, that includes a ``NamedTuple``, a compiled pattern and a combination of flags.
 """
 
 from __future__ import annotations

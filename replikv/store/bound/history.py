@@ -2,6 +2,8 @@
 
 Records are ordinary keys, so they survive compaction and are included in snapshots, backups and exports. They are
 outside every bound prefix, so a program that lists or watches its own keys does not see them.
+
+A change made through a nested object's key appears in that key's history.
 """
 
 from __future__ import annotations

@@ -1,7 +1,15 @@
 """Detects values that a class accepts, but not in the sense that their author is likely to have meant.
 
 These checks apply to new writes only, so a value that is already stored stays in effect. The messages never quote the
-value, because it may be a secret.
+value, because it may be a secret. The CLI and the dashboard refuse:
+
+- A time without a zone for a field that has one, or the reverse. The field's initial value decides, or its current
+  value if the initial one is None.
+- A number for a date or time, such as ``20310305``, unless it is a present-day Unix time.
+- ``1.000`` for an integer.
+- A JSON list for text that a validator splits.
+
+For a program's own writes, only such a list, an eight-digit date and text that drops a zone are refused.
 """
 
 from __future__ import annotations

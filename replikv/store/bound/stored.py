@@ -1,4 +1,14 @@
-"""The stored value of a setting, together with what has been computed from it."""
+"""The stored value of a setting, together with what has been computed from it.
+
+Each process converts a value when it changes, and keeps one decoded copy besides the field's value. Changing another
+field therefore does not touch a large table, except in these cases:
+
+- A hook reads both fields. It gets a new copy of the table each time.
+- A validator can see both, such as a pydantic model validator with ``mode="before"``, or an attrs validator on the
+  table.
+- The stored table is invalid. Every change tries it again, and a process that starts validates up to 32 of its earlier
+  versions to find the last valid one.
+"""
 
 from __future__ import annotations
 

@@ -11,6 +11,13 @@ The hooks always start from the values at ``bind`` plus the stored values, never
 outcome therefore does not depend on the order of the changes, and is the same in a process that starts later.
 
 An attribute that the hooks cannot recompute safely is *pinned*: it keeps its value from ``bind``, which is reported.
+This happens with:
+
+- An ``InitVar``, unless the object shows that the default was used. The hook's checks run with the default.
+- A custom pydantic or attrs ``__init__`` that uses a live field. Changes bypass its checks.
+- An attrs converter with ``takes_self``.
+- A hook that reads a live field and then generates a random value.
+- A hook that converts a field in place (``self.timeout *= 1000``) and derives another value from the result.
 """
 
 from __future__ import annotations

@@ -75,6 +75,10 @@ class TypedStore(LocalReads, Generic[T]):
     It behaves like a :class:`Store` with keys relative to the prefix. Any operation that takes or returns a value
     raises SchemaError if the value does not match the class's schema, in which case a write proposes nothing. The error
     names the key, the field, the expected type and the value. Use :attr:`untyped` to inspect or repair the stored data.
+    A value is also invalid if it lacks a required field, has an unknown field, or fails the class's own validators.
+
+    Type checkers know the value type. Each write stores the whole object, so split large objects over several keys if
+    their fields change independently.
 
     :meth:`items`, :meth:`values`, :meth:`entries`, :meth:`watch` and :meth:`subscribe` accept an ``on_error`` callback.
     Each invalid value is then skipped, and its SchemaError is passed to the callback. Except in :meth:`subscribe`, the
@@ -121,7 +125,8 @@ class TypedStore(LocalReads, Generic[T]):
     Validators run in the thread and context of the code that reads or writes the value, and no timeout interrupts them.
     For a subscription, that code is the callback. A watch runs them in the peer's thread, and again in its reader's if
     they fail there. An ``Exception`` that a signal handler raises during a conversion is handled like one from a
-    validator or a computed field, so derive it from ``BaseException`` if it must reach your code unchanged.
+    validator or a computed field, so derive it from ``BaseException`` if it must reach your code unchanged. If
+    validators are slow, use a subscription instead of a watch.
     """
 
     __slots__ = ("_call", "_schema", "_store")
