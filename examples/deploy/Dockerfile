@@ -2,7 +2,7 @@
 #   docker build -t service -f examples/deploy/Dockerfile .
 FROM python:3.13-slim
 WORKDIR /service
-COPY pyproject.toml README.md LICENSE ./
+COPY pyproject.toml README.md LICENSE NOTICE ./
 COPY replikv replikv
 RUN pip install --no-cache-dir ".[cli,s3]"
 COPY examples/service.py examples/deploy/remove.py ./

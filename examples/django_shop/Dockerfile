@@ -1,7 +1,7 @@
 # The image for compose.yaml, which provides the replikv repository as the build context named "replikv".
 FROM python:3.13-slim
 WORKDIR /app
-COPY --from=replikv pyproject.toml README.md LICENSE /src/
+COPY --from=replikv pyproject.toml README.md LICENSE NOTICE /src/
 COPY --from=replikv replikv /src/replikv
 COPY requirements.txt ./
 RUN pip install --no-cache-dir "/src[cli,django]" -r requirements.txt
