@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import re
 
 import pytest
@@ -32,3 +33,18 @@ def test_code_that_lists_members_also_joins():
     code = {str(block): block.code for page in PAGES for block in pages.blocks_of(f"docs/{page.name}")}
     code |= {str(path): path.read_text("utf-8") for path in (ROOT / "examples").rglob("*.py")}
     assert [] == [name for name, text in code.items() if text.count("members=") > text.count("join=")]
+
+
+@pytest.mark.slow
+@pytest.mark.completeness
+def test_the_api_index_is_up_to_date(monkeypatch):
+    pytest.importorskip("django")
+    monkeypatch.syspath_prepend(ROOT / "tools" / "site")
+    index = importlib.import_module("api_index")
+    assert index.rendered() == index.PAGE.read_text("utf-8"), "run python tools/site/api_index.py"
+
+
+def test_the_notice_names_directories_that_exist():
+    paths = re.findall(r"\b(?:replikv|tests)/[\w/]+", (ROOT / "NOTICE").read_text("utf-8"))
+    assert "replikv/raft" in paths
+    assert [] == [path for path in paths if not (ROOT / path).is_dir()]

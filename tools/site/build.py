@@ -15,6 +15,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+import api_index
 import reference
 from sphinx.cmd.build import main as sphinx_build
 
@@ -113,7 +114,8 @@ def pages() -> dict[Path, str]:
     found = {staged(path): relinked(path) for path in written}
     found[Path("index.md")] = home()
     generated = {Path("api", f"{name}.rst"): text for name, text in reference.pages()}
-    found[Path("api.md")] += toctree([str(path) for path in generated], ":maxdepth: 1")
+    contents = toctree([str(path) for path in generated], ":maxdepth: 1")
+    found[Path("api.md")] = api_index.introduction(found[Path("api.md")]) + contents
     return found | generated | dict(examples())
 
 

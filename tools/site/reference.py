@@ -86,13 +86,13 @@ def section(module: str, names: Iterable[str]) -> str:
     return heading(module, "-") + f".. automodule:: {module}\n\n" + documented(module, names)
 
 
-def sections(modules: Iterable[str]) -> Iterator[str]:
-    """Yield a section for each module. A name that several of them export appears only in the first."""
+def distinct(modules: Iterable[str]) -> Iterator[tuple[str, list[str]]]:
+    """Yield each module with its names. A name that several of them export appears only in the first."""
     seen: set[tuple[str, int]] = set()
     for module in modules:
         own = [(name, id(thing)) for name, thing in exported(module).items() if (name, id(thing)) not in seen]
         seen.update(own)
-        yield section(module, [name for name, _ in own])
+        yield module, [name for name, _ in own]
 
 
 def pages() -> Iterator[tuple[str, str]]:
@@ -113,4 +113,4 @@ def pages() -> Iterator[tuple[str, str]]:
         yield page, text
 
     for page, title, modules in (("integrations", "Integrations", INTEGRATIONS), ("testing", "Test tools", TESTING)):
-        yield page, heading(title, "=") + "".join(sections(modules))
+        yield page, heading(title, "=") + "".join(section(module, names) for module, names in distinct(modules))
