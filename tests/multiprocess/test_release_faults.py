@@ -42,6 +42,7 @@ def cases():
     for release in RELEASES[-2:]:
         matrix += [(layout, mode, release) for layout in ("three_hosts", "one_host") for mode in ("mixed", "upgrade")]
         matrix.append(("absent_member", "crash_upgrade", release))
+    matrix += [(layout, "rollback", RELEASES[-1]) for layout in ("three_hosts", "one_host")]
     in_ci = ("absent_member", "crash_upgrade", RELEASES[-1])
     return [(slow if case == in_ci else long)(*case) for case in matrix]
 
@@ -64,12 +65,12 @@ def fail_at_random(application, rng):
         inject(application, rng, fault, victims or [application.leader()])
 
 
-def upgrade(application, rng):
-    """Replace one process at a time, with faults before, during and after the upgrade."""
+def replace(application, rng, source=CURRENT):
+    """Restart one process at a time from ``source``, with faults before, during and after the rollout."""
     inject(application, rng, "kill", [rng.choice(application.names)])
     names, exits = shuffled(rng, application.names), shuffled(rng, ("kill", "stop"))
     for number, name in enumerate(names):
-        inject(application, rng, exits[number % 2], [name], CURRENT)
+        inject(application, rng, exits[number % 2], [name], source)
         if number == 1:
             inject(application, rng, "pause", [application.leader()])
             inject(application, rng, "kill", [rng.choice(names[:2])])
@@ -84,7 +85,7 @@ def crash_upgrade(application, rng):
         inject(application, rng, fault, [rng.choice(application.names)])
 
 
-SCENARIOS = {"uniform": fail_at_random, "mixed": fail_at_random, "upgrade": upgrade, "crash_upgrade": crash_upgrade}
+SCENARIOS = {"uniform": fail_at_random, "mixed": fail_at_random, "upgrade": replace, "crash_upgrade": crash_upgrade}
 
 
 @pytest.fixture
@@ -106,7 +107,8 @@ def application(tmp_path, monkeypatch, layout, seed):
 @pytest.mark.parametrize(("layout", "mode", "release"), cases())
 def test_every_acknowledged_result_survives_random_faults(tmp_path, application, seed, layout, mode, release):
     rng, names = random.Random(f"{seed} {layout} {mode} {release}"), application.names
-    sources = dict.fromkeys(names, CURRENT if release == "current" else check_out(release, tmp_path / release))
+    released = CURRENT if release == "current" else check_out(release, tmp_path / release)
+    sources = dict.fromkeys(names, CURRENT if mode == "rollback" else released)
     if mode == "mixed":
         # At least two of a host's workers stay old, so that one holds the command version back while another restarts.
         sources |= dict.fromkeys(rng.sample(names, rng.randint(1, 2)), CURRENT)
@@ -116,7 +118,10 @@ def test_every_acknowledged_result_survives_random_faults(tmp_path, application,
         wait_until(lambda: all(application.call(name, "write", ttl_s=1) >= 5 for name in names))
     application.start_workloads(names)
 
-    SCENARIOS[mode](application, rng)
+    if mode == "rollback":
+        replace(application, rng, released)
+    else:
+        SCENARIOS[mode](application, rng)
 
     application.drain()
     for name in names:
