@@ -8,16 +8,17 @@ from datetime import UTC, datetime, time, timedelta
 from decimal import Decimal
 from ipaddress import IPv4Network, IPv6Address
 from pathlib import Path, PurePosixPath
+from unittest import mock
 
 import trio
 
 import replikv
-from replikv import Cluster, MemoryNetwork, MemoryTransport, Settings
+from replikv import Cluster, MemoryNetwork, MemoryTransport, Settings, blocking
 from replikv.control.client import ControlClient
 from replikv.control.loopback import LoopbackAddress
 from replikv.offline.locations import restore_to_location
 from replikv.offline.restore import export_map
-from replikv.recipes import Queue
+from replikv.recipes import Queue, Schedule
 from replikv.storage.filesystem import OsFileSystem
 from replikv.storage.meta import write_incarnation
 
@@ -38,6 +39,10 @@ ADDRESS_PATH = "/srv/shop/a/control.sock"
 CLIENT_NONCE, PEER_NONCE = b"1" * 64, b"2" * 64
 
 NOTICE = "a process on café cannot reach the peer"
+
+LIMITS_TIME = 1_800_000_000.0
+"""The time of day at which each strategy's window, of ``TTL_S``, counts ``HITS``."""
+HITS = (3, 2)
 
 
 @dataclasses.dataclass
@@ -170,12 +175,48 @@ def write_additions():
     write_worker_files(Path("removed-host"))
 
 
+async def write_jobs(path):
+    """Back up a running permanent task, and a job whose schedule has never been valid."""
+    cluster, running = Cluster("a"), trio.Event()
+    schedule = Schedule(cluster)
+
+    @schedule.forever(name="consume")
+    async def consume():
+        running.set()
+        await trio.sleep_forever()
+
+    @schedule.every(seconds=lambda: -1, name="sync")
+    async def sync():
+        pass
+
+    async with cluster:
+        await running.wait()
+        while "schedule_error" not in await cluster.store.get("_replikv/jobs/sync/state", {}):  # noqa: ASYNC110
+            await trio.sleep(0.05)
+        await cluster.backup(path)
+
+
+def write_rate_limits(path):
+    from replikv.limits import ReplikvStorage  # noqa: PLC0415 - 0.4.0 lacks this module
+
+    with blocking.Cluster("a") as cluster, mock.patch("time.time", return_value=LIMITS_TIME):
+        storage = ReplikvStorage(cluster=cluster, timeout_s=60)
+        for cost in HITS:
+            storage.incr("ann", TTL_S, cost)
+            assert storage.acquire_entry("ann", 10, TTL_S, cost)
+            assert storage.acquire_sliding_window_entry("ann", 10, TTL_S, cost)
+        cluster.backup(path)
+
+
 def main():
     assert Path(replikv.__file__).is_relative_to(sys.argv[1])
     facts = trio.run(write_cluster)
     Path("facts.json").write_text(json.dumps(facts) + "\n", "ascii")
     if "key_leases" in facts:
         write_additions()
+    if hasattr(Schedule, "forever"):  # since 0.5.0
+        trio.run(write_jobs, "jobs.backup")
+        write_rate_limits("limits.backup")
     Path("export.jsonl").write_text("".join(export_map("one-off.backup")), "utf-8")
     # A running peer would record the path of this directory.
     Path("control-address").write_bytes(ADDRESS.encode(ADDRESS_PATH))

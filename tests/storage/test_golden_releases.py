@@ -14,13 +14,15 @@ import trio
 from golden_release import ADDRESS, ADDRESS_PATH, CLIENT_NONCE, ELAPSED_S, PEER_NONCE, TTL_S, VALUES, ZONES, Shop, peer
 from support.releases import ROOT, check_out, releases_since
 
-from replikv import Cluster, MemoryNetwork, RemovedError, Settings
+from replikv import Cluster, MemoryNetwork, RemovedError, Settings, blocking
 from replikv.cluster.workers.removal import RemovalNote
 from replikv.control.client import ControlClient
 from replikv.control.notices import read_notices
+from replikv.jobs.state import FOREVER, NEVER, JobKeys, JobState
+from replikv.limits import ReplikvStorage
 from replikv.offline.locations import cancel_restore
 from replikv.offline.restore import import_map, restore
-from replikv.recipes import Queue
+from replikv.recipes import Queue, Schedule
 from replikv.storage.socket_files import LoopbackAddress
 
 LEASED = {"leased/snapshot": 1, "leased/log": 2}
@@ -32,6 +34,7 @@ UNRELEASED = pytest.param("unreleased", marks=pytest.mark.long)
 """The files that the working tree writes, so that a mistake shows before the release instead of after it."""
 
 with_additions = pytest.mark.parametrize("files", ["added-in-0.4", *RELEASES[1:], UNRELEASED], indirect=True)
+since_0_5 = pytest.mark.parametrize("files", ["added-in-0.5", *RELEASES[2:], UNRELEASED], indirect=True)
 
 
 def write_files(source, directory):
@@ -205,3 +208,42 @@ def test_a_running_worker_understands_the_files_of_another(files):
         note.check("a")
     os.utime(host / "workers/1/notice")
     assert [golden_release.NOTICE] == read_notices(host)
+
+
+@since_0_5
+def test_rate_limits_keep_their_counts(files, monkeypatch):
+    monkeypatch.setattr("time.time", lambda: golden_release.LIMITS_TIME + 1)
+    restore(files / "limits.backup", files / "new", "e")
+    with blocking.Cluster("e", data_dir=files / "new") as cluster:
+        storage, used = ReplikvStorage(cluster=cluster, timeout_s=60), sum(golden_release.HITS)
+        assert used + 1 == storage.incr("ann", TTL_S)
+        assert golden_release.LIMITS_TIME + TTL_S == storage.get_expiry("ann")
+        for acquire in (storage.acquire_entry, storage.acquire_sliding_window_entry):
+            assert [True, False] == [acquire("ann", 10, TTL_S, cost) for cost in (10 - used, 1)]
+
+
+@since_0_5
+async def test_jobs_without_a_planned_run_resume(files):
+    restore(files / "jobs.backup", files / "new", "e")
+    async with Cluster("e", data_dir=files / "new") as cluster:
+        task, job = [JobState.of(await cluster.store.get(JobKeys(name).state)) for name in ("consume", "sync")]
+        assert (FOREVER, NEVER, "running") == (task.when, task.next, task.outcome)
+        assert ("unscheduled", NEVER) == (job.when, job.next)
+        assert job.schedule_error
+        for lease in cluster.store.leases():  # instead of waiting for them to expire
+            await cluster.store.revoke_lease(lease)
+
+        schedule, consumed, synced = Schedule(cluster), trio.Event(), trio.Event()
+
+        @schedule.forever(name="consume")
+        async def consume():
+            consumed.set()
+            await trio.sleep_forever()
+
+        @schedule.every(seconds=0.1, name="sync")
+        async def sync():
+            synced.set()
+
+        with trio.fail_after(30):
+            await consumed.wait()
+            await synced.wait()
