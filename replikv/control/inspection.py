@@ -23,7 +23,7 @@ from replikv.store.inspection import records
 from replikv.store.leadership import PREFIX as LEADING
 from replikv.store.store import Store
 
-__all__ = ["describe_record", "holders", "search"]
+__all__ = ["describe_record", "holders", "node_of", "search"]
 
 INLINE_VALUE_BYTES: Final = 1_000
 """The size of the largest encoded value that is included in a listing."""
@@ -36,6 +36,9 @@ SEARCH_TIMEOUT_S: Final = 0.1
 
 CONTENDERS_MAX: Final = 500
 """The maximum number of contenders (holders and waiters) examined for each kind of lock."""
+
+WAITERS_MAX: Final = 5
+"""The number of waiters that are described for each lock. The rest are only counted."""
 
 KINDS: Final = {
     "leadership": LEADING,
@@ -76,20 +79,31 @@ async def search(store: Store, text: str, start: str, limit: int, *, internal: b
     return {"found": found, "next": None}
 
 
+def node_of(store: Store, lease: int) -> str | None:
+    """Return the node ID of the process that requested a lease.
+
+    Return None if this replica got the lease from a snapshot, or if that process's session has been evicted.
+    """
+    replica = store._replicator.replica
+    session = replica.sessions.table.get(replica.map.leases.requested_by.get(lease, 0))
+    return session.node_id.decode(errors="replace") if session else None
+
+
 async def holders(store: Store) -> list[dict[str, Any]]:
     """Describe each lock, election or similar primitive that is currently held.
 
-    Each description gives the holders and the number of waiters.
+    Each description gives the holders, the first waiters and the number of waiters.
     """
     found = []
     for kind, prefix in KINDS.items():
         queues: dict[str, list[tuple[int, str, Any]]] = {}
         for key, record in _contenders(store, prefix):
             name, _, contender = key.removeprefix(prefix).rpartition("/")
-            value, created, *_ = unpack_record(record)
+            value, created, _, _, lease = unpack_record(record)
             if name and value is not None and store._is_claim(key):
                 owner = to_json(decode_value(value)) if len(value) <= INLINE_VALUE_BYTES else None
-                queues.setdefault(name, []).append((created, contender, owner))
+                described = {"token": created, "owner": owner, "node": node_of(store, lease)}
+                queues.setdefault(name, []).append((created, contender, described))
         await trio.lowlevel.checkpoint()
         for name, queue in queues.items():
             queue.sort(key=lambda each: each[0])
@@ -98,7 +112,8 @@ async def holders(store: Store) -> list[dict[str, Any]]:
                 {
                     "kind": kind,
                     "name": name.replace("%2F", "/").replace("%25", "%") if kind == "leadership" else name,
-                    "holders": [{"token": token, "owner": owner} for token, _, owner in queue[:count]],
+                    "holders": [described for _, _, described in queue[:count]],
+                    "waiters": [described for _, _, described in queue[count : count + WAITERS_MAX]],
                     "waiting": len(queue) - count,
                 }
             )

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from replikv.control.inspection import describe_record, holders, search
+from replikv.control.inspection import describe_record, holders, node_of, search
 from replikv.control.jobs import describe_job, describe_jobs, steer_job
 from replikv.control.leases import describe_leases
 from replikv.control.nested_settings import find_secrets
@@ -247,8 +247,9 @@ class Operations:
     async def holders(self) -> Sequence[dict[str, Any]]:
         """List the locks, semaphores, elections and leader roles that are currently held, and who holds them.
 
-        Each description has ``kind``, ``name``, ``holders`` and the number ``waiting``. The result comes from the local
-        replica. It omits anything created in a scoped store (``store.scoped``).
+        Each description has ``kind``, ``name``, ``holders``, the first five ``waiters`` and the number ``waiting``. A
+        holder or waiter has a ``token``, an ``owner`` and the ``node`` of its process, which is null if it is unknown.
+        The result comes from the local replica. It omits anything created in a scoped store (``store.scoped``).
         """
         return await holders(self._cluster.store)
 
@@ -405,7 +406,9 @@ class Operations:
             try:
                 async with contenders.join(value) as claim:
                     if not wait and (ahead := contenders.ahead_of(claim)):
-                        raise trio.WouldBlock(f"{name!r} is held by {ahead[0].value!r:.200}")
+                        raise trio.WouldBlock(
+                            f"{name!r} is held by {self._describe_holder(ahead[0].value, ahead[0].lease)}"
+                        )
                     await contenders.wait_turn(claim)
                     held = True
                     await self._send({"token": claim.token, "key": claim.key})
@@ -416,6 +419,13 @@ class Operations:
                 if held or not wait:
                     raise
                 # The cluster was unreachable, so our queue position is lost. Rejoin at the back of the queue.
+
+    def _describe_holder(self, owner: Any, lease: int | None) -> str:
+        if owner not in (None, ""):  # an etcd client's lock has an empty value
+            return f"{owner!r:.200}"
+        if (node := node_of(self._cluster.store, lease or 0)) is None:
+            return "an unknown process"
+        return repr(node) if owner is None else f"a client of {node!r}"
 
     # -- the cluster ---------------------------------------------------------------------------------------------------
 

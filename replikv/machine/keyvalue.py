@@ -41,7 +41,7 @@ from replikv.machine.commands import (
     CommandRejectedError,
     Operation,
 )
-from replikv.machine.envelope import ResultStatus
+from replikv.machine.envelope import HEADER, HEADER_BYTES, ResultStatus
 from replikv.machine.history import KeyspaceRestorer, keyspace_chunks
 from replikv.machine.keyspace import KEY_BYTES, Keyspace, KeyWrite
 from replikv.machine.leases import ID_MAX, NUMBERS, Leases
@@ -324,7 +324,9 @@ class KeyValueMachine(StateMachine):
     def _grant(self, data: bytes, offset: int) -> bytes:
         _, ttl_ms = GRANT.unpack(data[offset:])
         self._check_grant(ttl_ms)
-        return _pack_number(0, self.leases.grant(ttl_ms))
+        lease = self.leases.grant(ttl_ms)
+        self._note_requester(lease, data, offset)
+        return _pack_number(0, lease)
 
     def _grant_chosen(self, data: bytes, offset: int) -> bytes:
         _, ttl_ms, lease = GRANT_CHOSEN.unpack(data[offset:])
@@ -335,7 +337,13 @@ class KeyValueMachine(StateMachine):
             return _pack_outcome(0, lease, False)
         self._check_grant(ttl_ms)
         self.leases.grant_chosen(lease, ttl_ms)
+        self._note_requester(lease, data, offset)
         return _pack_outcome(0, lease, True)
+
+    def _note_requester(self, lease: int, data: bytes, offset: int) -> None:
+        if offset == HEADER_BYTES:  # the command is still in its envelope
+            _, _, _, session, _, _ = HEADER.unpack_from(data)
+            self.leases.requested_by[lease] = session
 
     def _check_grant(self, ttl_ms: int) -> None:
         limit = self.cluster_settings.limits.leases

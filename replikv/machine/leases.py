@@ -95,6 +95,9 @@ class Leases:
         """Maps lease numbers to their recorded deadlines on the lease clock, which are never 0."""
         self.commands_applied = 0
         """The number of CHECKPOINT and RENEW commands applied to this object. This is not replicated state."""
+        self.requested_by: dict[int, int] = {}
+        """Maps lease ids to the sessions that requested them, for display only. This is not replicated state either:
+        snapshots omit it, so it covers only the grants that this object applied."""
 
     def __len__(self) -> int:
         return len(self.table)
@@ -158,6 +161,7 @@ class Leases:
         """Remove a lease whose keys have all been deleted."""
         del self.table[lease]
         self.ending.discard(lease)
+        self.requested_by.pop(lease, None)
         if self.key_leases.pop(lease, None):
             self.spare.discard(lease)
         self.deadlines_ms.pop(self.number_of(lease), None)

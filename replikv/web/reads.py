@@ -77,12 +77,14 @@ class Overview:
                 "latency": peer.call("metrics")["commit_latency_s"],
                 "doctor": peer.call("doctor"),
                 "notices": peer.call("notices"),
-                "holders": [
-                    each | {"holders": [with_preview(one, "owner") for one in each["holders"]]}
-                    for each in peer.call("holders")
-                ],
+                "holders": [_with_owner_previews(lock) for lock in peer.call("holders")],
                 "changes": _previews(changes, internal),
             }
+
+
+def _with_owner_previews(lock: dict[str, Any]) -> dict[str, Any]:
+    """Encode the owners as JSON text. A peer that runs 0.4.0 or earlier does not list the waiters."""
+    return lock | {name: [with_preview(one, "owner") for one in lock.get(name, ())] for name in ("holders", "waiters")}
 
 
 def keys(peer: Client, query: Query) -> object:

@@ -107,8 +107,10 @@ def test_runs_have_their_own_route_and_are_not_in_the_overview(cluster, address)
 def test_problems_and_past_runs_are_shown_as_text_and_stay_current(browser, cluster, address, width, dark):
     declare_failing_job(cluster, MARKUP)
     browser.show(address, width, dark=dark)
-    for selector in ("#health", "#jobs .problems"):
-        wait_for_text(browser, selector, f"ValueError: {ESCAPED}")
+    wait_for_text(browser, "#health", f"Job {ESCAPED}: failed")
+    wait_for_text(browser, "#jobs .problems", f"ValueError: {ESCAPED}")
+    browser.until("!document.querySelector('#shown').hidden")
+    assert 1 == browser.run("document.body.innerText").count("ValueError")
     assert "no problems" not in browser.run("document.body.innerText")
     assert not browser.run("performance.getEntriesByType('resource').some((each) => each.name.includes('api/runs'))")
 
@@ -183,6 +185,18 @@ def test_jobs_with_problems_can_be_found_among_a_thousand(browser, cluster, addr
     browser.run("document.querySelector('#jobs-search').value = 'B 99'")
     browser.run("document.querySelector('#jobs-search').dispatchEvent(new Event('input'))")
     assert [f"job {number}" for number in range(990, 1000)] == listed_names(browser)
+
+
+@pytest.mark.slow
+def test_a_problem_links_to_its_job_even_if_the_job_is_not_listed(browser, cluster, address):
+    for number in range(30):
+        cluster.store.update(undeclared_job(f"job {number:02}", due_in_s=-3600 if number == 29 else 3600))
+    browser.show(address, 1400)
+    wait_for_text(browser, "#health", "Job job 29: overdue")
+    browser.until("!document.querySelector('#shown').hidden")
+    assert "job 29" not in listed_names(browser)
+    click(browser, "#health a")
+    assert "is overdue since" in browser.run("document.activeElement.closest('li').innerText")
 
 
 # -- a peer of an earlier release --------------------------------------------------------------------------------------

@@ -56,6 +56,17 @@ export function show(found) {
   byId("jobs-found").textContent = matches.length > limit ? `the first ${count(limit)} of ${total}` : total;
 }
 
+/** Move the focus to a job. If it is not listed, switch to the jobs with problems first. */
+export function reveal(name) {
+  if (!rows.has(name)) {
+    byId("jobs-search").value = "";
+    byId("jobs-troubled").checked = true;
+    troubled.clear();
+    show(overview);
+  }
+  rows.get(name)?.item.focus();
+}
+
 /** Create a job's list item, along with the function that updates it. */
 function jobRow(name) {
   let paused = false;
@@ -79,7 +90,7 @@ function jobRow(name) {
   }
 
   return {
-    item: element("li", {}, facts, problems, buttons, waiting, refusal, runs.details),
+    item: element("li", { tabindex: -1 }, facts, problems, buttons, waiting, refusal, runs.details),
     show(job, now, mayChange) {
       paused = job.paused;
       update(facts, [job, next(job, now), last(job.last, now)], described);

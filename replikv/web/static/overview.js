@@ -2,6 +2,7 @@
 
 import { chart } from "./chart.js";
 import { byId, count, duration, element, update, visible } from "./dom.js";
+import { reveal } from "./jobs.js";
 import { keyRow, rowHead } from "./rows.js";
 
 const SAMPLES = 150;
@@ -15,17 +16,34 @@ export function show(found) {
   const { status } = found;
   document.title = `${found.doctor.length ? "(!) " : ""}${visible(status.node_id)} – replikv`;
   update(byId("peer"), status.node_id, (name) => `seen by ${visible(name)}`);
-  update(byId("health"), [found.doctor, found.notices ?? []], health);
+  update(byId("health"), [problemsOf(found), found.notices ?? []], health);
   figures(found);
   update(byId("members"), membersOf(status), members);
   update(byId("holders"), found.holders, holders);
   update(byId("changes"), found.changes, changes);
 }
 
+/** Return the findings. A job's problem is reduced to the job and the kind, because the Jobs panel has the message. */
+function problemsOf({ doctor, jobs }) {
+  const ofJobs = new Map();
+  for (const { name, problems } of jobs) {
+    for (const [kind, text] of Object.entries(problems ?? {})) ofJobs.set(text, { name, kind });
+  }
+  return doctor.map((text) => ofJobs.get(text) ?? { text });
+}
+
+function jobProblem({ name, kind }) {
+  function click(event) {
+    event.preventDefault();
+    reveal(name);
+  }
+  return ["Job ", element("a", { href: "#jobs-section", click }, visible(name)), `: ${visible(kind)}`];
+}
+
 function health([problems, notices]) {
   return [
     !problems.length && element("p", { class: "good" }, "This peer has found no problems."),
-    ...problems.map((problem) => element("p", { class: "bad" }, visible(problem))),
+    ...problems.map((problem) => element("p", { class: "bad" }, problem.kind ? jobProblem(problem) : visible(problem.text))),
     ...notices.map((notice) => element("p", { class: "busy" }, `Notice: ${visible(notice)}`)),
   ];
 }
@@ -152,7 +170,7 @@ function holderList(found) {
   return element(
     "ul",
     { class: "holders" },
-    found.map(({ kind, name, holders: held, waiting }) =>
+    found.map(({ kind, name, holders: held, waiters, waiting }) =>
       element(
         "li",
         {},
@@ -160,12 +178,24 @@ function holderList(found) {
         element(
           "span",
           {},
-          held.map(({ owner }) => (owner && owner !== "null" ? visible(unquoted(owner)) : "unnamed")).join(", "),
-          waiting > 0 && element("small", {}, `${count(waiting)} waiting`),
+          held.map(contender).join(", "),
+          waiting > 0 && element("small", {}, queue(waiters, waiting)),
         ),
       ),
     ),
   );
+}
+
+/** Name a holder or waiter by its owner value or, failing that, its process. An etcd client's value is empty. */
+function contender({ owner, node, token }) {
+  if (owner !== "null" && owner !== '""') return visible(unquoted(owner));
+  if (!node) return `unknown process (token ${token})`;
+  return owner === "null" ? visible(node) : `a client of ${visible(node)}`;
+}
+
+function queue(waiters, waiting) {
+  const names = waiters.map(contender).join(", ") + (waiting > waiters.length ? ", …" : "");
+  return `${count(waiting)} waiting${waiters.length ? `: ${names}` : ""}`;
 }
 
 /** Strip the quotes from a JSON string that contains no escapes. Return any other JSON unchanged. */
