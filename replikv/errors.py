@@ -194,7 +194,12 @@ class ClusterClosedError(ReplikvError, RuntimeError):
 class WrongThreadError(ReplikvError, RuntimeError):
     """The call was made from outside the event loop that runs the cluster, and had no effect.
 
-    With the trio API, call ``trio.from_thread.run(store.put, key, value)`` from a worker thread.
+    With the trio API, call ``trio.from_thread.run(store.put, key, value)`` from a worker thread. A thread that trio did
+    not start must also pass ``trio_token=``, which you get from ``trio.lowlevel.current_trio_token()``.
+
+    Most synchronous calls, including ``status()`` and local reads on recipes, work directly from any thread, even from
+    a signal handler or ``__del__`` method. On trio, the exceptions include ``store.subscribe()``, ``balancer.pick()``
+    and a watch's ``take_nowait()``, which need ``trio.from_thread.run_sync``.
     """
 
 

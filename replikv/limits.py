@@ -59,12 +59,28 @@ class ReplikvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
 
     Both libraries annotate ``storage_options`` too narrowly, so a type checker needs ``# type: ignore`` there.
 
+    With ``sliding-window-counter`` or ``moving-window``, a refusal costs only a local read, whereas the default
+    ``fixed-window`` writes for every request. A moving window needs extra writes when requests compete for one key, so
+    avoid it for a limit that all clients share. slowapi blocks its event loop during a write, as it does with Redis.
+
     Calls block, and are allowed in an event loop. Statistics, ``test()`` and refusals read the local replica while
     :meth:`~replikv.blocking.Cluster.ready` is true, so they can briefly miss another worker's hit or ``clear()``.
 
     A moving window with over 100 hits may count each for up to 1% of the window longer. A window that outlasts the
     longest TTL, 49 days, has no TTL: once it has expired, it is deleted when other such windows are created. TTLs run
     in real time, so a window also ends while a test has frozen the clock. Changing the strategy starts new windows.
+
+    Client keys can contain any text. Only their hashes are stored, hidden from your listings and watches. Windows can
+    have any length, and follow the hosts' clocks: a clock that is a second ahead ends them a second early.
+
+    Without a quorum, a call fails after ``timeout_s``; use 3 seconds to ride out the loss of the leader's host. The
+    limiter's in-memory fallback then counts from zero in each worker until the cluster responds. It does not cover
+    requests that were already waiting, or ``deduct_when``, so set ``swallow_errors`` too. slowapi 0.1.10 responds with
+    status 500 after swallowing any storage's error, unless a middleware first sets ``request.state.view_rate_limit =
+    None``.
+
+    Once the cluster has ``Settings.leases_max`` keys with a TTL, new windows raise QuotaExceededError. Your own new
+    keys with ``ttl_s`` fail too, but locks and jobs keep working. ``replikv doctor`` warns as the quota fills.
 
     Args:
         uri: ``replikv://``.

@@ -586,6 +586,27 @@ def exports(names: Iterable[str]) -> str:
     return f"__all__ = {[*constants, *classes, *sorted(name for name in names if name[0].islower())]}"
 
 
+PACKAGE_NOTES: Final = {
+    "aio": """\
+Any asyncio event loop works, including uvloop.
+
+Losing a lock, lease or leadership cancels only the task that entered its block. If the body continues in another task,
+as it can in a fixture or an async generator, check ``remaining_s`` yourself. For the same reason, prefer
+``asyncio.timeout`` to ``asyncio.wait_for``, which creates a new task on Python 3.11.""",
+    "blocking": """\
+Copy the map with ``dict(store.items())``, which sees a single revision. By contrast, ``dict(store)`` reads one key at a
+time, and raises KeyError if a key is deleted during the copy.
+
+It is safe to exit a ``with`` block in a different thread, as a plain FastAPI dependency may do.
+
+Prefer ``timeout_s`` to libraries that use ``PyThreadState_SetAsyncExc``. In a process with more than 64 threads, their
+exception can take 30 seconds to reach a background thread that is waiting in a call.
+
+Once gevent or eventlet has patched the standard library, starting a cluster raises ConfigurationError.""",
+}
+"""The end of each package's docstring: advice that applies to the whole API."""
+
+
 def write_package(api: Api) -> str:
     """Return the source code of the API's ``__init__.py``, which exports the same names as ``replikv``."""
     imports: dict[str, set[str]] = {}
@@ -603,10 +624,12 @@ def write_package(api: Api) -> str:
 
     from replikv.{api.name} import Cluster
 
-    {start} Cluster("a") as cluster:
+    {start} Cluster.from_env() as cluster:
         {api.await_prefix}cluster.store.put("flags/dark-mode", True)
 
 The peer runs in a background thread, so it keeps working while the application is busy.
+
+{PACKAGE_NOTES[api.name]}
 """
 
 {chr(10).join(lines)}

@@ -6,10 +6,16 @@
 
     from replikv.aio import Cluster
 
-    async with Cluster("a") as cluster:
+    async with Cluster.from_env() as cluster:
         await cluster.store.put("flags/dark-mode", True)
 
 The peer runs in a background thread, so it keeps working while the application is busy.
+
+Any asyncio event loop works, including uvloop.
+
+Losing a lock, lease or leadership cancels only the task that entered its block. If the body continues in another task,
+as it can in a fixture or an async generator, check ``remaining_s`` yourself. For the same reason, prefer
+``asyncio.timeout`` to ``asyncio.wait_for``, which creates a new task on Python 3.11.
 """
 
 from replikv import (

@@ -126,10 +126,17 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         cluster at all, as in a Docker build, it logs a warning and the block still runs: bound settings keep their
         defaults, and using the map or a lock raises ClusterClosedError.
 
-        If the cluster is already running in this process, the block shares it and changes nothing.
+        If this host has no data, or the server runs without ``workers``, this process joins through the configured
+        addresses as an in-memory learner, which the members must be able to reach on an ephemeral port. On a host
+        without data, a cluster whose members are all unreachable counts as no cluster.
+
+        If the cluster is already running in this process, the block shares it and changes nothing. Otherwise, exiting
+        the block disconnects, so first join any threads that use the cluster. ``replikv members`` can list this process
+        as unreachable for another 20 seconds.
 
         Args:
-            timeout_s: How long to wait for a cluster that exists, in seconds.
+            timeout_s: How long to wait for a cluster that exists, in seconds. If the cluster is shutting down in this
+                process, the timeout starts once it has stopped.
 
         Raises:
             UnavailableError: The cluster exists, but this process could not join it within ``timeout_s``.
@@ -206,6 +213,8 @@ class ClusterBase(Wrapper[replikv.Cluster]):
     @contextlib.asynccontextmanager
     async def lifespan(self, app: object = None) -> AsyncGenerator[None]:  # noqa: ARG002
         """Run the cluster for the lifetime of an ASGI application: ``FastAPI(lifespan=cluster.lifespan)``.
+
+        If your application is mounted inside another, give the lifespan to the outer one.
 
         If the peer fails, the server is sent SIGTERM, because it would otherwise keep serving without the cluster.
         Startup errors are the same as for :meth:`start`.

@@ -20,7 +20,7 @@ def stop_on_signal(*signals: int) -> Iterator[Cancellation]:
 
         async def main():
             with stop_on_signal():
-                async with Cluster("a", members=members, data_dir="state/a") as cluster:
+                async with Cluster.from_env() as cluster:
                     ...
 
         asyncio.run(main())
@@ -33,6 +33,8 @@ def stop_on_signal(*signals: int) -> Iterator[Cancellation]:
     A forked child starts with the previous handlers, so signalling the child does not stop the parent's block.
 
     You do not need this under a server that handles signals itself, such as uvicorn.
+
+    Prefer this to calling ``sys.exit()`` in your own handler, whose exception can surface inside the event loop.
 
     Args:
         signals: the signals that stop the block. Defaults to SIGTERM and SIGINT, plus SIGBREAK on Windows.

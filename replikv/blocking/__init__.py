@@ -6,10 +6,20 @@
 
     from replikv.blocking import Cluster
 
-    with Cluster("a") as cluster:
+    with Cluster.from_env() as cluster:
         cluster.store.put("flags/dark-mode", True)
 
 The peer runs in a background thread, so it keeps working while the application is busy.
+
+Copy the map with ``dict(store.items())``, which sees a single revision. By contrast, ``dict(store)`` reads one key at a
+time, and raises KeyError if a key is deleted during the copy.
+
+It is safe to exit a ``with`` block in a different thread, as a plain FastAPI dependency may do.
+
+Prefer ``timeout_s`` to libraries that use ``PyThreadState_SetAsyncExc``. In a process with more than 64 threads, their
+exception can take 30 seconds to reach a background thread that is waiting in a call.
+
+Once gevent or eventlet has patched the standard library, starting a cluster raises ConfigurationError.
 """
 
 from replikv import (

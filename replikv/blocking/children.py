@@ -37,7 +37,8 @@ inherited_clusters: Final[weakref.WeakSet[Inherited]] = weakref.WeakSet()
 def start_in_background(start: Callable[[], object]) -> None:
     """Call ``start`` in a new thread until it succeeds. If it keeps failing, stop the worker.
 
-    A worker whose cluster is not running would serve the settings that it inherited forever.
+    A worker whose cluster is not running would serve the settings that it inherited forever. Each attempt moves to the
+    next port if the current one is taken, and the first six take up to half a minute.
     """
     with uwsgi.stop_signals_blocked():
         threading.Thread(target=_keep_starting, args=(start,), name="replikv start", daemon=True).start()

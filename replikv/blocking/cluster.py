@@ -27,10 +27,10 @@ class Cluster(ClusterBase):
     The peer runs in a background thread, so it keeps its vote and its leases while your application is busy. Any number
     of threads can share one cluster. Use it as a context manager, or call :meth:`start` and :meth:`close`::
 
-        with Cluster("a", members=members, data_dir="state/a") as cluster:
+        with Cluster.from_env() as cluster:
             cluster.store.put("flags/dark-mode", True)
 
-        cluster = Cluster("a")
+        cluster = Cluster("a", members=members, join=True, data_dir="state/a")
         cluster.start()
         ...
         cluster.close()
@@ -44,8 +44,9 @@ class Cluster(ClusterBase):
     example), :attr:`lost` is set, further calls raise ClusterClosedError, and the block raises the peer's error on
     exit. An exception group is raised only if both the body and the peer fail.
 
-    A stopped cluster can be started again. A running cluster can be entered again: the inner block shares the same peer
-    and does not stop it on exit.
+    A stopped cluster can be started again, which resets a custom state machine before the log is replayed. A running
+    cluster can be entered again: the blocks share one peer, which stops when the last block exits, unless you called
+    :meth:`start`.
 
     Args:
         node_id: The name of this peer, which must stay the same across restarts. Optional if ``data_dir`` already
@@ -79,7 +80,7 @@ class Cluster(ClusterBase):
             runs the peer that the arguments describe (the host's peer); if it exits, another process takes over that
             peer. Each process also runs its own in-memory learner. The first learner is named ``f"{node_id}.1"`` and
             listens on the next port. Startup completes when this process's learner has joined or, if there is no
-            quorum, when it has received the host's data. See docs/frameworks.md.
+            quorum, when it has received the host's data. See docs/host-process.md.
         transport: The transport used between peers. Defaults to TCP, or to no transport for a single peer without an
             address.
         machine: Your own state machine, replicated alongside the map. It runs in the peer's thread, so it must be fast
@@ -163,8 +164,10 @@ class Cluster(ClusterBase):
         REPLIKV_LEARNER (which applies if ``learner`` is false) and REPLIKV_ZONE (if ``settings.zone`` is empty).
         Explicit arguments take precedence, and have the same meaning as for :class:`Cluster`. If no address is set,
         processes that share a data directory form a single-host cluster, even from separate containers. The default
-        directory is the project's ``.replikv``, which is also found from a subdirectory; pytest, ``python -m unittest``
-        and ``manage.py test`` use a temporary one instead. For the variables, see docs/clustering.md.
+        directory is the nearest ``.replikv`` up to the project root (marked by ``.git`` or ``pyproject.toml``), or a
+        new one in the working directory; pytest, ``python -m unittest`` and ``manage.py test`` use a temporary one
+        instead. A single-host cluster generates a secret that only the current user can read, and keeps its data if the
+        hostname changes. For the variables, see docs/clustering.md.
 
         Unless you start it explicitly, the cluster starts on the first use of the map, a lock or a leadership. It
         restarts automatically in a forked child process.
@@ -209,6 +212,15 @@ class Cluster(ClusterBase):
         If a field's key is missing, the field falls back to the value it had before this call. In this process, a key
         accepts values of its field's type, and a value that fails the class's validation raises SchemaError.
 
+        Stored text is converted to the field's type, by the rules of pydantic, msgspec or an attrs converter where they
+        apply. A string field takes text as it is, even valid JSON, and converts a number or bool to text. A field
+        annotated with a type variable, or an attrs field without an annotation, takes the type of its initial value.
+
+        Each value is validated once, so a ``FutureDatetime`` that is now in the past stays in effect and does not block
+        other changes. A change recomputes cached properties, and reruns the hooks (such as ``__post_init__``) that use
+        the field. A fallback such as ``self.url = self.url or ...`` is recomputed too, unless you give the field a
+        different value. If a hook overwrites a value from the map, :meth:`doctor` reports it.
+
         Can be called from any thread, before or after the cluster starts. See docs/live-settings.md.
 
         Args:
@@ -219,8 +231,8 @@ class Cluster(ClusterBase):
                 field is live.
 
         Raises:
-            ConfigurationError: An argument is invalid, or the class's checks cannot be run again on this object. The
-                message gives the reason.
+            ConfigurationError: An argument is invalid, or the class's checks cannot be run again on this object, as
+                when its hooks need an ``InitVar`` without a default, or reject the object's own values.
         """
         return self._for_read().bind(prefix, settings, fields=fields)
 
@@ -241,8 +253,15 @@ class Cluster(ClusterBase):
 
         For a field of a bound object (see :meth:`bind`), the function is called after the object has been updated.
         ``change.value`` is the field's validated value, which is its default if the key is not set, and a write that
-        leaves that value unchanged causes no call. For any other key, the function receives the same changes as with
-        ``store.subscribe(snapshot=True)``.
+        leaves that value unchanged causes no call. ``change.kind`` is always ``"put"``, and ``change.previous`` is None
+        at startup. For any other key, the function receives the same changes as with
+        ``store.subscribe(snapshot=True)``, including a deletion for a key that disappeared while the cluster was
+        stopped.
+
+        Registering a function twice, or reloading its module, does not duplicate the calls. Callbacks also run inside
+        :meth:`connect`, and in an isolated test, where they get the defaults when the test first uses the cluster. A
+        shutdown interrupts a call in an event loop, and does not wait for one in a worker thread. Neither startup nor
+        shutdown waits for a retry.
 
         Can be called from any thread, before or after the cluster starts, and before or after :meth:`bind`. The
         function stays registered when the cluster restarts or the process forks. See docs/watches.md.
@@ -378,7 +397,8 @@ class Cluster(ClusterBase):
         """After an OutcomeUnknownError, find out whether the command was applied. Pass ``error.token``.
 
         If the command was applied, the returned Outcome is truthy and carries the result. Otherwise it is falsy, and
-        the command is guaranteed never to be applied, so it is safe to retry.
+        the command is guaranteed never to be applied, so it is safe to retry. An applied ``compare_and_set`` may still
+        have found a different value and changed nothing.
 
         This works on any peer, even after the process that sent the command has restarted. A token is a pair of
         integers that you can store anywhere. Query each token only once, because outcomes are not retained
@@ -392,8 +412,8 @@ class Cluster(ClusterBase):
 
         Raises:
             OutcomeUnknownError: The outcome is no longer available: it was already queried, the originating peer has
-                since sent thousands of other commands, or that peer's session was evicted because many other peers have
-                started. The command will not be applied in the future.
+                since sent about 2,000 other commands, the cluster was restored, or that peer's session was evicted
+                because many other peers have started. The command will not be applied in the future.
             UnavailableError: There was no response within ``settings.request_timeout_s``. It is safe to retry.
             ConfigurationError: ``token`` is not a command token. Membership changes have no token; check
                 ``status().members`` instead.
@@ -446,7 +466,7 @@ class Cluster(ClusterBase):
         process are two separate candidates.
 
         Leaving the block resigns, and the next candidate takes over. An exception raised in the body propagates
-        unchanged.
+        unchanged. The context manager is always true in an ``if``, and emits a RuntimeWarning if you never enter it.
 
         The leadership is lost if the cluster is unreachable for 90% of ``ttl_s``, or if ``leadership.key`` is deleted.
         In that case, ``leadership.lost`` is set before another process can take over, and the block raises
@@ -581,7 +601,7 @@ class Cluster(ClusterBase):
 
         The cluster keeps running while the backup is written to a temporary file next to ``path``. Once that file is
         durable, it is renamed to ``path``, replacing any existing file. A call that times out or is interrupted leaves
-        no file behind.
+        no file behind. The file belongs to the user who runs this process, even if that is root.
 
         ``replikv restore`` creates a new cluster from a backup, and ``replikv export`` converts a backup to JSON Lines.
         Do not use a backup to move a peer to another host; have a new peer join instead.

@@ -21,13 +21,14 @@ def stop_on_signal(*signals: int) -> Iterator[None]:
 
     ::
 
-        with stop_on_signal(), Cluster("a", members=members, data_dir="state/a") as cluster:
+        with stop_on_signal(), Cluster.from_env() as cluster:
             ...
 
     The signal raises SystemExit in the main thread, and this context manager suppresses it. A ``Cluster`` inside the
     block therefore shuts down gracefully: its leases are revoked immediately and leadership is transferred. Further
     signals are ignored during the shutdown, but if your code catches the exception and continues, the next signal
-    raises it again. Other threads are not interrupted, so you need to stop them yourself.
+    raises it again. Other threads are not interrupted, and Python waits for those that are not daemons. Stop them
+    yourself, or let them exit on the ClusterClosedError that their calls raise once the cluster has closed.
 
     The previous signal handlers are restored when the block exits. A forked child starts with the previous handlers, so
     signalling the child does not stop the parent's block. This also works in a container, where the process is PID 1.

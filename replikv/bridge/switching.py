@@ -11,6 +11,9 @@ The interval is process-wide. It is shortened in two steps, each only for as lon
    thread cannot change the interval.
 2. The interval is shortened by one more step whenever the loop runs late while other threads are CPU-bound. This is
    undone when those threads go idle.
+
+The application's own interval is never lengthened, and is restored afterwards and in forked children. While the loop is
+late, a thread that reads the map or checks ``lost`` also pauses for 2 ms, at most once every 30 ms.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ def stop_on_signal(*signals: int) -> Iterator[trio.CancelScope]:
 
         async def main():
             with stop_on_signal():
-                async with Cluster("a", members=members, data_dir="state/a") as cluster:
+                async with Cluster.from_env() as cluster:
                     ...
 
         trio.run(main)
@@ -44,6 +44,8 @@ def stop_on_signal(*signals: int) -> Iterator[trio.CancelScope]:
     PID 1.
 
     A forked child starts with the previous handlers, so a signal sent to the child does not cancel the parent's block.
+
+    Prefer this to calling ``sys.exit()`` in your own handler, whose exception can surface inside the event loop.
 
     Args:
         signals: the signals that cancel the block. The default is SIGTERM and SIGINT, plus SIGBREAK on Windows.

@@ -31,8 +31,9 @@ class isolated:  # noqa: N801  # used like a function, as contextlib.suppress is
     them all use the in-memory cluster. Bound settings have their defaults at the start and after the end of the block.
 
     An asyncio or blocking cluster starts on first use, works from any thread and any event loop, and keeps its data
-    until the block exits. If it was already running, it is shut down first, and starts again on its first use after the
-    block. A trio cluster needs a nursery, so the test or the application has to enter it as usual.
+    until the block exits. If it was already running, it is shut down first, which ends its subscriptions, and starts
+    again on its first use after the block. A trio cluster needs a nursery, so the test or the application has to enter
+    it as usual.
 
     Inside an asyncio event loop, use ``async with``.
 

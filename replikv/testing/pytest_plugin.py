@@ -91,11 +91,15 @@ def replikv_isolated() -> Iterator[None]:
 def replikv_cluster(request: pytest.FixtureRequest) -> Any:
     """The peers of an in-memory cluster, keyed by node id, with fault injection.
 
-    There are three peers by default. Use ``@pytest.mark.replikv_cluster(5)`` to choose a different number.
+    There are three peers by default. Use ``@pytest.mark.replikv_cluster(5)`` to choose a different number. The marker
+    also accepts ``settings=`` and ``machine=``. After ``kill`` or ``stop``, a peer restarts as a new Cluster object,
+    and the old one raises ClusterClosedError.
 
     An async test run by pytest-trio gets a ``replikv.testing.peers.Peers`` that runs in the test's event loop. Also
     request the ``autojump_clock`` fixture to avoid waiting for elections in real time. Other async tests get
     ``replikv.aio`` peers, and synchronous tests get ``replikv.blocking`` peers; see ``replikv.testing.thread_peers``.
+
+    On trio, draw the test's own random choices from ``replikv_cluster.random``, so that its seed reproduces them.
     """
     if request.node.get_closest_marker("trio") is None:
         return request.getfixturevalue("_replikv_thread_peers")
