@@ -1,4 +1,11 @@
-"""OpenTelemetry tracing for writes to the map. Install it with ``pip install replikv[opentelemetry]``."""
+"""OpenTelemetry tracing for writes to the map. Install it with ``pip install replikv[opentelemetry]``.
+
+Job spans need only a global tracer provider. Their attributes are ``replikv.job.name``, ``replikv.job.due`` (in ISO
+8601 format), ``replikv.job.attempt`` (starting at 1) and ``replikv.job.outcome``. Any outcome other than ``done`` sets
+the span's status to error, with the exception's type and message but no traceback. Secrets are redacted. Spans that the
+job creates are nested inside its span. The span ends when the job's function does, so if a thread ignores its timeout,
+nothing is exported until the function returns.
+"""
 
 from __future__ import annotations
 

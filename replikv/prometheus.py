@@ -112,14 +112,17 @@ class ClusterCollector(Collector):
 
     The metrics about scheduled jobs come from the replicated state, so every host reports the same values. They are
     omitted while the peer is not ready, because its replica may be stale. Each job adds about ten series per host, and
-    the cost of a scrape grows linearly with the number of jobs.
+    the cost of a scrape grows linearly with the number of jobs. A job's label is ``job_name``, because Prometheus uses
+    ``job`` for the scrape target.
 
     - ``replikv_job_runs_total`` starts at 0 for all four outcomes, and counts each retry as a run. A run that was
       presumed aborted but turns out to have finished is counted under both outcomes.
     - ``replikv_job_duration_seconds`` covers runs with any outcome, and has no quantiles. A run whose process died has
       no duration, and is left out.
     - ``replikv_job_last_duration_seconds`` is absent if no run has finished, or if the last one has no duration.
-    - ``replikv_job_problem`` is absent, rather than 0, for problems that the job does not have.
+    - ``replikv_job_problem`` is absent, rather than 0, for problems that the job does not have. Its ``problem`` label
+      is one of these: ``failed``, ``timed out``, ``aborted``, ``overdue``, ``running long``,
+      ``invalid schedule``, ``clock skew`` or ``name conflict``.
     """
 
     def __init__(self, cluster: MonitoredCluster) -> None:

@@ -25,7 +25,8 @@ class EtcdGateway(GatewayBase):
             ...
 
     Keys and text values are stored in the map as str, and binary values as bytes. Values of other types written from
-    Python are served as JSON. See docs/etcd.md for the differences from etcd.
+    Python are served as JSON. Inside JSON, bytes are Base64 strings, dates are ISO 8601 strings, ``Decimal`` and
+    ``UUID`` values are strings too, and sets are arrays. See docs/etcd.md for the differences from etcd.
 
     The ``async with`` block is entered once clients can connect. When the block exits, or if the cluster shuts down
     first, client calls fail with UNAVAILABLE. An exception raised in the body propagates unchanged.
@@ -34,14 +35,21 @@ class EtcdGateway(GatewayBase):
 
     - A range, a watch or a comparison requires read access to all the keys in its range.
     - A put, a delete, a lock or a campaign requires write access to all its keys.
+    - A transaction requires access to the keys in both of its branches.
     - Granting a lease requires write access to at least one prefix. Renewing a lease, revoking it or attaching a key to
-      it also requires write access to all its keys. Every renewal is checked, and a denied renewal ends its stream.
+      it also requires write access to all its keys. Every renewal is checked, and a denied renewal ends its stream. As
+      in etcd, a lease has no owner, so any user with that access can renew or revoke it.
     - Listing a lease's keys requires read access to all of them. Listing the leases requires that for every lease.
     - ``Hash`` and ``HashKV`` require read access to the empty prefix, and skip the keys that are hidden from clients.
       ``Compact`` and ``Defragment`` require write access to the empty prefix.
     - ``MemberList``, ``Status``, ``/version`` and ``/health`` require no login.
 
-    When a token expires, open streams continue and the client can still renew its leases.
+    When a token expires, open streams continue and the client can still renew its leases. Changing a password expires
+    that user's tokens.
+
+    If a lease holds an internal key or a key outside ``prefix``, clients cannot list, renew or revoke it, or attach
+    keys to it. The member list shows the gateways that have the same ``prefix`` and ``read_only`` as this one.
+    Overwriting a lock's key changes only what ``Lock.owners()`` reports.
 
     A few things look different from Python than they do to etcd clients:
 
@@ -58,19 +66,23 @@ class EtcdGateway(GatewayBase):
         listen: The ``"host:port"`` address to bind to. Port 0 selects a free port, which you can read from
             :attr:`address`. A loopback address accepts only clients on this host. Any client that can connect can read
             and write the map, unless you restrict access with ``tls`` or ``users``.
-        tls: A server-side SSL context. Set ``verify_mode = ssl.CERT_REQUIRED`` to require client certificates.
-        prefix: Expose only the keys under this prefix. Clients see the keys with the prefix removed.
+        tls: A server-side SSL context. Set ``verify_mode = ssl.CERT_REQUIRED`` to require client certificates. Load
+            their CA into the context too.
+        prefix: Expose only the keys under this prefix. Clients see the keys with the prefix removed. They cannot
+            compact the history.
         read_only: Allow clients to read and watch, but not to write.
         json: Key prefixes, as clients see them, under which clients read and write every value as JSON. For example,
             ``etcdctl put flags/dark-mode false`` then stores Python's False. Invalid JSON is rejected under these
             prefixes.
         users: Maps each user name to ``{"password": "...", "read": [prefixes], "write": [prefixes]}``. If set, clients
             must authenticate with a name and password. Write access implies read access. Configure the same users on
-            all of a cluster's gateways.
+            all of a cluster's gateways. A setting's history records the user's name or, without users, the client's IP
+            address.
         token_ttl_s: How many seconds a client can be idle before it must authenticate again. The default matches
-            etcd's.
+            etcd's. The gateways' clocks must agree to within this time.
         hosts: Additional hostnames that JSON API clients may use to reach this gateway without TLS. Other names are
-            rejected to prevent DNS rebinding attacks from web pages. IP addresses are always accepted.
+            rejected to prevent DNS rebinding attacks from web pages. IP addresses are always accepted. So are
+            ``localhost``, the machine's hostname, and the host in the gateway's or the peer's address.
 
     Raises:
         ConfigurationError: An argument is invalid.

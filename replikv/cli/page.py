@@ -24,11 +24,13 @@ TOKEN_VARIABLE: Final = "REPLIKV_PAGE_TOKEN"  # noqa: S105 - the name of an envi
 
 DESCRIPTION: Final = """\
 Serve a live dashboard for a running cluster, showing its settings, jobs, members, keys, locks and problems. The
-dashboard runs in its own process and listens on 127.0.0.1 until Ctrl-C. It can be started before the peer.
+dashboard runs in its own process and listens on 127.0.0.1 until Ctrl-C. It can be started before the peer, and
+reconnects if the peer restarts.
 
 By default, every user on this host can open the dashboard and read the whole map. With --private, reading requires the
 link that this command prints. With --write, anyone with that link can also change settings, keys and jobs. The token in
-the link is taken from the REPLIKV_PAGE_TOKEN environment variable, or generated if that is not set.
+the link is taken from the REPLIKV_PAGE_TOKEN environment variable, which needs at least 16 characters. If that is not
+set, a new token is generated at each start.
 
 Changes are recorded as made by "token holder". To record each user's name, mount the dashboard behind your
 application's login instead; see docs/dashboard.md.

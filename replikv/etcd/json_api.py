@@ -3,6 +3,17 @@
 A web page can send a POST to any address, and such a request has a foreign ``Origin`` header. A page can also read the
 response by pointing its own host name at that address (DNS rebinding), in which case the request has a foreign ``Host``
 header. Both kinds of request are rejected.
+
+The paths under ``/v3/`` are::
+
+    kv/           range, put, deleterange, txn, compaction
+    watch         (a stream, with one line per response)
+    lease/        grant, revoke, keepalive, timetolive, leases
+    lock/         lock, unlock
+    election/     campaign, proclaim, leader, observe, resign
+    cluster/      member/list
+    maintenance/  status, alarm, hash, hashkv, defragment
+    auth/         authenticate
 """
 
 from __future__ import annotations

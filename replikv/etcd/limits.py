@@ -5,6 +5,17 @@ the gateway has no users. Guests and trusted connections are counted separately,
 
 Each connection has a small memory allowance of its own, which is enough to log in and make ordinary calls. Only trusted
 connections can go beyond it, by drawing on a shared pool. Each call records what it holds in an :class:`Account`.
+
+Large responses wait when memory runs short, and a watch whose events do not fit catches up later from the history. One
+oversized response falls outside the budget, as does the state of each watch, which ``Settings.watches_max`` bounds.
+
+At the connection limit, a new guest displaces an old guest, and a newly trusted connection displaces the trusted
+connection that has been idle longest. If none is idle, the new connection is closed.
+
+Besides the timeouts below, an HTTP/1.1 client has 120 s to start its next request and 10 s to finish its headers. An
+HTTP/2 client has 20 s to answer the ping that follows 60 s of silence. A slow request fails with DEADLINE_EXCEEDED, and
+the other timeouts close the stream or connection. On a trusted connection, watches, keep-alive streams, lock waits and
+idle HTTP/2 channels never time out.
 """
 
 from __future__ import annotations

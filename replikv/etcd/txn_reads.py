@@ -4,6 +4,9 @@ The result of a replicated command is limited to 2 MiB and about a thousand keys
 gateway therefore replicates only a transaction's comparisons and writes. All writes share one revision, and a key
 changes at most once in it, so each operation sees the previous revision overlaid with the changes of the operations
 before it.
+
+Range operations and ``prev_kv`` fail if they cover more than 64 MiB, or if the peer is so far behind that the revision
+has already been compacted. The client can then fetch the keys with a separate ``Range`` request.
 """
 
 from __future__ import annotations

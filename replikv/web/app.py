@@ -52,6 +52,13 @@ def status_page(
     Without ``authorize`` or ``private``, anyone who can reach the dashboard can read the whole map. FastAPI's
     ``dependencies=`` do not protect it, because FastAPI does not apply them to mounts.
 
+    If a reverse proxy rewrites the ``Host`` header, list both the original and the rewritten name in ``hosts``. If it
+    strips a path prefix, pass that to uvicorn's ``--root-path``. ``FastAPI(root_path=...)`` works too, provided that
+    links to the dashboard end with a slash.
+
+    Requests with a foreign ``Origin`` are rejected, and every change needs a header that other websites cannot send:
+    either the token, or ``Replikv-Request: 1`` together with a login.
+
     Args:
         cluster: a ``Cluster`` from any of the three APIs. For a peer in another process, pass its ``data_dir`` or the
             path of its control socket. If the peer is not running, the dashboard shows a notice until it starts.

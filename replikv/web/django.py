@@ -37,7 +37,8 @@ def dashboard_urls(cluster: Target, *, authorize: Callable[[Any], object], read_
 
         urlpatterns = [path("replikv/", dashboard_urls(cluster, authorize=authorize))]
 
-    The dashboard is served at the names in ``ALLOWED_HOSTS``, and ``reverse("replikv:dashboard")`` returns its URL.
+    The dashboard is served at the names in ``ALLOWED_HOSTS``, and ``reverse("replikv:dashboard")`` returns its URL. It
+    respects ``DATA_UPLOAD_MAX_MEMORY_SIZE``, and serves its own static files.
 
     Args:
         cluster: a ``Cluster``, or the ``data_dir`` of a peer in another process.

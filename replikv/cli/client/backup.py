@@ -39,6 +39,10 @@ def backup(peer: ControlClient, file: Path, local: bool, as_json: bool) -> Exit:
 
     If the peer runs in another container, the file is written in this one. If the directory here is read-only, a tmpfs
     or on the container's root file system, and the peer has a directory with the same path, the peer writes one too.
+
+    The command says where the files went, on standard error or in the written_by field of --json, which lists
+    "command", "peer" or both. It fails if neither side can write, or if the peer's directory is on a writable volume
+    and its write fails. With a 0.4.0 peer, the latter is only a warning.
     """
     path = file.absolute()
     sides = _sides(peer, path.parent)

@@ -60,7 +60,8 @@ def jobs(peer: ControlClient, words: tuple[str, ...], as_json: bool) -> None:
     """List the scheduled jobs, show one job with its recent runs, or run, pause or resume a job.
 
     Jobs are read from this peer's replica, so listing and showing them works without a leader. "run" queues a run and
-    does not wait for it. It warns if the run cannot start yet, because the job is busy or no process can run it.
+    does not wait for it. It warns if the run cannot start yet, because the job is busy or no process can run it. The
+    run then stays queued, and the exit code is still 0.
     """
     match words:
         case (action, name):

@@ -46,6 +46,9 @@ def get(peer: ControlClient, key: str, prefix: bool, revision: int | None, local
     """Print the value of a key. Text and bytes are printed as is, and all other values as JSON.
 
     With --prefix, print one line per key, with a tab between the key and the value.
+
+    When the output is redirected, bytes are written unchanged and text ends with a newline. On a terminal and in
+    listings, control characters are escaped.
     """
     if prefix:
         found = False
@@ -144,9 +147,11 @@ def put(
     """Store a value. If VALUE is -, read it from standard input.
 
     Valid JSON, such as true, 12, "12" or [1, 2], is parsed. Anything else is stored as text. Numbers that would be
-    printed differently after parsing, such as 1.10, are also stored as text.
+    printed differently after parsing, such as 1.10, are also stored as text. So are 007 and integers wider than 64
+    bits. A negative number needs no "--".
 
-    Without --ttl, --keep-ttl or --lease, the key is permanent, even if it had a TTL before.
+    Without --ttl, --keep-ttl or --lease, the key is permanent, even if it had a TTL before. If the key has already
+    expired, --keep-ttl stores nothing and exits with 3.
     """
     if keep_ttl and (ttl is not None or lease is not None):
         raise click.UsageError("--keep-ttl cannot be combined with --ttl or --lease")

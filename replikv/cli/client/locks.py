@@ -85,6 +85,9 @@ def lock(peer: ControlClient, name: str, words: tuple[str, ...], no_wait: bool, 
     command receives SIGTERM, followed by SIGKILL after 5 s. On Windows, it is killed immediately. REPLIKV_TOKEN is set
     to a monotonically increasing fencing token.
 
+    The exit code is 128 plus the signal number if a signal killed the command, and 126 or 127 if the command could not
+    be started.
+
     This is the same lock as a replikv.recipes.Lock with the same name.
     """
     owner = f"{socket.gethostname()}:{os.getpid()}"

@@ -96,7 +96,8 @@ def members(peer: ControlClient, as_json: bool) -> None:
 def doctor(peer: ControlClient, as_json: bool) -> Exit:
     """Report problems and how to fix them. The exit code is 1 if there are any.
 
-    The report covers every worker process on this host.
+    The report covers every worker process on this host. It checks the quorum, members, stalls, disks, clocks, backups,
+    quotas, live settings and jobs. A worker that does not respond within two seconds is named in a notice.
 
     Notices, such as a failed callback or an assignment to a live setting, do not affect the exit code. With --json, the
     list holds only the problems, and notices go to standard error.

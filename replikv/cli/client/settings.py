@@ -84,6 +84,12 @@ def settings(peer: ControlClient, words: tuple[str, ...], keep_ttl: bool, commen
     "replikv put KEY VALUE", and to reset it, use "replikv del KEY". To change a temporary value without making it
     permanent, add --keep-ttl to "replikv put".
 
+    In the list, a "rejected" line shows a stored value that is invalid. A value with a TTL has a line such as "expires
+    in 2 h", and remaining_s in the --json output. Without a quorum, the time left is unknown.
+
+    If other keys were saved in the same change, "undo" prints the command that reverts those too. If the old value is
+    now invalid or was not recorded, nothing changes.
+
     The list and the history are read from this peer's replica, so they work without a leader. In a pipe, they have one
     line per setting or change, with tabs between the columns. The list's columns are the key, value, source, default,
     type and bounds, description, last change and rejected value. The history's columns are the revision, time, author,

@@ -43,14 +43,27 @@ Otherwise, write to the cluster of the peer running in --data-dir.
 The file can be a replikv export, JSON, YAML, TOML, a .env file, or the output of one of these commands:
 
     etcdctl get --prefix "" -w json
-    consul kv export
+    consul kv export    (or GET /v1/kv/?recurse)
 
 If any part of the file is invalid, nothing is imported. A running cluster keeps the state of the jobs and queues that
 it already uses.
 
+The size limit is 4 MiB for YAML, 16 MiB for TOML and .env, and 256 MiB for the other formats. Exports have no limit.
+Pass --format when you pipe YAML, TOML or .env. JSON is an object, or an array of {"key": ..., "value": ...}. The names
+that form a key are always text. TOML times without a date must be quoted. Values in .env are text, and $NAME is not
+expanded. Values from etcd and Consul are text if they are valid UTF-8, and bytes otherwise. In a new cluster, all keys
+get the same revision, which is at least one billion.
+
 To make the settings match a file that you keep in Git:
 
     replikv import live.yaml --prefix settings/ --prune
+
+--prune fails without changing anything if:
+
+  - The prefix does not end with a separator, or the file has no keys. To prune everything, write {}.
+  - The change exceeds the limits of an atomic import. A deletion counts as two keys.
+  - No process on this host has bound the prefix of a setting with a history, or the host runs replikv 0.4.0.
+  - The file replaces a nested object's stored dict, as with --no-flatten, and omits a secret inside it.
 """
 
 PREVIEW_CHARACTERS: Final = 100
@@ -96,7 +109,9 @@ def add_import(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--format", choices=FORMATS, help="the file format (default: detected from the name and contents)"
     )
-    parser.add_argument("--encoding", metavar="NAME", help="the text encoding, e.g. cp1252 (default: UTF-8 or UTF-16)")
+    parser.add_argument(
+        "--encoding", metavar="NAME", help="the text encoding, e.g. cp1252 (default: UTF-8, UTF-16 or UTF-32)"
+    )
     parser.add_argument(
         "--comment", "-m", metavar="TEXT", help="say why, for the history of the bound settings that change"
     )
