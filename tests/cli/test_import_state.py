@@ -325,6 +325,35 @@ async def test_a_job_moves_into_a_new_cluster_where_it_has_no_valid_schedule_yet
         assert cluster.store[JOB.state]["paused"]
 
 
+async def test_a_job_whose_schedule_is_a_setting_keeps_the_runs_that_it_owes(running, export, load):
+    @dataclasses.dataclass
+    class Shop:
+        cron: str = "0 3 29 2 *"
+
+    hourly, runs = "0 * * * *", []
+    async with running("old") as old:
+        schedule = Schedule(old)
+        schedule.cron(hourly, name="bill")(print)
+        await until(lambda: JOB.state in old.store)
+        await schedule.stop()
+        state = old.store[JOB.state]
+        owed = [state["next"] - 3600 * hours for hours in (3, 2, 1)]
+        orders = {f"orders/{number}": number for number in range(200)}
+        await old.store.update({JOB.state: state | {"next": owed[0]}, **orders, "shop/cron": hourly})
+        text = await export(old)
+    async with running(operations_per_command_max=16) as cluster:
+        shop = cluster.bind("shop/", Shop())
+
+        @Schedule(cluster).cron(lambda: shop.cron, name="bill", missed="all")
+        async def bill(run):
+            runs.append(run.due.timestamp())
+
+        await until(lambda: JOB.state in cluster.store)
+        await load(text)
+        await until(lambda: len(runs) >= len(owed))
+        assert owed == runs[: len(owed)]
+
+
 async def test_the_last_valid_value_of_a_bound_setting_is_not_imported(running, load):
     @dataclasses.dataclass
     class Shop:

@@ -5,6 +5,10 @@ The keys of a job or queue are consistent only with each other, so they are impo
 A queue's counter is written before its items, and only if it has not changed, so producers continue above the file's
 numbers. A marker exists until the import is complete, so that the remains of an interrupted import are not mistaken for
 the cluster's own queue. The marker is under the queue's prefix, so a purge deletes it together with those remains.
+
+An integer at ``queues/NAME/number`` is taken for a queue's counter, so it is written separately from the other keys,
+and an export can raise it but not lower it. However, the counter of an empty queue is restored like any other key if
+its scope ends in a letter, digit or underscore.
 """
 
 from __future__ import annotations
@@ -88,6 +92,7 @@ class LiveState:
         settings: Collection[str] = (),
     ) -> None:
         self._peer, self._items, self._same, self._changed, self._is_export = peer, items, same, changed, is_export
+        self.settings = settings
         self._reservations: dict[_Owner, _Reservation] = {}
         self._raised: dict[str, int] = {}  # the counters of queues that are empty in the file
         self.skipped: dict[str, list[str]] = {}

@@ -157,7 +157,9 @@ def write(
     Each batch is atomic and as large as the limits allow. All batches are built before the first one is written, so an
     oversized item raises ReplikvError before anything changes. Keys with a TTL follow, each in one write with its TTL.
     """
-    names = sorted(items, key=lambda key: not key.startswith(RESERVED_PREFIX))  # jobs go first, before they can run
+    # Jobs go early, before they can run, but not before the settings that their schedules follow: a job would take the
+    # default for a change of its schedule, and drop the runs that it owes.
+    names = sorted(items, key=lambda key: (key not in live.settings, not key.startswith(RESERVED_PREFIX)))
     permanent = {key: items[key] for key in names if key not in ttls_ms and key not in live.counters}
     expiring = {key: value for key, value in items.items() if key in ttls_ms}
     written = 0
