@@ -41,6 +41,19 @@ async def test_the_registry_ignores_expiring_keys(autojump_clock, version, absen
                 await anext(watch)
 
 
+@both_versions
+async def test_a_key_on_the_lease_of_a_lock_or_leadership_is_an_endpoint(autojump_clock, version, absent):
+    async with running(absent=absent) as peers:
+        cluster, registry = peers["a"], ServiceRegistry(peers["b"].store)
+        await cluster.store.put("services/db/banner", "back at 5", ttl_s=600)
+        assert version == cluster.status().commands_version
+        for claiming in (cluster.lock("db"), cluster.leading("db")):
+            async with claiming as claim:
+                await cluster.store.put("services/db/primary", {"node": "a"}, lease=claim.lease)
+                await peers["b"].store.barrier()
+                assert ["primary"] == addresses(registry.resolve("db"))
+
+
 async def test_an_expiring_key_is_still_ignored_after_an_upgrade(autojump_clock):
     async with running(absent="c") as peers:
         await peers["a"].store.put("services/pay/banner", "back at 5", ttl_s=600)
