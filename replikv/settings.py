@@ -84,7 +84,7 @@ class Settings:
     """How long to wait for unresponsive initial members when bootstrapping a cluster. After this time, a majority
     bootstraps the cluster without them, unless ``join=`` is also given. The wait is halved if the first member in name
     order has responded. Raise it if hosts start at very different times, or if DNS answers can be stale for more than
-    four times this long."""
+    four times this long, which is the delay before a cluster with ``expect=`` recovers its quorum."""
     shutdown_timeout_s: float = 2.0
     """The time limit for a graceful shutdown, which revokes leases, transfers leadership and flushes to disk. Before
     that, a job that is running gets the same amount of time to finish, unless it has its own ``grace_s``. Raise it if
@@ -160,7 +160,7 @@ class Settings:
     Keys with a TTL count separately, against a limit of the same size, so that they cannot crowd out locks."""
     sessions_max: int = 1024
     """The maximum number of peer sessions to remember. A peer creates one session each time it starts. Beyond the
-    limit, the least recently used session is evicted, along with the results of its last commands. Keep it far
+    limit, the least recently used session is evicted, along with the results of its last commands. Keep this limit far
     above the number of peers."""
     operations_per_command_max: int = 1024
     """The maximum number of changes in one command. A command is applied without yielding, so this bounds how long it

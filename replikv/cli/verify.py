@@ -17,7 +17,8 @@ DESCRIPTION: Final = """\
 Check all files in a stopped peer's data directory and report any damage.
 
 The command is read-only and needs no write permission. The exit code is 0 if the directory is intact, 1 if it is
-damaged, and 2 if it cannot be read at all. A torn write does not count as damage, because the next start removes it.
+damaged, and 2 if it cannot be checked, for example because it is in use. A torn write (one interrupted by a crash) does
+not count as damage: it was never acknowledged, and the next start removes it.
 """
 
 TORN: Final = (

@@ -1,4 +1,4 @@
 """Commands that talk to a running peer through its control socket. They require the ``cli`` extra.
 
-``docs/cli.md`` lists the commands and their exit codes.
+``replikv --help`` lists the commands, and ``docs/cli.md`` lists their exit codes.
 """

@@ -37,6 +37,8 @@ def backup(peer: ControlClient, file: Path, local: bool, as_json: bool) -> Exit:
     An existing file is replaced only once the backup is complete. Use 'replikv restore' to create a new cluster from
     the backup.
 
+    The file is unencrypted, and readable only by its owner. A crash leaves at most a *.tmp file, which you can delete.
+
     If the peer runs in another container, the file is written in this one. If the directory here is read-only, a tmpfs
     or on the container's root file system, and the peer has a directory with the same path, the peer writes one too.
 
