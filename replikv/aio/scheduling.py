@@ -52,7 +52,8 @@ class ScheduleBase(Wrapper[recipes.Schedule]):
         This works whether or not the schedule is started, and does not change when the job is next due. It first waits
         for any run that is in progress in the cluster, and no other run starts until this one has finished. An async
         function runs in the calling task, and a regular function in a thread. If this call is cancelled, ``run.lost``
-        is set, and the call waits for the thread.
+        is set, and the call waits for the thread. A job must never call this method on itself, because it would wait
+        for its own run.
 
         If the cluster is not running in this process, the call connects to it as ``cluster.connect()`` does. If there
         is no cluster at all, the function is simply called.

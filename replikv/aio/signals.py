@@ -32,6 +32,8 @@ def stop_on_signal(*signals: int) -> Iterator[Cancellation]:
 
     A forked child starts with the previous handlers, so signalling the child does not stop the parent's block.
 
+    Prefer this to calling ``sys.exit()`` in your own handler, whose exception can surface inside the event loop.
+
     You do not need this under a server that handles signals itself, such as uvicorn.
 
     Prefer this to calling ``sys.exit()`` in your own handler, whose exception can surface inside the event loop.

@@ -335,7 +335,7 @@ class Store(LocalReads[replikv.Store, Any]):
                 not exist, so that an expired key cannot come back without a lease.
             ttl_s: Delete the key after this many seconds, not counting time during which the cluster has no leader. The
                 key gets a lease of its own, which is never renewed. At most ``settings.leases_max`` keys can have a
-                TTL. The lease outlasts a deleted or rewritten key. At that limit, the oldest of these empty leases ends
+                TTL. Deleting or rewriting the key leaves its lease empty. At the limit, the oldest such lease ends
                 early to make room, unless you have renewed it or attached another key to it. A TTL can be at most 49
                 days, and cannot be combined with ``lease``.
             timeout_s: The maximum number of seconds to wait before raising TimeoutError. If the call times out or is
@@ -570,7 +570,8 @@ class Store(LocalReads[replikv.Store, Any]):
 
         This is rarely needed, because the leader compacts the history automatically according to
         ``settings.history_revisions``, ``history_bytes_max`` and ``history_age_s``. It does so in batches, so the
-        history can exceed the revision limit by 10% and the age limit by 1%. It can lag further after a leader change.
+        history can exceed the revision limit by 10% and the age limit by 1%. Compaction can lag further after a leader
+        change.
 
         You can still read or watch from ``revision`` itself, but earlier revisions raise CompactedError. The current
         state is unaffected, as are open iterators and watches that are keeping up. Compaction always applies to the
@@ -717,8 +718,9 @@ class Store(LocalReads[replikv.Store, Any]):
         If that part of the history has been compacted, the callback receives one put or deletion for each key that
         differs from what it last saw, all with the same revision. ``on_error`` then receives a CompactedError, because
         intermediate changes were missed, and delivery resumes from ``error.revision``. With ``snapshot=True``, the
-        callback receives the deletions, and after the error the whole current state again. Such a deletion has the kind
-        "expire" if the key's lease has ended by then, even if you deleted the key yourself.
+        callback receives the deletions, and after the error the whole current state again. A deletion that is reported
+        after a compaction has the kind "expire" if the key's lease has ended by then, even if you deleted the key
+        yourself.
 
         Deletions can be missed only if the subscription covers more than 256 keys, including recently deleted ones, and
         falls more than 64 MiB of changes behind the history. The CompactedError then says so.
@@ -951,9 +953,9 @@ class TypedStore(LocalReads[replikv.TypedStore[T], T]):
 
     Validators run in the thread and context of the code that reads or writes the value, and no timeout interrupts them.
     For a subscription, that code is the callback. A watch runs them in the peer's thread, and again in its reader's if
-    they fail there. An ``Exception`` that a signal handler raises during a conversion is handled like one from a
-    validator or a computed field, so derive it from ``BaseException`` if it must reach your code unchanged. If
-    validators are slow, use a subscription instead of a watch.
+    they fail there. On asyncio and threads, prefer a subscription if they are slow. An ``Exception`` that a signal
+    handler raises during a conversion is handled like one from a validator or a computed field, so derive it from
+    ``BaseException`` if it must reach your code unchanged.
     """
 
     __slots__ = ()

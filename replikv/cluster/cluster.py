@@ -281,6 +281,9 @@ class Cluster(ClusterBase):
         the field. A fallback such as ``self.url = self.url or ...`` is recomputed too, unless you give the field a
         different value. If a hook overwrites a value from the map, :meth:`doctor` reports it.
 
+        Assigning to a field affects only this process. An assignment inside a nested object can be lost when another of
+        that object's fields changes, and return when all of its keys are deleted.
+
         Can be called from any thread, before or after the cluster starts. See docs/live-settings.md.
 
         Args:

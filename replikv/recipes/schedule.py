@@ -47,6 +47,10 @@ class Schedule:
     However, a lifespan that runs again, as happens in tests, may redeclare its jobs. The old functions can run until
     they are replaced, unless you call :meth:`stop`.
 
+    If different jobs in different processes share a name, only one of them runs. Such a conflict can take ten minutes
+    to be reported. It goes undetected if the names are explicit, or if the functions have the same module name, code
+    and schedule.
+
     Child processes other than a server's workers, such as those of a ``multiprocessing.Pool``, get a job only as a last
     resort. If a job is already due when the first process starts, that process runs it. Idle jobs cause no extra
     network traffic.

@@ -49,8 +49,8 @@ class Queue(QueueBase):
     Any number of threads can share one Queue object. Idle consumers write nothing while the queue is empty. Those that
     lose the race for an item wait in line for later ones, so the cost of an item does not grow with their number. Each
     loser spends up to three writes, and holds a lease while it waits. If the first in line hangs or dies, the next one
-    takes the item after 0.1 seconds. Share one Queue object within a process, so that its consumers are all skipped at
-    once. Items that are waiting for a retry do not slow down the others.
+    takes the item after 0.1 seconds. Share one Queue object between a process's consumers, so that they are all skipped
+    at once if that process hangs or dies. Items that are waiting for a retry do not slow down the others.
 
     Args:
         store: The map, or a scope of it. The queue's keys are stored under ``queues/NAME/``.

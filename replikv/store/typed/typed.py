@@ -124,9 +124,9 @@ class TypedStore(LocalReads, Generic[T]):
 
     Validators run in the thread and context of the code that reads or writes the value, and no timeout interrupts them.
     For a subscription, that code is the callback. A watch runs them in the peer's thread, and again in its reader's if
-    they fail there. An ``Exception`` that a signal handler raises during a conversion is handled like one from a
-    validator or a computed field, so derive it from ``BaseException`` if it must reach your code unchanged. If
-    validators are slow, use a subscription instead of a watch.
+    they fail there. On asyncio and threads, prefer a subscription if they are slow. An ``Exception`` that a signal
+    handler raises during a conversion is handled like one from a validator or a computed field, so derive it from
+    ``BaseException`` if it must reach your code unchanged.
     """
 
     __slots__ = ("_call", "_schema", "_store")
