@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
-from typing import Any, Final
+from typing import Any
 
 from replikv.errors import ClusterClosedError
 from replikv.machine.keyspace import Keyspace
@@ -16,7 +16,7 @@ from replikv.machine.values import decode_value
 from replikv.peer.leases.blocks import PEER_CHOSEN_IDS
 from replikv.process.forks import ProcessLocal
 from replikv.store.arguments import RAISE, check_count, check_key, range_of
-from replikv.store.claim_keys import is_claim, is_named_after, survives_clear
+from replikv.store.claim_keys import is_claim, survives_clear
 from replikv.store.entry import Entry, entry_of
 from replikv.store.hints import Hints
 from replikv.store.link import Link
@@ -26,9 +26,6 @@ from replikv.store.seqlock import read_consistent, record_during_change, wait_fo
 from replikv.store.views import Items, Keys, Rows, Values
 
 __all__ = ["LocalMap", "LocalReads"]
-
-CLAIM_SEARCH_KEYS: Final = 100
-"""How many of a lease's keys are searched for its claim."""
 
 
 class LocalReads(Hints, ProcessLocal):
@@ -282,17 +279,12 @@ class LocalReads(Hints, ProcessLocal):
         return lease in leases.key_leases or lease not in leases.table
 
     def _may_be_ttl(self, lease: int) -> bool:
-        """Like :meth:`_is_key_lease`, but include TTLs from before version 5, which look like lazy leases.
+        """Like :meth:`_is_key_lease`, but include TTLs from before version 5, which look like lazy leases with one key.
 
-        The lazy lease of a lock or leadership is not a TTL, and is recognized by its claim.
+        A key on the lazy lease of a lock or leadership shares it with the claim.
         """
-
-        def has_claim(keyspace: Keyspace) -> bool:
-            return any(is_named_after(key, lease) for key in keyspace.attachments.keys(lease, CLAIM_SEARCH_KEYS))
-
-        if self._is_key_lease(lease):
-            return True
-        return lease in PEER_CHOSEN_IDS and not read_consistent(self._replicator, has_claim, has_claim)
+        attachments = self._replicator.replica.keyspace.attachments
+        return (lease in PEER_CHOSEN_IDS and attachments.count(lease) <= 1) or self._is_key_lease(lease)
 
     def _is_claim(self, key: str) -> bool:
         return is_claim(self._replicator.replica, self._prefix + key)

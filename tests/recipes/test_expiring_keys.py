@@ -47,9 +47,10 @@ async def test_a_key_on_the_lease_of_a_lock_or_leadership_is_an_endpoint(autojum
         cluster, registry = peers["a"], ServiceRegistry(peers["b"].store)
         await cluster.store.put("services/db/banner", "back at 5", ttl_s=600)
         assert version == cluster.status().commands_version
-        for claiming in (cluster.lock("db"), cluster.leading("db")):
+        for claiming, others in ((cluster.lock("db"), 200), (cluster.leading("db"), 0)):
             async with claiming as claim:
                 await cluster.store.put("services/db/primary", {"node": "a"}, lease=claim.lease)
+                await cluster.store.update({f"assigned/{number}": 1 for number in range(others)}, lease=claim.lease)
                 await peers["b"].store.barrier()
                 assert ["primary"] == addresses(registry.resolve("db"))
 
