@@ -229,6 +229,28 @@ async def test_a_copy_that_an_older_release_removes_is_saved_again(autojump_cloc
         assert_kept(hosts["b"])
 
 
+@pytest.mark.slow
+async def test_releases_do_not_keep_undoing_each_others_copies(autojump_clock, tmp_path):
+    prefixes = [f"pools/{number}/" for number in range(5)]
+    async with mixed_cluster(tmp_path) as hosts:
+        await hosts.start("ab")
+        await hosts.start("c", release("9509c7b"))
+        await hosts.elect("a")
+        hosts.network.set_faults(delay_s=(0.01, 0.01))
+        store = hosts["a"].store
+        for prefix in prefixes:
+            for node in "abc":
+                hosts[node].bind(prefix, Pool())
+            await store.scoped(prefix).update({"high": 100, "low": 50})
+        for prefix in prefixes:
+            await store.delete(prefix + "high")
+        await trio.sleep(5)
+        revision = await store.put(prefixes[0] + "name", "x")
+        await trio.sleep(5)
+        assert store.revision - revision <= 10 * len(prefixes)
+        assert len(prefixes) == store.count(LAST_VALID_PREFIX)
+
+
 @pytest.mark.parametrize("writes", [{"high": 5, "low": 50}, {"low": "invalid", "high": 100}])
 async def test_a_rejected_value_stays_rejected_after_the_other_field_changes(autojump_clock, writes):
     async with running() as peers:
