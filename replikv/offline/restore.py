@@ -283,7 +283,8 @@ def export_map(source: str | os.PathLike[str], *, with_ttl: bool = False) -> Exp
     replikv 0.4.0 and earlier refuse an export with TTLs, and a cluster that is created from one starts at command
     version 5. Each imported key gets its own lease, which counts against ``leases_max`` and runs from the import or
     from the start of the new cluster. A running cluster writes these keys one at a time, after the others, so live
-    settings must be valid at each step. A key that already has the same value and a TTL keeps its own TTL.
+    settings must be valid at each step. A key that already has the same value and a TTL keeps its own TTL, unless it is
+    a secret setting.
 
     Raises CorruptionError, DataDirInUseError or StorageError, or ConfigurationError if it is not a data directory.
     """

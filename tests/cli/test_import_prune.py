@@ -153,6 +153,42 @@ def test_parts_of_a_union_that_have_no_effect_are_reported(live, load):
     assert "s/storage/retries overrides" in load("storage: {kind: bucket, name: b, retries: 5}")
 
 
+def test_a_key_that_selects_another_member_of_a_union_is_reported(cluster, load):
+    remote, local = create_model("Remote", bucket=(str, ...)), create_model("Local", path=(str, ...))
+    live = cluster.bind("s/", create_model("Model", storage=(remote | local, remote(bucket="a")))())
+    assert "warning" not in load("storage: {bucket: z}")
+    assert "s/storage/bucket still applies" in load("storage: {path: /z}")
+    assert "warning" not in load("storage: {path: /z}", "--prune")
+    assert local(path="/z") == live.storage
+
+
+URL = "redis://ann:hunter2@localhost/"
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [(set[str], {URL}), (dict[str, int], {URL: 1}), (list[dict[str, int]], [{URL: 1}]), (bytes, URL.encode())],
+    ids=["set", "dict", "rows", "bytes"],
+)
+def test_a_password_is_kept_and_hidden_in_any_container(cluster, load, kind, value):
+    """The history omits these values, so a deletion could not be undone."""
+    cluster.bind("s/", create_model("Model", servers=(kind | None, None))())
+    cluster.store["s/servers"] = value
+    assert "1 changed" in load("servers: null", "--dry-run")
+    assert "0 deleted, 1 kept" in load("{}", "--prune")
+    assert {"servers": value} == stored(cluster)
+
+
+@pytest.mark.parametrize(
+    ("kind", "text"),
+    [("yaml", "s: {a: 2}"), ("jsonl", '{"format": "replikv-export", "format-version": 1}\n{"key": "s/a", "value": 2}')],
+)
+def test_a_file_that_repeats_the_prefix_deletes_nothing(cluster, load, kind, text):
+    cluster.store["s/a"] = 1
+    assert "would replace s/a with s/s/a" in load(text, "--prune", kind=kind, code=1)
+    assert {"a": 1} == stored(cluster)
+
+
 @pytest.mark.parametrize("options", [(), ("--no-flatten",)])
 def test_a_revert_is_one_change_that_can_be_undone(cluster, live, load, tmp_path, options):
     cluster.store["s2/other"] = 1

@@ -103,6 +103,11 @@ class Pruning:
             self.kept[key] = "it is the state of a recipe"
         elif entry["lease"]:
             self.kept[key] = "it has a lease or TTL"
+        elif self._prefix + key in self._items:
+            raise EncodingError(
+                f"the file's keys already start with {self._prefix}, so --prune would replace {key} with"
+                f" {self._prefix}{key}; remove the prefix from the file's keys, or import without --prefix and --prune"
+            )
         elif self._is_secret(key, value):
             self.kept[key] = "it holds a secret or credential"
         else:

@@ -44,11 +44,15 @@ def changed_lifetimes(difference: Difference, ttls_ms: Mapping[str, int]) -> Ite
 def overridden_entries(
     peer: ControlClient, fields: BoundFields, difference: Difference, items: Mapping[str, bytes]
 ) -> Iterator[str]:
-    """Yield a warning for each entry of a union's new value that a field's own key takes precedence over."""
+    """Yield a warning for each field's own key that takes precedence over a union's new value, or is added to it."""
     for key, value in fields.whole_unions(items):
-        for own in (f"{key}/{name}" for name in value):
-            if own in fields.keys and own not in (difference.deleted or ()) and peer.call("get", key=own):
+        for own in sorted(each for each in fields.keys if each.startswith(f"{key}/")):
+            if own in (difference.deleted or ()) or not peer.call("get", key=own):
+                continue
+            if own.removeprefix(f"{key}/") in value:
                 yield f"{own} overrides that field in {key}; delete it to use the file's value"
+            elif own not in items:
+                yield f"{own} still applies, and may select another type for {key}; delete it to use the file's value"
 
 
 def _examples(keys: set[str]) -> str:

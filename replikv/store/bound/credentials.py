@@ -22,7 +22,7 @@ from replikv.store.bound.conversion import structured
 from replikv.store.bound.fields import MISSING, fields_of, library_of
 from replikv.store.bound.listing import DEPTH_MAX as DISPLAYED_DEPTH_MAX
 from replikv.store.bound.listing import displayed
-from replikv.store.bound.secrets import HIDDEN, without_passwords
+from replikv.store.bound.secrets import HIDDEN, texts_of, without_passwords
 
 __all__ = ["NOT_SECRET", "Credentials", "is_credential"]
 
@@ -185,13 +185,20 @@ class Credentials:
             above = self._anywhere if self._is_neutral(key) else key
             if above is self._anywhere and depth > 1 and _is_harmless_row(value):
                 return value.copy()
+            if _is_changed_by(text, list(value)):
+                return replace(value)
             return {n: self._replaced(f"{above}/{n}", item, replace, text, depth - 1) for n, item in value.items()}
         if type(value) is not str:
-            return value
+            return replace(value) if type(value) in (set, frozenset, bytes) and _is_changed_by(text, value) else value
         if (parsed := structured(value)) is not value:
             changed = self._replaced(key, parsed, replace, text, depth - 1)
             return value if changed == parsed else json.dumps(changed, ensure_ascii=False)
         return text(value)
+
+
+def _is_changed_by(text: Callable[[str], str], value: Any) -> bool:
+    """Return whether masking affects a value that cannot be masked in part, because its items might become equal."""
+    return text is not str and any(text(each) != each for each in texts_of(value))
 
 
 def _is_harmless_row(row: dict[Any, Any]) -> bool:
@@ -203,7 +210,8 @@ def _is_harmless_row(row: dict[Any, Any]) -> bool:
     for item in row.values():
         if type(item) not in _NO_TEXT and (type(item) is not str or "{" in item or "[" in item or "@" in item):
             return False
-    return not _STEM.search("/".join(map(str, row)).lower())
+    names = "/".join(map(str, row))
+    return "@" not in names and not _STEM.search(names.lower())
 
 
 def _is_record(kind: Any) -> bool:
