@@ -157,7 +157,8 @@ def test_a_key_that_selects_another_member_of_a_union_is_reported(cluster, load)
     remote, local = create_model("Remote", bucket=(str, ...)), create_model("Local", path=(str, ...))
     live = cluster.bind("s/", create_model("Model", storage=(remote | local, remote(bucket="a")))())
     assert "warning" not in load("storage: {bucket: z}")
-    assert "s/storage/bucket still applies" in load("storage: {path: /z}")
+    assert "s/storage/bucket is still set" in load("storage: {path: /z}")
+    assert "warning" not in load("storage: {path: /z}", "--no-flatten")
     assert "warning" not in load("storage: {path: /z}", "--prune")
     assert local(path="/z") == live.storage
 
@@ -187,6 +188,13 @@ def test_a_file_that_repeats_the_prefix_deletes_nothing(cluster, load, kind, tex
     cluster.store["s/a"] = 1
     assert "would replace s/a with s/s/a" in load(text, "--prune", kind=kind, code=1)
     assert {"a": 1} == stored(cluster)
+
+
+def test_a_nested_object_may_be_named_like_the_prefix(cluster, load):
+    cluster.bind("s/", create_model("Model", retries=(int, 0), s=(Disk, Disk()))())
+    load("retries: 1\ns: {retries: 2}")
+    load("s: {retries: 2}", "--prune")
+    assert {"s/retries": 2} == stored(cluster)
 
 
 @pytest.mark.parametrize("options", [(), ("--no-flatten",)])

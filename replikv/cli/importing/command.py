@@ -195,14 +195,15 @@ def _import_running(options: argparse.Namespace) -> None:
         with _items(options, limits["key_bytes_max"], limits["value_bytes_max"], fields.is_one_value) as items:
             read = dict(items.items())
             found, ttls_ms = fit_to_settings(peer, fields, read, ttls_of(items), lambda: literals_of(items))
-            job = _RunningImport(peer, fields, limits, found, ttls_ms, isinstance(items, ExportReader))
+            is_export = isinstance(items, ExportReader)
+            job = _RunningImport(peer, fields, limits, found, ttls_ms, is_export, options.flatten and not is_export)
             if options.prune:
                 check_complete(items, len(found))
                 attach_comment(peer, options.comment, [options.prefix], prefix=True)
                 difference = job.prune(options.prefix, dry_run=options.dry_run)
             else:
                 check_settings(peer, fields, found)
-                if options.flatten and not job.is_export:  # otherwise, the user asked to replace whole values
+                if job.is_flattened:  # otherwise, the user asked to replace whole values
                     for key, value in fields.whole_unions(found):
                         check_replacement(peer, key, value)
         if not options.prune:
@@ -227,6 +228,7 @@ class _RunningImport:
     found: dict[str, bytes]
     ttls_ms: dict[str, int]
     is_export: bool
+    is_flattened: bool
 
     def merge(self, *, dry_run: bool) -> Difference:
         """Write the items that differ, in as many steps as it takes."""
@@ -269,7 +271,9 @@ class _RunningImport:
         if self.is_export:
             for warning in (*rewound_counters(difference, self.found), *changed_lifetimes(difference, self.ttls_ms)):
                 _warn(warning)
-        for warning in overridden_entries(self.peer, self.fields, difference, self.found):
+        for warning in overridden_entries(
+            self.peer, self.fields, difference, self.found, is_flattened=self.is_flattened
+        ):
             _warn(warning)
 
 

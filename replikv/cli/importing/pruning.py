@@ -103,7 +103,7 @@ class Pruning:
             self.kept[key] = "it is the state of a recipe"
         elif entry["lease"]:
             self.kept[key] = "it has a lease or TTL"
-        elif self._prefix + key in self._items:
+        elif self._prefix + key in self._items and self._prefix + key not in self._fields.keys:
             raise EncodingError(
                 f"the file's keys already start with {self._prefix}, so --prune would replace {key} with"
                 f" {self._prefix}{key}; remove the prefix from the file's keys, or import without --prefix and --prune"

@@ -42,17 +42,20 @@ def changed_lifetimes(difference: Difference, ttls_ms: Mapping[str, int]) -> Ite
 
 
 def overridden_entries(
-    peer: ControlClient, fields: BoundFields, difference: Difference, items: Mapping[str, bytes]
+    peer: ControlClient, fields: BoundFields, difference: Difference, items: Mapping[str, bytes], *, is_flattened: bool
 ) -> Iterator[str]:
-    """Yield a warning for each field's own key that takes precedence over a union's new value, or is added to it."""
+    """Yield a warning for each field's own key that takes precedence over a union's new value.
+
+    In a flattened file, the user does not choose the keys, so those that are merely added to the value count too.
+    """
     for key, value in fields.whole_unions(items):
         for own in sorted(each for each in fields.keys if each.startswith(f"{key}/")):
             if own in (difference.deleted or ()) or not peer.call("get", key=own):
                 continue
             if own.removeprefix(f"{key}/") in value:
                 yield f"{own} overrides that field in {key}; delete it to use the file's value"
-            elif own not in items:
-                yield f"{own} still applies, and may select another type for {key}; delete it to use the file's value"
+            elif is_flattened and own not in items:
+                yield f"{own} is still set, and may select another type for {key}; delete it unless you need it"
 
 
 def _examples(keys: set[str]) -> str:

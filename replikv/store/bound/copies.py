@@ -16,7 +16,6 @@ if a key had several invalid values, or if their classes validate it differently
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
 from typing import Final
 
 import trio
@@ -25,7 +24,7 @@ from replikv.errors import OutcomeUnknownError, ReplikvError, UnavailableError
 from replikv.machine.envelope import CommandKind
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import mod_revision_of
-from replikv.machine.txn import Comparison, Delete, Put, RawTxn, Relation, Step, Target, encode_transact
+from replikv.machine.txn import Comparison, Delete, Put, RawTxn, Relation, Target, encode_transact
 from replikv.store.bound.effective import LAST_VALID_PREFIX, EffectiveValues
 from replikv.store.replicator import Replicator
 
@@ -60,13 +59,14 @@ class LastValidCopies:
 
     async def _write(self) -> None:
         # Releases up to 0.4.0 remove the copies of deleted keys until they see them all gone, so let them finish before
-        # repeating a write. That takes them a round for each copy.
-        written: dict[object, Sequence[Step]] = {}
+        # saving one again. That takes them a round for each copy.
+        saved: set[str] = set()
         pause_s = self._replicator.settings.heartbeat_interval_s
         with contextlib.suppress(ReplikvError):
             while (write := self._next_write()) is not None:
-                if written.get(key := write.compares[0].keys) == write.then:
-                    written.clear()
+                names = {step.key for step in write.then if isinstance(step, Put)}
+                if any(not self._revision(name) for name in names & saved):
+                    saved.clear()
                     await trio.sleep(pause_s)
                     pause_s = min(2 * pause_s, RETRY_MAX_S)
                     continue
@@ -75,7 +75,7 @@ class LastValidCopies:
                     if (await self._replicator.propose(CommandKind.MAP, encode_transact(write)))[0]:
                         await self._wait_for_room(revision)
                     else:
-                        written[key] = write.then
+                        saved |= names
                 if self._next_write() is None:
                     await trio.sleep(self._replicator.settings.heartbeat_interval_s)
         self._writing = False

@@ -185,7 +185,7 @@ class Credentials:
             above = self._anywhere if self._is_neutral(key) else key
             if above is self._anywhere and depth > 1 and _is_harmless_row(value):
                 return value.copy()
-            if _is_changed_by(text, list(value)):
+            if _is_changed_by(text, value):
                 return replace(value)
             return {n: self._replaced(f"{above}/{n}", item, replace, text, depth - 1) for n, item in value.items()}
         if type(value) is not str:
@@ -197,8 +197,14 @@ class Credentials:
 
 
 def _is_changed_by(text: Callable[[str], str], value: Any) -> bool:
-    """Return whether masking affects a value that cannot be masked in part, because its items might become equal."""
-    return text is not str and any(text(each) != each for each in texts_of(value))
+    """Return whether masking affects bytes, a set's items or a dict's keys, which are hidden only as a whole."""
+    if text is str:
+        return False
+    if type(value) is bytes:
+        suspects = [value] if b"://" in value else []
+    else:  # a large collection takes no function call for each item
+        suspects = [each for each in value if ("://" in each if type(each) is str else type(each) not in _NO_TEXT)]
+    return any(text(each) != each for each in texts_of(suspects))
 
 
 def _is_harmless_row(row: dict[Any, Any]) -> bool:
@@ -211,7 +217,7 @@ def _is_harmless_row(row: dict[Any, Any]) -> bool:
         if type(item) not in _NO_TEXT and (type(item) is not str or "{" in item or "[" in item or "@" in item):
             return False
     names = "/".join(map(str, row))
-    return "@" not in names and not _STEM.search(names.lower())
+    return "://" not in names and not _STEM.search(names.lower())
 
 
 def _is_record(kind: Any) -> bool:

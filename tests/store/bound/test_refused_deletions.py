@@ -251,6 +251,18 @@ async def test_releases_do_not_keep_undoing_each_others_copies(autojump_clock, t
         assert len(prefixes) == store.count(LAST_VALID_PREFIX)
 
 
+async def test_a_busy_setting_does_not_delay_other_copies(autojump_clock):
+    async with Cluster("a") as cluster:
+        store, _, _ = cluster.store, cluster.bind("pool/", Pool()), cluster.bind("other/pool/", Pool())
+        await delete_high(store)
+        for number in range(200):
+            await store.put("pool/name", str(number))
+            await trio.sleep(0.04)
+        await delete_high(store.scoped("other/"))
+        await trio.sleep(0.5)
+        assert LAST_VALID_PREFIX + "other/pool/high" in store
+
+
 @pytest.mark.parametrize("writes", [{"high": 5, "low": 50}, {"low": "invalid", "high": 100}])
 async def test_a_rejected_value_stays_rejected_after_the_other_field_changes(autojump_clock, writes):
     async with running() as peers:
