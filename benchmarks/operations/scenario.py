@@ -127,9 +127,10 @@ async def _cost(site: Site, case: Case) -> Cost:
                 await result
         return (time.process_time() - began) / repeats
 
+    began = time.perf_counter()  # on Windows, the CPU clock is so coarse that even a slow step can take no time
     step_s = await cpu_s(1)
     if step_s < _LONG_STEP_S:
-        repeats = 1 + int(_SAMPLE_S / max(step_s, _SAMPLE_S / _REPEATS_MAX))
+        repeats = 1 + int(_SAMPLE_S / max(step_s or time.perf_counter() - began, _SAMPLE_S / _REPEATS_MAX))
         step_s = statistics.median([await cpu_s(repeats) for _ in range(_SAMPLES)])
 
     before = site.cluster.metrics().applied_commands

@@ -154,6 +154,7 @@ async def test_no_item_is_lost_while_the_counter_keeps_being_rewound(autojump_cl
         assert sorted([*taken, *await take_all(queue), *queue.dead_letters().values()]) == sorted(stored)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", ["failure", "crash", "revival"])
 async def test_an_item_and_a_dead_letter_with_one_number_both_survive(autojump_clock, tmp_path, then):
     old = release("9509c7b")
