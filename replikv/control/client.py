@@ -159,7 +159,7 @@ class ControlClient:
             line = self._file.readline()
         except TimeoutError as exc:
             raise _not_responding(self._socket.gettimeout()) from exc
-        except ConnectionError:
+        except (ConnectionError, ValueError):  # ValueError if another thread closed the client between two reads
             line = b""
         if not line:
             raise NoPeerError("the peer closed the connection; it has stopped or is shutting down")

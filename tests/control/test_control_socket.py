@@ -7,12 +7,10 @@ import json
 import os
 import stat
 import threading
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
 import trio
-from support.polling import wait_until
 from support.systems import WINDOWS, refuse_unix_sockets
 
 from replikv import (
@@ -30,7 +28,6 @@ from replikv.control.client import ControlClient, NoPeerError, open_connection
 from replikv.control.listener import Handshakes, listen
 from replikv.control.protocol import LINE_BYTES_MAX
 from replikv.control.server import CALLS_MAX, CLIENTS_MAX
-from replikv.process.main_thread import current_frames
 
 in_thread = trio.to_thread.run_sync
 
@@ -122,34 +119,40 @@ async def test_a_lock_lasts_as_long_as_its_call(tmp_path):
 
 
 async def test_a_lock_reports_its_remaining_time(tmp_path):
-    """A client that asks for it gets the time again and again, until another thread ends the call."""
+    """A client that asks for it gets the time again and again, until another thread ends the call or the client."""
+    async with peer(tmp_path / "a"):
 
+        def use(end):
+            with ControlClient(tmp_path / "a" / "control.sock") as client:
+                items = client.items("lead", name="reports", heartbeat_s=0.01)
+                assert next(items)["token"]
+                assert 5 < next(items)["remaining_s"] < 10
+                listener = threading.Thread(target=lambda: ended.append(list(items)))
+                listener.start()
+                if end:
+                    client.end()
+                    listener.join()
+            return listener
+
+        ended = []
+        await in_thread(use, True)
+        assert 1 == len(ended)
+        with pytest.MonkeyPatch.context() as patched:
+            patched.setattr(threading, "excepthook", lambda error: ended.append(error.exc_type))
+            await in_thread((await in_thread(use, False)).join)
+        assert NoPeerError is ended[1]
+
+
+async def test_a_stream_raises_no_peer_error_if_its_client_closes_between_two_reads(tmp_path):
     def use():
-        with ThreadPoolExecutor() as pool, ControlClient(tmp_path / "a" / "control.sock") as client:
-            items = client.items("lead", name="reports", heartbeat_s=0.01)
+        with ControlClient(tmp_path / "a" / "control.sock") as client:
+            items = client.items("lead", name="reports")
             assert next(items)["token"]
-            assert 5 < next(items)["remaining_s"] < 10
-            listener = pool.submit(list, items)
-            client.end()
-            assert all(item["remaining_s"] for item in listener.result())
+        with pytest.raises(NoPeerError):
+            next(items)
 
     async with peer(tmp_path / "a"):
         await in_thread(use)
-
-
-async def test_closing_a_client_interrupts_a_read_in_another_thread(tmp_path):
-    def use():
-        with ThreadPoolExecutor(1) as pool, ControlClient(tmp_path / "a" / "control.sock") as client:
-            items = client.items("lead", name="reports")
-            assert next(items)["token"]
-            thread = pool.submit(threading.get_ident).result()
-            listener = pool.submit(list, items)
-            # A read that starts after the close raises ValueError instead, as it does for a file.
-            wait_until(lambda: "readinto" == current_frames()[thread].f_code.co_name)
-        return listener.exception()
-
-    async with peer(tmp_path / "a"):
-        assert NoPeerError is type(await in_thread(use))
 
 
 async def test_the_socket_answers_as_soon_as_the_cluster_is_open(tmp_path):
