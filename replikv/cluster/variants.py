@@ -39,7 +39,9 @@ _MEMBER_DEFAULTS: Final[dict[str, Any]] = {
 def for_single_host(config: ClusterConfig, node_id: str, address: str, secret: str) -> ClusterConfig:
     """Fill in the arguments that a single-host cluster omits. A custom transport keeps its own secret."""
     own_secret = secret if config.secret is None and config.transport is None else config.secret
-    return replace(config, node_id=config.node_id or node_id, address=config.address or address, secret=own_secret)
+    address = config.address or address
+    listen = config.listen or address  # overrides a listen address that an earlier configuration has stored
+    return replace(config, node_id=config.node_id or node_id, address=address, listen=listen, secret=own_secret)
 
 
 def for_host(config: ClusterConfig, data_dir: Path | None) -> ClusterConfig:

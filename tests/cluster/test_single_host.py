@@ -102,6 +102,15 @@ def test_a_different_name_is_told_to_use_the_old_one(workers):
     assert "empty" not in str(raised.value)
 
 
+def test_a_listen_address_from_an_earlier_configuration_is_replaced(tmp_path):
+    (port,) = free_ports(1)
+    arguments = {"data_dir": tmp_path / "data", "settings": SMALL}
+    with Cluster("a", address=f"localhost:{port}", listen=f"{HOST}:{port}", **arguments) as cluster:
+        cluster.store["n"] = 1
+    with Cluster.from_env(**arguments) as first, Cluster.from_env(**arguments) as second:
+        assert [2, 3] == [first.store.increment("n"), second.store.increment("n")]
+
+
 def test_a_process_with_a_different_name_uses_that_of_the_running_cluster():
     with contextlib.closing(Cluster.from_env("web", settings=SMALL)) as web, capture_logs() as logs:
         web.start()
