@@ -34,7 +34,7 @@ def work(keys: int) -> None:
 
 def snapshot(_keys: int) -> None:
     """Print the CPU time that a single peer needs to write a snapshot."""
-    with Cluster(data_dir=os.environ["REPLIKV_DATA_DIR"]) as cluster:
+    with _single_peer() as cluster:
         cluster.wait_leader()
         cluster.snapshot()  # the log may be long enough to have triggered one
         cluster.store["k/00000000"] = VALUE
@@ -46,9 +46,14 @@ def snapshot(_keys: int) -> None:
 def restart(keys: int) -> None:
     """Print the CPU time that a single peer needs to start."""
     began = time.process_time()
-    with Cluster(data_dir=os.environ["REPLIKV_DATA_DIR"]) as cluster:
+    with _single_peer() as cluster:
         print(time.process_time() - began, flush=True)
         _check(cluster, keys)
+
+
+def _single_peer() -> Cluster:
+    # The stored port is reserved only while the workers run, so another cluster may have taken it since.
+    return Cluster(data_dir=os.environ["REPLIKV_DATA_DIR"], listen="127.0.0.1:0")
 
 
 def _check(cluster: Cluster, keys: int) -> None:
