@@ -95,6 +95,7 @@ def leave_a_joint_configuration_at_once_or_never(original: Original, raft: Raft)
 def keep_counting_who_was_removed(original: Original, self: Tracker, membership: Membership, next_index: int) -> None:
     """Bug: removed voters still count toward the majority (thesis 4.2)."""
     removed = self.membership.voters - membership.ids
+    membership = membership.with_records({node_id: self.membership.members[node_id] for node_id in removed})
     original(self, dataclasses.replace(membership, voters=membership.voters | removed), next_index)
 
 
