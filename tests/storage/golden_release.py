@@ -1,4 +1,7 @@
-"""Writes a release's golden files into the current directory. Its argument is the tree with the release's package."""
+"""Writes a release's golden files into the current directory. Its argument is the tree with the release's package.
+
+Golden files are never rewritten, so this only has to work with the latest release and the working tree.
+"""
 
 import dataclasses
 import json
@@ -14,13 +17,17 @@ import trio
 
 import replikv
 from replikv import Cluster, MemoryNetwork, MemoryTransport, Settings, blocking
+from replikv.cluster.workers.removal import RemovalNote
 from replikv.control.client import ControlClient
-from replikv.control.loopback import LoopbackAddress
+from replikv.control.notices import post_notice
+from replikv.limits import ReplikvStorage
 from replikv.offline.locations import restore_to_location
 from replikv.offline.restore import export_map
 from replikv.recipes import Queue, Schedule
 from replikv.storage.filesystem import OsFileSystem
+from replikv.storage.lease_notes import LeaseNotes, NoteFiles
 from replikv.storage.meta import write_incarnation
+from replikv.storage.socket_files import LoopbackAddress
 
 MEMBERS = {"a": "a:7000", "b": "b:7000", "c": "c:7000"}
 ZONES = {"a": "east", "b": "west", "c": "north"}
@@ -43,6 +50,9 @@ NOTICE = "a process on café cannot reach the peer"
 LIMITS_TIME = 1_800_000_000.0
 """The time of day at which each strategy's window, of ``TTL_S``, counts ``HITS``."""
 HITS = (3, 2)
+
+NOTED_LEASES = (7, (1 << 52) + 9)
+"""An ID that the cluster assigned, and one that a peer chose. Format 1 of the lease notes cannot keep the second."""
 
 
 @dataclasses.dataclass
@@ -158,9 +168,6 @@ async def write_pending_restore(location, backup):
 
 
 def write_worker_files(directory):
-    from replikv.cluster.workers.removal import RemovalNote  # noqa: PLC0415 - 0.3.0 lacks these modules
-    from replikv.control.notices import post_notice  # noqa: PLC0415
-
     for slot in "01":
         (directory / "workers" / slot).mkdir(parents=True)
     write_incarnation(OsFileSystem(), directory, "5e" * 16)
@@ -197,8 +204,6 @@ async def write_jobs(path):
 
 
 def write_rate_limits(path):
-    from replikv.limits import ReplikvStorage  # noqa: PLC0415 - 0.4.0 lacks this module
-
     with blocking.Cluster("a") as cluster, mock.patch("time.time", return_value=LIMITS_TIME):
         storage = ReplikvStorage(cluster=cluster, timeout_s=60)
         for cost in HITS:
@@ -208,15 +213,35 @@ def write_rate_limits(path):
         cluster.backup(path)
 
 
+class SameLockFile(NoteFiles):
+    """Lease notes are tied to the inode of a lock file and to one boot, neither of which a golden file can keep."""
+
+    def identify(self, path):
+        return "boot 1 2"
+
+
+def open_lease_notes(directory):
+    notes = LeaseNotes(directory, "5e" * 16, SameLockFile())
+    notes.claim("0f" * 16, trust_unnamed=False)
+    return notes
+
+
+def write_lease_notes(directory):
+    directory.mkdir()
+    notes = open_lease_notes(directory)
+    for lease in NOTED_LEASES:
+        notes.add(lease, NOTED_LEASES)
+
+
 def main():
     assert Path(replikv.__file__).is_relative_to(sys.argv[1])
     facts = trio.run(write_cluster)
     Path("facts.json").write_text(json.dumps(facts) + "\n", "ascii")
-    if "key_leases" in facts:
-        write_additions()
-    if hasattr(Schedule, "forever"):  # since 0.5.0
-        trio.run(write_jobs, "jobs.backup")
-        write_rate_limits("limits.backup")
+    write_additions()
+    trio.run(write_jobs, "jobs.backup")
+    write_rate_limits("limits.backup")
+    write_lease_notes(Path("killed-worker"))
+    Path("export-with-ttl.jsonl").write_text("".join(export_map("one-off.backup", with_ttl=True)), "utf-8")
     Path("export.jsonl").write_text("".join(export_map("one-off.backup")), "utf-8")
     # A running peer would record the path of this directory.
     Path("control-address").write_bytes(ADDRESS.encode(ADDRESS_PATH))
@@ -224,7 +249,7 @@ def main():
     Path("control-handshake").write_bytes(challenge + ADDRESS.answer(CLIENT_NONCE, challenge))
     # Two members are a quorum, and they must remember the third one's attributes.
     shutil.rmtree("c")
-    for pattern in ("*/lock", "*/leases", "*/.gitignore", "**/*.tmp"):
+    for pattern in ("*/lock", "[ab]/leases", "*/.gitignore", "**/*.tmp"):
         for path in Path().glob(pattern):
             path.unlink()
 

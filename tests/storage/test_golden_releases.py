@@ -35,6 +35,7 @@ UNRELEASED = pytest.param("unreleased", marks=pytest.mark.long)
 
 with_additions = pytest.mark.parametrize("files", ["added-in-0.4", *RELEASES[1:], UNRELEASED], indirect=True)
 since_0_5 = pytest.mark.parametrize("files", ["added-in-0.5", *RELEASES[2:], UNRELEASED], indirect=True)
+released_since_0_5 = pytest.mark.parametrize("files", [*RELEASES[2:], UNRELEASED], indirect=True)
 
 
 def write_files(source, directory):
@@ -208,6 +209,27 @@ def test_a_running_worker_understands_the_files_of_another(files):
         note.check("a")
     os.utime(host / "workers/1/notice")
     assert [golden_release.NOTICE] == read_notices(host)
+
+
+@released_since_0_5
+def test_the_lease_notes_of_a_killed_worker_are_read_and_rewritten_unchanged(files):
+    path = files / "killed-worker/leases"
+    released = path.read_bytes()
+    assert golden_release.NOTED_LEASES == golden_release.open_lease_notes(path.parent).previous
+    assert released == path.read_bytes()
+
+
+@released_since_0_5
+async def test_an_export_with_ttls_keeps_the_time_that_each_key_had_left(files):
+    lines = (files / "export-with-ttl.jsonl").read_bytes().splitlines(keepends=True)
+    assert 2 == json.loads(lines[0])["format-version"]
+    import_map(lines, files / "new", "e")
+    async with Cluster("e", data_dir=files / "new") as cluster:
+        await cluster.store.barrier()
+        assert VALUES | LEASED | {"settings/discount": 20} == dict(cluster.store)
+        for key in LEASED:
+            assert TTL_S - 300 < await cluster.store.ttl(key) <= TTL_S - ELAPSED_S
+        assert await cluster.store.ttl("data/text") is None
 
 
 @since_0_5

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.releases import check_out
+from support.releases import check_out, releases_since
 
 from replikv import Cluster
 from replikv.peer.leases.blocks import PEER_CHOSEN_IDS
@@ -138,6 +138,14 @@ def test_chosen_ids_in_format_1_are_ignored_even_after_a_rollback(directory, tmp
 
     for _ in range(2):  # the first start converts the file
         assert (7,) == LeaseNotes(directory, "one").previous
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", releases_since("2c7a37f"))
+def test_format_2_survives_a_rollback_and_an_upgrade(directory, tmp_path, commit):
+    LeaseNotes(directory, "one").add(CHOSEN, ())
+    use_released_notes(check_out(commit, tmp_path / "released"), directory, f"notes.add({CHOSEN + 1}, ())")
+    assert (CHOSEN, CHOSEN + 1) == LeaseNotes(directory, "one").previous
 
 
 def test_every_held_lease_is_in_a_file_of_bounded_size(directory):
