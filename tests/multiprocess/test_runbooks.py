@@ -59,7 +59,19 @@ TLS_CLUSTER = """
     cluster = Cluster.from_env(transport=TcpTransport(tls=contexts))
 """
 
-START_IN_POOL = "signals.worker_process_init.connect(lambda **_: cluster.start(), weak=False)"
+START_IN_POOL = """
+    import signal
+
+    def note_sigterm_handler():
+        while not callable(signal.getsignal(signal.SIGTERM)):
+            time.sleep(0.01)
+        note("handles SIGTERM")
+
+    @signals.worker_process_init.connect(weak=False)
+    def start(**_):
+        cluster.start()
+        threading.Thread(target=note_sigterm_handler, daemon=True).start()
+"""
 
 
 @pytest.fixture
@@ -139,6 +151,9 @@ def test_a_removed_host_stays_removed_until_its_server_is_restarted(project, par
     a, b = project.start("python plain.py", **hosts["a"]), project.start(command, **hosts["b"])
     wait_for_state(project, a, ready=True, voters=["a", "b"])
     wait_until(lambda: f"b.{workers}" in project.cli("members", **hosts["a"]))
+    if CELERY in parts:
+        # A removed peer stops its process through the SIGTERM handler, which a child installs after its init hooks.
+        project.wait_for_notes("handles SIGTERM", workers)
 
     wait_until(lambda: project.start("python -m replikv member remove b", **hosts["a"]).wait(DEADLINE_S) == 0)
     # Some servers give up when a new worker fails, while others keep replacing it.
