@@ -8,6 +8,7 @@ import random
 import signal
 import sys
 import threading
+from collections import defaultdict
 from collections.abc import Generator, Iterator
 
 import pytest
@@ -16,6 +17,7 @@ import trio
 from hypothesis import HealthCheck, settings
 from support.ports import port_block
 from support.systems import LINUX, WINDOWS, WINE
+from support.tiers import assign_tiers
 
 from replikv.bridge.loop import PeerLoop
 from replikv.demo import ports
@@ -40,6 +42,9 @@ SYSTEM_MARKERS = {
 # The tests start hundreds of processes. Without bytecode files, each of them compiles the whole package again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
+
+# As in the simulator: with the default threshold, the collector takes 7% of the time of tests that run whole clusters.
+gc.set_threshold(20_000)
 
 # A shell ignores SIGINT in its background jobs. Unless this process has a handler, the processes that the tests start
 # inherit that, and cannot be interrupted.
@@ -75,12 +80,19 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
                 item.add_marker(pytest.mark.skip(reason=f"{summary}: {marker.args[0]}"))
 
 
-def long_only(nodes: list[pytest.Item | pytest.Collector]) -> set[str]:
-    """Return the names of the test functions whose cases are all in the long tier."""
-    cases = [
-        (node.originalname, node.get_closest_marker("long")) for node in nodes if isinstance(node, pytest.Function)
-    ]
-    return {name for name, _ in cases} - {name for name, is_long in cases if not is_long}
+def tier_errors(nodes: list[pytest.Item | pytest.Collector]) -> Iterator[str]:
+    """Assign the cases of each test function to their tiers, and yield any mistakes in its markers."""
+    functions = defaultdict(list)
+    for node in nodes:
+        if isinstance(node, pytest.Function):
+            functions[node.originalname].append(node)
+    for name, cases in functions.items():
+        try:
+            assign_tiers(cases)
+        except ValueError as error:
+            yield f"{name}: {error}"
+        if name not in SOAK_AND_SCALE_TESTS and all(case.get_closest_marker("long") for case in cases):
+            yield f"{name}: give every test a case in the fast or slow tier"
 
 
 @pytest.hookimpl(wrapper=True)
@@ -90,12 +102,11 @@ def pytest_make_collect_report(
     """Each worker of xdist begins at another place in a folder, and then finds the bytecode that the others wrote.
 
     In a new tree, all workers would otherwise rewrite the assertions of the same module at the same time. This hook
-    also sees every case of a test before any is deselected, so it rejects the tests that CI would never run.
+    also sees every case of a test before any is deselected, so it assigns tiers and rejects tests that CI never runs.
     """
     report = yield
-    if rotting := long_only(report.result) - SOAK_AND_SCALE_TESTS:
-        report.outcome, report.result = "failed", []
-        report.longrepr = f"{', '.join(sorted(rotting))}: give every test a case in the fast or slow tier"
+    if errors := list(tier_errors(report.result)):
+        report.outcome, report.result, report.longrepr = "failed", [], "\n".join(errors)
     worker = getattr(collector.config, "workerinput", None)
     if worker and isinstance(collector, pytest.Dir):
         first = len(report.result) * int(worker["workerid"].removeprefix("gw")) // worker["workercount"]

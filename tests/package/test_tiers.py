@@ -1,0 +1,65 @@
+"""The markers that divide the suite into tiers, applied by the real conftest.py to a sample module."""
+
+import re
+import subprocess
+import sys
+
+import pytest
+from support.releases import ROOT
+
+pytestmark = pytest.mark.slow
+
+SAMPLE = """
+import pytest
+from support.tiers import long, slow
+
+CASES = pytest.mark.parametrize("case", [slow("s"), "a", "b", "c", long("l")])
+
+@pytest.mark.portable
+def test_whole(): ...
+
+@pytest.mark.fast_cases("b")
+@CASES
+def test_named(case): ...
+
+@pytest.mark.fast_cases(first=2)
+@CASES
+def test_counted(case): ...
+"""
+
+
+def collect(directory, source, *arguments):
+    (directory / "test_sample.py").write_text(source, "utf-8")
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-c",
+        ROOT / "pyproject.toml",
+        "-p",
+        "conftest",
+        "-p",
+        "no:cacheprovider",
+    ]
+    command += ["--rootdir=.", "-n0", "-q", "--collect-only", "test_sample.py", *arguments]
+    return subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False).stdout
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ([], "named[b] counted[a] counted[b]"),
+        (["-m", "portable"], "whole named[a] named[c] counted[c]"),
+        (["-m", "slow"], "whole named[s] named[a] named[c] counted[s] counted[c]"),
+    ],
+    ids=["fast", "portable", "slow"],
+)
+def test_cases_that_leave_the_fast_tier_are_slow_and_portable(tmp_path, arguments, expected):
+    assert expected.split() == re.findall(r"::test_(\S+)", collect(tmp_path, SAMPLE, *arguments))
+
+
+def test_mistakes_fail_the_collection(tmp_path):
+    output = collect(tmp_path, SAMPLE.replace('fast_cases("b")', 'fast_cases("typo")').replace("portable", "long"))
+    assert "test_named: fast_cases names ['typo'], but must choose from ['a', 'b', 'c']" in output
+    assert "test_whole: give every test a case in the fast or slow tier" in output
+    assert "1 error" in output
