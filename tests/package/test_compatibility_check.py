@@ -59,6 +59,12 @@ CHILD_EXCUSED = '"tests/test_old.py::test_child".wrong-result = "It is 2."\n'
 MODULE_EXCUSED = '"tests/test_old.py".internals = "ANSWER is private."\n'
 
 
+def release(project, path="."):
+    commit = "-c user.name=Ann -c user.email=ann@example.com commit -qm Release"
+    for command in ("init -q", f"add {path}", commit, "tag -f v1"):
+        subprocess.run(["git", *command.split()], cwd=project, env={"PATH": os.environ["PATH"]}, check=True)
+
+
 @pytest.fixture
 def project(tmp_path):
     """A repository whose tests exist only in its release, with an editable install."""
@@ -76,8 +82,8 @@ def project(tmp_path):
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text, "utf-8")
-    for command in ("init -q", "add .", "-c user.name=Ann -c user.email=ann@example.com commit -qm Release", "tag v1"):
-        subprocess.run(["git", *command.split()], cwd=tmp_path, env={"PATH": os.environ["PATH"]}, check=True)
+    shutil.copytree(ROOT / "tools/compat", tmp_path / "tools/compat")
+    release(tmp_path)
     (tmp_path / "tests/test_old.py").unlink()
     (tmp_path / "tests/test_lists.py").write_text(CURRENT_LISTS, "utf-8")
     venv.create(tmp_path / ".venv", symlinks=True)
@@ -86,9 +92,9 @@ def project(tmp_path):
     return tmp_path
 
 
-def check(project, *arguments, package="ANSWER = 1", excused="", workers=0):
+def check(project, *arguments, package="ANSWER = 1", excused="", manual=(), workers=0):
     (project / "replikv/__init__.py").write_text(package, "utf-8")
-    (project / "tests/compatibility.toml").write_text(CONFIGURATION + excused, "utf-8")
+    (project / "tests/compatibility.toml").write_text(f"manual = {list(manual)}\n{CONFIGURATION}{excused}", "utf-8")
     environment = {
         "PATH": os.environ["PATH"],
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
@@ -112,6 +118,7 @@ def test_excused_failures_are_accepted(project, package, excused):
     assert 0 == status, output
 
 
+@pytest.mark.fast_cases(first=0)
 @pytest.mark.parametrize(
     ("excused", "message"),
     [
@@ -135,6 +142,7 @@ def test_a_selection_ignores_the_entries_of_other_tests(project):
     assert 0 == status, output
 
 
+@pytest.mark.portable
 def test_an_addition_needs_no_excuse(project):
     (project / "replikv/names.py").write_text("print('kept\\nold\\nnew')", "utf-8")
     status, output = check(project, package="ANSWER = added = 1")
@@ -148,6 +156,7 @@ def test_the_assertions_before_a_completeness_check_still_count(project):
     assert 1 == status
 
 
+@pytest.mark.fast_cases(first=0)
 @pytest.mark.parametrize(
     ("retired", "errors"),
     [("", ["old"]), slow('old = "Never logged."', []), long('old = ""\nkept = "Never logged."', ["old", "kept"])],
@@ -158,6 +167,60 @@ def test_a_removed_name_is_an_error_unless_it_is_retired(project, retired, error
     status, output = check(project, excused=f"[retired]\n{retired}")
     assert errors == re.findall(r"ERROR '(\w+)'", output)
     assert bool(errors) == status
+
+
+def test_the_quick_check_catches_a_test_that_was_edited_to_match(project):
+    (project / "tests/test_old.py").write_text(RELEASED_TESTS.replace("1 == ANSWER", "2 == ANSWER"), "utf-8")
+    status, output = check(project, "--quick", package="ANSWER = 2")
+    assert ["tests/test_old.py::test_answer"] == re.findall(r"FAILED (\S+)", output)
+    assert 1 == status
+
+
+@pytest.mark.slow
+def test_the_quick_check_runs_removed_tests_and_reports_removed_names_and_edited_fixtures(project):
+    (project / "replikv/names.py").write_text("print('kept')", "utf-8")
+    (project / "tests/support/inventory.py").write_text("import replikv.names  # edited", "utf-8")
+    status, output = check(project, "--quick", "-rp")
+    assert {"test_answer", "test_child", "test_calls_and_list"} == set(re.findall(r"PASSED \S+?::(\w+)", output))
+    assert "ERROR 'old'" in output
+    assert "NOTE tests/support/inventory.py was edited" in output
+    assert 1 == status
+
+
+@pytest.mark.slow
+def test_the_quick_check_runs_the_unedited_tests_of_the_manual(project):
+    status, output = check(project, "--quick", manual=["tests/test_other.py"])
+    assert ["tests/test_other.py::test_sweep"] == re.findall(r"FAILED (\S+)", output)
+    assert 1 == status
+
+
+@pytest.mark.slow
+def test_portable_tests_are_part_of_the_full_check(project):
+    source = "import pytest\n@pytest.mark.slow\n@pytest.mark.portable\ndef test_moved(): 1 / 0"
+    (project / "tests/test_other.py").write_text(source, "utf-8")
+    release(project, "tests/test_other.py")
+    status, output = check(project)
+    assert ["tests/test_other.py::test_moved"] == re.findall(r"FAILED (\S+)", output)
+    assert 1 == status
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("line", "expected", "message"),
+    [("from replikv.moved import X", 0, "1 passed"), ("X = 1", 1, "neither an import nor a fixture")],
+    ids=["import", "constant"],
+)
+def test_the_releases_patch_is_checked_and_applied(project, line, expected, message):
+    old, test = "from replikv.private import X", "def test_private(): assert X"
+    (project / "tests/test_other.py").write_text(f"{old}\n{test}\n", "utf-8")
+    release(project, "tests/test_other.py")
+    (project / "replikv/moved.py").write_text("X = 1", "utf-8")
+    patch = f"--- a/tests/test_other.py\n+++ b/tests/test_other.py\n@@ -1,2 +1,2 @@\n-{old}\n+{line}\n {test}\n"
+    (project / "tests/release_patches").mkdir()
+    (project / "tests/release_patches/v1.patch").write_text(patch, "utf-8")
+    status, output = check(project, "tests/test_other.py")
+    assert message in output
+    assert expected == status
 
 
 @pytest.mark.slow

@@ -23,12 +23,12 @@ def releases_since(commit: str) -> list[str]:
     return RELEASES[RELEASES.index(commit) :]
 
 
-def check_out(commit: str, directory: Path) -> Path:
-    """Extract the package as of this commit into the directory, and return the directory.
+def check_out(commit: str, directory: Path, *also: str) -> Path:
+    """Extract the package and any other given paths as of this commit into the directory, and return it.
 
     If the commit is unavailable, as in an sdist or a shallow clone, the test fails in CI and is skipped elsewhere.
     """
-    command = ["git", "archive", f"--output={directory}.zip", commit, "replikv"]
+    command = ["git", "archive", f"--output={directory}.zip", commit, "replikv", *also]
     try:
         subprocess.run(command, cwd=ROOT, check=True, capture_output=True)
     except (OSError, subprocess.CalledProcessError):

@@ -1,0 +1,3 @@
+"""The parts of tools/compatibility.py."""
+
+CONFIGURATION = "tests/compatibility.toml"
