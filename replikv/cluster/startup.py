@@ -8,7 +8,6 @@ import dataclasses
 import os
 import threading
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -27,7 +26,6 @@ from replikv.process.threads import run_in_thread
 from replikv.raft.entries import SnapshotMetadata
 from replikv.raft.membership import Membership
 from replikv.storage.base import Identity, Storage, StorageFullError
-from replikv.storage.exclusion import CONTROL_SOCKET
 from replikv.storage.lease_notes import LeaseNotes
 from replikv.storage.memory import VolatileStorage
 from replikv.transport.memory import MemoryTransport
@@ -153,10 +151,12 @@ class Startup:
 
     def _open_disk(self, directory: Path) -> Storage:
         settings = self._config.settings
-        make = SYSTEM.get().disk
-        if settings.control_socket not in ("", CONTROL_SOCKET):
-            make = partial(make, control_socket=settings.control_socket)
-        disk = make(directory, segment_bytes=settings.wal_segment_bytes, snapshots_kept=settings.snapshots_kept)
+        disk = SYSTEM.get().disk(
+            directory,
+            segment_bytes=settings.wal_segment_bytes,
+            snapshots_kept=settings.snapshots_kept,
+            control_socket=settings.control_socket,
+        )
         try:
             if self.must_exist and (disk.identity is None or disk.unused):
                 raise NoClusterError(f"the cluster in {directory} has never started")

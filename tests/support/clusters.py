@@ -53,13 +53,13 @@ class QuickDisk(DiskStorage):
 
     blocking = False
 
-    def __init__(self, directory: Path, *, segment_bytes: int, snapshots_kept: int) -> None:
+    def __init__(self, directory: Path, *, segment_bytes: int, **options: Any) -> None:
         super().__init__(
             directory,
             segment_bytes=min(segment_bytes, 64 * 1024),
-            snapshots_kept=snapshots_kept,
             filesystem=UnsyncedFileSystem(),
             prepare_ahead=False,
+            **options,
         )
 
 

@@ -22,15 +22,12 @@ from typing import Final, NamedTuple
 
 from replikv.peer.membership.attributes import (
     ANNOUNCEMENT_PREFIX,
-    COMMANDS,
     EMPTY,
-    EPHEMERAL,
     GRANTED,
     INITIAL_MEMBERS,
     LEARNER,
     LEASE,
     LEAVING,
-    MACHINE,
     NAME,
     ORIGIN,
     PARTNER,
@@ -39,9 +36,6 @@ from replikv.peer.membership.attributes import (
     REJOINS,
     RUN,
     SILENT,
-    STRANDED,
-    VERSION,
-    ZONE,
     MemberKind,
     has_reported,
     is_permanent_learner,
@@ -56,8 +50,6 @@ from replikv.transport.base import Hello
 from replikv.transport.refusals import FOR_SILENCE, FORGOTTEN, Refused, not_incarnation
 
 __all__ = ["Admission", "cluster_id_of", "name_mismatch_reason"]
-# Only for the compatibility check: the tests of 0.3.0 import these attribute names from this module.
-__all__ += ["COMMANDS", "EPHEMERAL", "MACHINE", "STRANDED", "VERSION", "ZONE"]
 
 REMOVED_MAX: Final = 1024
 """The number of removals whose cause is remembered. A member that was removed longer ago has to infer the cause from
