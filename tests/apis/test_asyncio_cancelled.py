@@ -93,6 +93,7 @@ async def cancel_everywhere(scene: Scene, case: Case, stride: int) -> int:
     return cancelled
 
 
+@pytest.mark.fast_cases("put-13", "watch-13", "lock-13")
 @pytest.mark.parametrize("stride", [13, pytest.param(1, marks=pytest.mark.long)])
 @pytest.mark.parametrize("case", [case for case in CASES if case.cancelled], ids=lambda case: case.name)
 def test_a_cancelled_call_leaves_nothing_behind(case: Case, stride: int, tmp_path: Path) -> None:

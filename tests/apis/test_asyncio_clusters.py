@@ -165,6 +165,7 @@ def test_a_peer_that_fails_cancels_the_body() -> None:
     run(main)
 
 
+@pytest.mark.portable
 def test_a_peer_that_fails_after_start_is_logged() -> None:
     """``run`` and ``shutdown`` raise its error."""
 

@@ -227,6 +227,7 @@ def test_a_failing_callback_does_not_affect_others(callback: Callable[[Change], 
     run(main)
 
 
+@pytest.mark.portable
 def test_a_change_that_arrives_as_a_callback_returns_is_delivered():
     async def main():
         async with Cluster("a") as cluster:

@@ -62,6 +62,7 @@ with Cluster("a") as cluster:
 """
 
 
+@pytest.mark.portable
 def test_a_watch_that_is_still_referenced_does_not_delay_the_end() -> None:
     """The watch was not closed, and a global variable refers to it until the interpreter ends."""
     command = [sys.executable, "-u", "-c", WATCHING]
@@ -94,6 +95,7 @@ def test_a_daemon_thread_that_waits_for_changes_prints_no_error_at_the_end() -> 
     assert ("", 0) == (ended.stderr, ended.returncode)
 
 
+@pytest.mark.fast_cases(first=0)
 @pytest.mark.parametrize("program", ["wait_in_a_call", slow("wait_to_enter"), slow("work_in_a_body"), slow("leave")])
 def test_control_c_ends_a_program_wherever_it_is(program: str, cluster: Cluster) -> None:
     """It ends by KeyboardInterrupt alone. Its locks are released at once."""
@@ -111,6 +113,7 @@ def test_stop_on_signal_ends_the_block_without_an_error(number: int, cluster: Cl
     assert [] == left_behind(cluster)
 
 
+@pytest.mark.fast_cases(first=0)
 @pytest.mark.parametrize(("program", "expected"), [("forget", 0), slow("leave_by_exit", 3), slow("fail", 1)])
 def test_a_program_that_does_not_close_its_cluster_ends_in_order(program: str, expected: int, cluster: Cluster) -> None:
     """Its peer releases the lock that the program still holds."""

@@ -69,6 +69,7 @@ def test_an_update_is_atomic_and_has_a_revision(cluster: Cluster) -> None:
 KEYS, READERS = 200, 3
 
 
+@pytest.mark.portable
 def test_a_scan_sees_one_revision_from_every_thread(cluster: Cluster) -> None:
     """The peer replaces all keys at once, again and again, while threads read them."""
     store = cluster.store.scoped("scan/")

@@ -108,6 +108,7 @@ def test_the_asyncio_api_starts_a_cluster_on_first_use_or_for_a_lifespan():
     cluster.close()
 
 
+@pytest.mark.portable
 @pytest.mark.posix("deletes an open file")
 def test_threads_learn_of_a_failure_through_lost(tmp_path):
     async def main():

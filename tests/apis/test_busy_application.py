@@ -36,6 +36,7 @@ def _own_interval():
 ROWS = [0.001, *(pytest.param(row_s, marks=pytest.mark.slow) for row_s in (0.00005, 0.0003, 0.003, 0.01))]
 
 
+@pytest.mark.portable
 @pytest.mark.parametrize("row_s", ROWS)
 def test_a_job_that_never_calls_replikv_keeps_its_leadership(row_s):
     """It works for longer than the lease lasts without a renewal."""

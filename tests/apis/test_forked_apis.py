@@ -38,6 +38,7 @@ def run(api: str, program: str) -> str:
     return done.stdout
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("api", ["aio", "blocking"])
 @pytest.mark.completeness
 def test_every_call_in_a_forked_child_raises_with_advice(api: str) -> None:
@@ -45,6 +46,7 @@ def test_every_call_in_a_forked_child_raises_with_advice(api: str) -> None:
     assert set() == without_missing_rows(run(api, "calls").split()) - SILENT
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("api", ["aio", "blocking"])
 def test_a_cluster_made_before_the_fork_starts_in_each_child(api: str) -> None:
     """One that was started before the fork refuses to start in a child."""

@@ -114,6 +114,7 @@ def stalled(cluster):
         resume.set()
 
 
+@pytest.mark.portable
 def test_a_large_moving_window_stays_small_and_errs_by_at_most_one_percent(cluster, clock):
     limiter, item, rng, admitted = limiter_of(cluster), parse("300/1000 seconds"), random.Random(1), []
     for _ in range(600):
@@ -147,6 +148,7 @@ def test_a_change_of_strategy_starts_a_new_window(cluster, clock):
         assert [True, True, False] == [new.hit(TWO, *pair) for _ in range(3)]
 
 
+@pytest.mark.portable
 def test_any_key_works_and_stays_hidden(cluster):
     limiter, store = limiter_of(cluster), cluster.store
     keys = ["", "\0", "?", "\ud800", "\ud801", "\ud83d\ude00", "😀", "token" * 10**5, "token" * 10**5 + "x"]
@@ -194,6 +196,7 @@ def test_windows_that_outlast_a_ttl_are_bounded_and_swept(clock):
         assert 1 == cluster.store.count(PREFIX)
 
 
+@pytest.mark.portable
 def test_a_partitioned_peer_fails_instead_of_refusing_from_stale_data():
     with ThreadPeers(3) as peers:
         leader = peers.leader()

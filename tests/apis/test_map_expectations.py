@@ -304,6 +304,7 @@ def test_a_zero_timeout_fails_only_if_the_call_would_wait_for_others(cluster):
     assert [] == store.leases()
 
 
+@pytest.mark.portable
 def test_polling_a_queue_with_short_timeouts_uses_up_no_deliveries(cluster):
     queue, counts = recipes.Queue(cluster.store, "x", max_deliveries=1), []
     queue.put_many(range(20))

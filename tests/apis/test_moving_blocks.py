@@ -196,6 +196,7 @@ trio.run(main)
 """
 
 
+@pytest.mark.portable
 def test_an_exit_that_trio_refuses_ends_the_lease(tmp_path):
     """Trio does not let another task leave a cancel scope."""
     assert "[]\n" == run_program(ON_TRIO, tmp_path)

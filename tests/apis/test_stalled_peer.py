@@ -72,6 +72,7 @@ def test_a_thread_sees_the_loss_of_each_kind_of_block():
         wait_until(lambda: not cluster.store.leases())
 
 
+@pytest.mark.portable
 def test_the_body_of_each_kind_of_block_is_cancelled_on_asyncio():
     """The block raises, and names the stalled process."""
 
@@ -95,6 +96,7 @@ def test_the_body_of_each_kind_of_block_is_cancelled_on_asyncio():
     run(main)
 
 
+@pytest.mark.portable
 def test_scheduled_jobs_notice_a_lost_lease():
     """An async one is cancelled, and a plain one sees ``lost``."""
     cluster, begun, ended = aio.Cluster("a"), set(), set()
@@ -200,6 +202,7 @@ def test_calls_without_a_time_limit_outlast_a_stall_on_asyncio():
     run(main)
 
 
+@pytest.mark.portable
 def test_time_limits_and_probes_hold_on_asyncio():
     """``asyncio.timeout`` ends a call, and so does ``request_timeout_s``."""
 
@@ -238,6 +241,7 @@ def sleep_with_the_gil(seconds):
         ctypes.PyDLL(None).usleep(int(seconds * 1e6))
 
 
+@pytest.mark.portable
 def test_a_function_that_keeps_the_interpreter_lock_is_named():
     """The first look at ``lost`` after it is right."""
     with blocking.Cluster("a") as cluster:

@@ -46,6 +46,7 @@ async def test_advice_from_a_peer_without_a_majority(tmp_path, complaint):
         assert ("successor" in printed, "to=" in printed, "wait_leader" in printed) == (True, False, False)
 
 
+@pytest.mark.portable
 async def test_advice_from_a_leader(tmp_path, complaint):
     transport = MemoryTransport(MemoryNetwork())
     async with Cluster("a", address="a:1", data_dir=tmp_path / "a", transport=transport) as cluster:
@@ -66,6 +67,7 @@ async def test_a_key_that_looks_like_advice_is_printed_as_it_is(tmp_path, compla
         assert "force=True" in await complaint("put", "force=True", "x" * 2000)
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("workers", [False, True])
 @pytest.mark.parametrize(
     ("arguments", "finding"),

@@ -201,6 +201,7 @@ def test_signals_reach_the_command(store):
         assert 9 == process.wait(30)
 
 
+@pytest.mark.portable
 @pytest.mark.linux("sends a signal to one thread of another process")
 def test_a_signal_that_another_thread_receives_reaches_the_command(store):
     script = 'trap "exit 9" TERM; sleep 0.2; echo ready; for i in $(seq 400); do sleep 0.05; done'
@@ -213,6 +214,7 @@ def test_a_signal_that_another_thread_receives_reaches_the_command(store):
         assert 9 == process.wait(30)
 
 
+@pytest.mark.portable
 @pytest.mark.posix("sends signals")
 def test_a_command_ends_when_replikv_is_killed(store):
     """The lock is held until the command has ended, so that no other one runs beside it."""
@@ -383,6 +385,7 @@ def test_a_missing_package_is_named(monkeypatch, capsys):
         main(["verify", "--help"])
 
 
+@pytest.mark.portable
 def test_a_closed_pipe_and_an_interrupt_end_quietly(store):
     """There is no traceback, and the exit code is that of the signal."""
     for first in range(0, 10_000, 1000):

@@ -101,6 +101,7 @@ FILES = {
 TYPES = {"x": dict[str, int], "y": dict[int, dict[str, str]]}
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(
     "make",
     [
@@ -288,6 +289,7 @@ def test_a_key_that_changes_after_it_was_examined_fails_the_transaction(cluster,
     assert {"a": 1, "b": 1} == stored(cluster)
 
 
+@pytest.mark.portable
 def test_a_change_that_cannot_be_atomic_is_refused(cluster, load):
     cluster.store.update({f"s/{number}": 1 for number in range(512)})
     large = json.dumps(dict.fromkeys(range(3), "x" * 800_000))
@@ -300,6 +302,7 @@ def test_a_change_that_cannot_be_atomic_is_refused(cluster, load):
     assert "512 deleted" in load("{}", "--prune")
 
 
+@pytest.mark.portable
 def test_a_blank_unreadable_or_partial_file_deletes_nothing(cluster, load):
     cluster.store["s/a"] = 1
     for kind in (*FILES, "jsonl"):

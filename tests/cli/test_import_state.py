@@ -184,6 +184,7 @@ async def test_an_interrupted_import_can_be_finished_with_fewer_items_and_with_n
         assert [*range(1, 10), 11] == (await drain(Queue(cluster.store, "mails")))[1:]
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(
     "items", [{1: 0}, {13: 12}, {n + 1: "other" for n in range(12)}, {n + 1: n for n in range(2, 12)}]
 )
@@ -199,6 +200,7 @@ async def test_another_file_does_not_continue_an_interrupted_import(interrupted,
         assert [*range(10), "own"] == await drain(queue)
 
 
+@pytest.mark.portable
 async def test_a_purge_ends_an_interrupted_import(interrupted, load):
     async with interrupted(range(12)) as (cluster, lines):
         await cluster.store.delete_prefix("")
@@ -325,6 +327,7 @@ async def test_a_job_moves_into_a_new_cluster_where_it_has_no_valid_schedule_yet
         assert cluster.store[JOB.state]["paused"]
 
 
+@pytest.mark.portable
 async def test_a_job_whose_schedule_is_a_setting_keeps_the_runs_that_it_owes(running, export, load):
     @dataclasses.dataclass
     class Shop:
@@ -383,6 +386,7 @@ async def test_rewound_counters_and_changed_lifetimes_are_reported(running, expo
         assert store.entry("ban").lease
 
 
+@pytest.mark.portable
 async def test_keys_get_their_ttl_even_if_it_is_below_the_minimum(running, load):
     async with running() as cluster:
         text = with_ttls(token=3600, brief=0.001)

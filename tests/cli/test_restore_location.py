@@ -83,6 +83,7 @@ async def test_a_cluster_that_is_still_running_does_not_undo_the_choice(location
         assert "later writes may be lost" in cluster.doctor()[0]
 
 
+@pytest.mark.portable
 async def test_cancelling_a_pending_restore_resumes_backups_without_a_restart(location, restore):
     await deploy(location, 15)
     async with Cluster("a", backup=location, settings=Settings(backup_interval_s=0.05)) as cluster:
@@ -113,6 +114,7 @@ async def test_cancelling_spares_the_only_backup_and_a_finished_restore(tmp_path
     assert before == set(location.iterdir())
 
 
+@pytest.mark.portable
 async def test_a_shared_location_needs_the_cluster_name(location, restore):
     for discount, name in ((15, ""), (20, ""), (99, "staging")):
         await deploy(location, discount, name)

@@ -92,6 +92,7 @@ def test_a_path_that_cannot_be_meant_is_rejected(text):
         read_path("--data-dir", text)
 
 
+@pytest.mark.portable
 async def test_a_cluster_with_a_space_in_a_node_id_keeps_it(tmp_path, capsys):
     a, b = (f"{HOST}:{port}" for port in free_ports(2))
     members, written = {"a": a, " b": b}, [f"a={a}, b={b}"]

@@ -70,6 +70,7 @@ REFUSED = [
 ]
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(("kind", "annotation", "default", "text", "form"), REFUSED)
 def test_a_value_that_would_be_misread_is_refused(cluster, replikv, kind, annotation, default, text, form):
     cluster.bind("s/", kind(annotation, default))
@@ -97,6 +98,7 @@ ACCEPTED = [
 ]
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(("kind", "annotation", "default", "text", "expected"), ACCEPTED)
 def test_an_unambiguous_value_is_accepted(cluster, replikv, kind, annotation, default, text, expected):
     settings = cluster.bind("s/", kind(annotation, default))
@@ -188,6 +190,7 @@ branches: [{no: {zip: 12:30, floor: 2}}]
 """
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("options", [[], ["--no-flatten"]])
 @pytest.mark.parametrize("kind", [Texts, pydantic.dataclasses.dataclass(type("Validated", (Texts,), {}))])
 def test_yaml_keeps_its_text_for_fields_that_take_text(cluster, replikv, tmp_path, kind, options):
@@ -263,6 +266,7 @@ LOOKALIKES = [
 LOOKALIKES += ["settingsdiscount", "settngs/discount", "shop/settings/discount", "settings.discont"]
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("key", [*LOOKALIKES, "mail.host", "MAIL__HOST"])
 def test_a_key_that_resembles_a_setting_is_written_with_a_warning(cluster, replikv, key):
     cluster.bind("settings/", Shop())
@@ -271,6 +275,7 @@ def test_a_key_that_resembles_a_setting_is_written_with_a_warning(cluster, repli
     assert 15 == cluster.store[key]
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("key", ["settings/discount", "users/42/discount", "nodiscount", "motd", "host", "/"])
 def test_other_keys_are_written_silently(cluster, replikv, key):
     cluster.bind("settings/", Shop())

@@ -31,6 +31,7 @@ async def isolate_after(delays, peers, cluster):
     peers.network.isolate(id_of(cluster))
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("name", ACQUISITIONS)
 @pytest.mark.parametrize("delays", [5.5, 4.5, 1.5, 0.5])
 async def test_a_timeout_holds_whenever_the_outage_begins(autojump_clock, nursery, name, delays):

@@ -50,6 +50,7 @@ def test_a_command_in_a_subdirectory_shares_the_servers_settings_and_locks(monke
     assert ([], False) == (os.listdir(), command.healthy())
 
 
+@pytest.mark.portable
 def test_a_command_uses_this_hosts_data_while_the_server_is_down_and_leaves_the_job():
     leave_data()
     command, shop = application()
@@ -77,6 +78,7 @@ def test_a_ttl_does_not_advance_between_commands_while_the_server_is_down():
     assert left_s + time.monotonic() - began > 599
 
 
+@pytest.mark.portable
 def test_jobs_run_after_the_block_if_the_application_has_started_the_cluster():
     leave_data()
     cluster, ran = Cluster.from_env(settings=SMALL), threading.Event()
@@ -103,6 +105,7 @@ def test_without_a_cluster_it_warns_and_creates_nothing(caplog):
     command.close()
 
 
+@pytest.mark.portable
 def test_an_asyncio_cluster_connects_with_and_without_an_event_loop():
     async def command():
         async with cluster.connect():
@@ -187,6 +190,7 @@ def test_it_does_not_complete_a_bootstrap_that_a_server_began(caplog):
         assert "has never started" in caplog.text
 
 
+@pytest.mark.portable
 def test_it_visits_a_server_that_does_not_share_its_directory():
     arguments = {"data_dir": "state", "address": f"{HOST}:{free_ports(1)[0]}", "settings": SMALL}
     with Cluster("a", **arguments) as server:

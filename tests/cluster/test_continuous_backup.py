@@ -64,6 +64,7 @@ async def read(location):
         return dict(cluster.store.items())
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("kind", KINDS)
 async def test_a_new_cluster_has_everything_from_before_a_clean_shutdown(autojump_clock, tmp_path, location, kind):
     """No process sees the map empty, and every member votes again. Keys with a TTL are kept."""
@@ -299,6 +300,7 @@ def named(name, location):
     return Cluster("a", backup=location, settings=Settings(cluster_name=name))
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("names", [("production", "staging"), ("", "staging"), ("production", "")])
 @pytest.mark.parametrize("staging_is_first", [False, True])
 async def test_clusters_with_different_names_keep_their_own_backups(autojump_clock, location, names, staging_is_first):
@@ -332,6 +334,7 @@ async def test_a_renamed_cluster_keeps_its_data(autojump_clock, location):
             await cluster.store.put("discount", 20)
 
 
+@pytest.mark.portable
 @pytest.mark.parametrize("after_a_restart", [False, True])
 async def test_a_restore_after_a_crash_is_reported_by_every_worker(autojump_clock, tmp_path, location, after_a_restart):
     """That includes a crash so soon after a graceful restart that the newest backup is still the final one."""
@@ -413,6 +416,7 @@ async def test_status_shows_the_last_backup_on_every_voter(autojump_clock, tmp_p
         assert {newest.created.timestamp()} == {pod.status().last_backup_time for pod in pods.all}
 
 
+@pytest.mark.portable
 async def test_recovery_retries_a_location_that_fails_briefly(autojump_clock, tmp_path, location):
     async with deployment(tmp_path, backup=location, workers=False) as pods:
         await pods.begin()

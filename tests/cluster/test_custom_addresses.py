@@ -38,6 +38,7 @@ def addresses(cluster):
     return {node_id: member.address for node_id, member in cluster.status().members.items()}
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("workers", [False, True])
 @pytest.mark.parametrize("api", [replikv, aio, blocking])
 def test_a_peer_joins_at_an_address_without_a_port(from_env, api, workers):

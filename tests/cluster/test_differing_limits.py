@@ -50,6 +50,7 @@ async def has(cluster: Cluster, key: str, value: object) -> None:
             await trio.sleep(0.05)
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("leader", ["a", "c"])
 @pytest.mark.parametrize("larger", ["a", "ab", "abc"])
 async def test_larger_values_are_allowed_one_peer_after_the_other(
@@ -68,6 +69,7 @@ async def test_larger_values_are_allowed_one_peer_after_the_other(
             await has(cluster, "small", 1)
 
 
+@pytest.mark.portable
 async def test_a_member_that_comes_later_gets_larger_values_with_a_snapshot(
     autojump_clock: trio.abc.Clock, tmp_path: Path
 ) -> None:
@@ -148,6 +150,7 @@ async def test_earlier_versions_are_assumed_to_have_default_limits(
         await has(peers["c"], "fits", bytes(11 * MIB))
 
 
+@pytest.mark.portable
 async def test_entries_fit_the_limits_of_all_members(autojump_clock: trio.abc.Clock) -> None:
     """Many concurrent commands of a peer with large entries also fit a member with a small outbox."""
     async with running(absent="abc") as peers:
@@ -162,6 +165,7 @@ async def test_entries_fit_the_limits_of_all_members(autojump_clock: trio.abc.Cl
             assert max(len(entry.data) for entry in log.entries(log.first_index())) <= 64 * KIB, id_of(cluster)
 
 
+@pytest.mark.portable
 async def test_differing_limits_work_over_tcp() -> None:
     """TCP closes the connection on a frame over the limit. Entries, forwarded commands and the snapshot of a new member
     stay below it."""

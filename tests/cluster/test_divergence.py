@@ -176,6 +176,7 @@ async def test_no_false_alarm_on_a_bad_network(autojump_clock: trio.abc.Clock, s
         await peers.converge()
 
 
+@pytest.mark.portable
 async def test_no_false_alarm_after_restarts(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
     """Peers restart from log and snapshot, one after the other and all at once."""
     async with running(disks=tmp_path, settings=SMALL) as peers:
@@ -193,6 +194,7 @@ async def test_no_false_alarm_after_restarts(autojump_clock: trio.abc.Clock, tmp
         await peers.converge()
 
 
+@pytest.mark.portable
 async def test_no_false_alarm_after_a_memory_peer_restarts(autojump_clock: trio.abc.Clock) -> None:
     """A restarted peer in memory has no digests of its former state, and is compared from its first snapshot on."""
     async with running(settings=SMALL) as peers:

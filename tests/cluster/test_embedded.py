@@ -37,6 +37,7 @@ async def test_a_put_waits_for_no_timeout_after_a_kill_of_the_leader(autojump_cl
             assert 1 == await store.get("key")
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("rested_s", [10.0, 10.33, 11.57, 12.9])
 async def test_followers_at_rest_count_the_whole_silence_of_their_leader(autojump_clock, rested_s):
     """All frames are lost, as with a dead machine. Time limits hold as well."""
@@ -85,6 +86,7 @@ async def test_leadership_moves_to_the_voter_that_has_time(autojump_clock):
             assert (True, term + 1) == (idle.is_leader, idle.status().term)
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("reason", ["all are busy", "chosen by the user", "turned off"])
 async def test_a_busy_leader_stays(autojump_clock, reason):
     """No term passes in a minute."""
@@ -100,6 +102,7 @@ async def test_a_busy_leader_stays(autojump_clock, reason):
         assert term == leader.status().term
 
 
+@pytest.mark.portable
 @pytest.mark.parametrize("writing", [True, False])
 def test_a_busy_leader_does_not_keep_transferring_to_a_voter_whose_disk_hangs(writing):
     """That voter is idle. Without writes, nothing shows that it hangs, and one transfer fails."""

@@ -83,6 +83,7 @@ def test_arguments_win_over_variables(monkeypatch, tmp_path):
     assert (tmp_path / "data" / "meta").exists()
 
 
+@pytest.mark.portable
 def test_a_local_cluster_survives_a_new_host_name_and_a_taken_port(monkeypatch, tmp_path):
     """It starts at its first use, and the shell finds it from a directory below."""
     cluster = Cluster.from_env(settings=SMALL)
@@ -98,6 +99,7 @@ def test_a_local_cluster_survives_a_new_host_name_and_a_taken_port(monkeypatch, 
     assert tmp_path / ".replikv" / "local" == default_data_dir()
 
 
+@pytest.mark.portable
 def test_a_local_cluster_admits_no_stranger_and_no_copy_of_its_project(tmp_path):
     """Only its user can read the secret."""
     with Cluster.from_env(data_dir="one", settings=SMALL) as one:

@@ -41,6 +41,9 @@ def test_the_cases_cover_every_public_call() -> None:
     assert sorted(without_missing_rows(public_names())) == sorted(tested | OTHERWHERE), NEEDS_A_CASE
 
 
+@pytest.mark.fast_cases(
+    "put", "transact", "get", "lease", "watch_next", "typed_put", "backup", "lock", "campaign", "queue_take", "register"
+)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 async def test_a_call_can_be_cancelled_at_any_checkpoint(
     autojump_clock: trio.abc.Clock, tmp_path: Path, case: Case
@@ -146,6 +149,7 @@ async def check_life(peers: Peers, lives: int, tasks: int) -> None:
     assert lives == await peers["a"].store.get("lives")
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("live", [live_in_a_block, live_in_a_nursery])
 @pytest.mark.parametrize("stride", [60, pytest.param(1, marks=pytest.mark.long)])
 async def test_a_peer_can_be_cancelled_at_any_step_from_start_to_stop(
@@ -245,6 +249,7 @@ PLANTED = {
 }
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("bug", PLANTED, ids=lambda bug: bug.__name__)
 async def test_a_planted_bug_is_noticed(
     autojump_clock: trio.abc.Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bug: Callable[..., None]

@@ -135,6 +135,20 @@ def test_the_table_has_one_cell_for_each_feature_and_event():
     assert sorted(itertools.product(FEATURES, EVENTS)) == sorted(cell[:2] for cell in cells())
 
 
+@pytest.mark.fast_cases(
+    "plain-new_location-old",
+    "typed-to_new-old",
+    "expiring-ttl_to_new-old",
+    "counter-to_same-old",
+    "json-clear-gone",
+    "settings-dashboard-edit",
+    "history-clear-reset",
+    "job-new_location-old",
+    "queue-keys_max-full",
+    "retry-to_new-ready",
+    "lock-leases_max-full",
+    "service-clear-new",
+)
 @pytest.mark.parametrize(("row", "column", "word"), [in_tier(*cell) for cell in cells()])
 async def test_a_feature_keeps_working(autojump_clock, tmp_path, row, column, word):
     async with deployment(tmp_path, **ONE_HOST) as pods, trio.open_nursery() as nursery:

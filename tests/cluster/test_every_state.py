@@ -335,6 +335,7 @@ async def check_state(kind, state, directory, slack_s):
 
 
 # A trio program shares the peer's event loop, so it cannot make a call while the peer is stalled.
+@pytest.mark.fast_cases("not_started", "running", "closed")
 @pytest.mark.parametrize("state", [state for state in PLAIN if state not in ("stalled", "forked")])
 async def test_every_operation_on_trio(autojump_clock, monkeypatch, tmp_path, state):
     monkeypatch.setattr(trio.to_thread, "run_sync", call_at_once)

@@ -52,6 +52,7 @@ def stall_causes_election(settings: Settings, seed: int) -> bool:
         return any(host.node.raft.term > term for host in hosts)
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("runs", [9, long(100)])
 @pytest.mark.parametrize("settings", [DEFAULT, SHORT], ids=["default", "short"])
 async def test_failover_after_a_dead_host_takes_about_an_election_timeout(autojump_clock, settings, runs):

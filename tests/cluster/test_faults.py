@@ -149,6 +149,7 @@ async def test_in_a_bridge_partition_writes_resume(autojump_clock: trio.abc.Cloc
         assert peers["c"].status().term <= term + 1
 
 
+@pytest.mark.portable
 async def test_a_flap_changes_the_term_at_most_once(autojump_clock: trio.abc.Clock) -> None:
     """A follower that returns does not depose the leader (thesis 9.6)."""
     async with running() as peers:
@@ -327,6 +328,7 @@ async def disturb(peers: Peers, until: float, chance: random.Random) -> None:
         await trio.sleep(chance.uniform(0.1, 2.0))
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("seed", range(2))
 async def test_gets_never_go_back_in_time(autojump_clock: trio.abc.Clock, seed: int) -> None:
     """Any peer writes growing values to one key. A ``get`` that begins after the end of another one, or after an

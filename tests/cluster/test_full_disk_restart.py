@@ -136,6 +136,7 @@ async def test_an_additional_worker_uses_the_reserve_and_a_later_one_refills_it(
     assert RESERVE_BYTES == reserve.stat().st_size
 
 
+@pytest.mark.portable
 async def test_an_additional_worker_waits_for_space_if_the_reserve_does_not_help(start, quota):
     first = await start()
     quota.is_exceeded = lambda path: True

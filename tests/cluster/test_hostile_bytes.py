@@ -378,6 +378,7 @@ def test_decoders_survive_the_corpus(name: str) -> None:
     attack(make(), iter(corpus), len(corpus))
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("name", TARGETS)
 @pytest.mark.parametrize("count", [150, long(200_000)])
 def test_decoders_survive_mutated_input(name: str, count: int) -> None:
@@ -386,6 +387,7 @@ def test_decoders_survive_mutated_input(name: str, count: int) -> None:
     attack(make(), mutants(1, corpus), count)
 
 
+@pytest.mark.fast_cases(first=1)
 @settings(max_examples=40)  # attack() has bounds that a busy machine does not reach
 @given(seed=st.integers(2, 2**32))
 @pytest.mark.parametrize("name", TARGETS)

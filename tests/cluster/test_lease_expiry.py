@@ -95,6 +95,7 @@ async def check_expiry(peers, ttl_s, disrupt, *, every_s, adds_s):
     assert trio.current_time() >= earliest
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("write", [with_ttl, never_renewed, abandoned])
 @pytest.mark.parametrize("disrupt", [hand_over, hand_over_on_request, restart_leader, restart_from_snapshots])
 async def test_a_graceful_leader_change_adds_at_most_a_second(autojump_clock, tmp_path, write, disrupt):
@@ -105,6 +106,7 @@ async def test_a_graceful_leader_change_adds_at_most_a_second(autojump_clock, tm
         await peers.converge()
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("write", [with_ttl, never_renewed, abandoned])
 @pytest.mark.parametrize(
     ("node_ids", "disrupt"),
@@ -126,6 +128,7 @@ async def test_a_leader_in_memory_records_the_time_before_it_demotes_itself(auto
         assert 19 < (await follower.store.time_to_live(follower.store.entry("key").lease)).remaining_s < 21
 
 
+@pytest.mark.fast_cases(first=0)
 @pytest.mark.parametrize("write", [with_ttl, slow(never_renewed), slow(abandoned)])
 @pytest.mark.parametrize("every_s", [119, slow(65), slow(85)])
 async def test_a_crash_adds_at_most_a_minute(autojump_clock, tmp_path, write, every_s):
@@ -136,6 +139,7 @@ async def test_a_crash_adds_at_most_a_minute(autojump_clock, tmp_path, write, ev
             await check_expiry(peers, 200, crash_leader, every_s=every_s, adds_s=61)
 
 
+@pytest.mark.portable
 async def test_handovers_do_not_keep_a_dead_holders_lock_alive(autojump_clock):
     async with running() as peers:
         await peers.leader()
@@ -147,6 +151,7 @@ async def test_handovers_do_not_keep_a_dead_holders_lock_alive(autojump_clock):
         assert "key" not in peers["a"].store
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("delays", range(1, 12))
 async def test_a_first_renewal_just_before_a_crash_is_honoured(autojump_clock, nursery, delays):
     renewed_at = []
@@ -170,6 +175,7 @@ async def test_a_first_renewal_just_before_a_crash_is_honoured(autojump_clock, n
         assert "key" in store
 
 
+@pytest.mark.portable
 async def test_a_steady_state_costs_one_small_entry_a_minute_and_nothing_without_leases(autojump_clock):
     async with running("a", settings=SLOW_TICKS) as peers:
         cluster, changes = peers["a"], []
@@ -249,6 +255,7 @@ async def test_the_lease_of_a_cancelled_grant_needs_no_new_command_version(
         assert ([], version) == (leader.store.leases(), leader.status().commands_version)
 
 
+@pytest.mark.portable
 async def test_deadlines_that_were_recorded_along_with_other_writes_survive_a_crash(autojump_clock):
     async with running() as peers:
         leader, store, ages_s = await peers.leader(), (await peers.followers())[0].store, []

@@ -44,6 +44,7 @@ async def test_a_lease_saves_a_round_trip(
         assert on_follower_s == await seconds_of_a_get((await peers.followers())[0])
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("seed", range(3))
 async def test_a_leader_that_is_cut_off_reads_nothing_stale(autojump_clock: trio.abc.Clock, seed: int) -> None:
     """It answers by its lease for a while, but never returns a value that another leader has replaced before the read

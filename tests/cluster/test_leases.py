@@ -98,6 +98,7 @@ async def test_a_disconnected_holder_stops_before_its_lease_expires(
         assert 0.0 == lease.remaining_s
 
 
+@pytest.mark.portable
 async def test_a_lease_outlives_leaders(autojump_clock: trio.abc.Clock) -> None:
     """Ten leaders in a row are disconnected for a while, and every holder keeps its lease."""
     async with running("abcde") as peers:
@@ -370,6 +371,7 @@ async def test_renewals_wait_for_a_leader_whose_disk_is_behind(autojump_clock, c
                 assert await holder.store.get("key") == 1
 
 
+@pytest.mark.portable
 async def test_mass_expiry_respects_entry_and_frame_limits(autojump_clock: trio.abc.Clock) -> None:
     """This holds for small limits, and for any number of commands."""
     settings = Settings(

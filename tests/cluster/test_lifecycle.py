@@ -272,6 +272,7 @@ async def test_a_cancelled_start_leaves_no_open_file(tmp_path: Path) -> None:
         await cluster.store.put("key", 1)
 
 
+@pytest.mark.portable
 @pytest.mark.parametrize("attempt", range(5))  # tasks take turns in an order of chance
 async def test_a_start_can_be_cancelled_at_any_step(autojump_clock: trio.abc.Clock, attempt: int) -> None:
     """If the body is entered, the cluster is open. Only Cancelled is raised."""
@@ -397,6 +398,7 @@ async def lead_on(cluster: Cluster) -> None:
         await trio.sleep_forever()
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(
     "body",
     [sleep_in_nursery, put_on, put_in_nursery, read_on, watch_on, hold_on, put_on_under_a_lease, lead_on],
@@ -553,6 +555,7 @@ async def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
     assert 1 == revision
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(
     ("arguments", "named"),
     [

@@ -33,6 +33,7 @@ def poison(record: bytes) -> bytes:
     )
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(
     "frame",
     [

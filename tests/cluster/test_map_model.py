@@ -216,6 +216,7 @@ class MapComparison(RuleBasedStateMachine):
             assert sorted(self.model.history[revision]) == [key for key, _ in keyspace.scan(revision=revision)]
 
 
+@pytest.mark.portable
 @settings(max_examples=150)
 @given(contents=st.dictionaries(keys, values), batch=st.lists(txns, min_size=1, max_size=4))
 def test_transactions_match_the_dict_model(contents: dict[str, Any], batch: list[Call]) -> None:

@@ -27,6 +27,7 @@ def start_once(**arguments):
         return cluster.store.increment("starts")
 
 
+@pytest.mark.portable
 @pytest.mark.parametrize("marker", [".git", "pyproject.toml"])
 def test_a_project_inside_another_has_its_own_cluster_and_says_so(marker, monkeypatch, caplog):
     Path(".replikv").mkdir()
@@ -77,6 +78,7 @@ def test_root_does_not_give_away_the_target_of_a_link(tmp_path):
         assert 0 == Path(name).stat().st_uid
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("quoted", ['"{}/state"', "'state'", '"~/state"'])
 def test_quotes_around_the_data_directory_are_removed(quoted, tmp_path, monkeypatch):
     monkeypatch.setenv("USERPROFILE" if WINDOWS else "HOME", str(tmp_path))
@@ -85,6 +87,7 @@ def test_quotes_around_the_data_directory_are_removed(quoted, tmp_path, monkeypa
     assert ["state"] == os.listdir()
 
 
+@pytest.mark.portable
 @quotes_in_names
 def test_data_in_a_directory_with_quotes_in_its_name_stays_in_use(monkeypatch, caplog):
     """An earlier release took the quotes literally."""
@@ -116,6 +119,7 @@ def sdist_warnings(caplog):
     return [text for text in caplog.messages if text.startswith("data directory not excluded from sdist")]
 
 
+@pytest.mark.portable
 def test_a_hatchling_project_is_told_which_gitignore_to_edit_and_none_is_changed(monkeypatch, caplog):
     Path(".git").mkdir()
     ignore = Path(".gitignore").absolute()

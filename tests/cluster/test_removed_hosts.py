@@ -58,6 +58,7 @@ def voters(cluster):
     return {node_id for node_id, member in cluster.status().members.items() if member.role == "voter"}
 
 
+@pytest.mark.fast_cases(first=0)
 @pytest.mark.parametrize("name", ["c", pytest.param("d", marks=pytest.mark.slow)])
 async def test_every_removal_stops_all_workers_and_every_restart_rejoins(autojump_clock, hosts, name):
     a, *others = await hosts.start("abc" + 2 * name)
@@ -87,6 +88,7 @@ async def test_a_removal_lasts_if_only_the_next_worker_hears_of_it(autojump_cloc
     assert {second} == hosts.removed
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(("names", "name"), [("abc", "c"), ("abcd", "d")])
 async def test_a_host_that_was_removed_while_down_rejoins_when_it_is_started(autojump_clock, hosts, names, name):
     a, *_, last = await hosts.start(names)

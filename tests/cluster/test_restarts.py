@@ -171,6 +171,7 @@ class FileOnFullDisk(OsFile):
         super().pwrite(data, offset)
 
 
+@pytest.mark.portable
 async def test_a_cluster_of_one_starts_without_room(tmp_path: Path) -> None:
     """It can be read, but cannot lead. Puts succeed as soon as there is room."""
     disk = FullDisk()

@@ -98,6 +98,7 @@ async def test_the_grant_takes_no_round_of_its_own(autojump_clock: trio.abc.Cloc
         assert rounds == pytest.approx((trio.current_time() - began) / round_s, abs=0.2)
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(
     "write",
     [
@@ -159,6 +160,7 @@ async def test_a_grant_that_outlasts_the_ttl_is_renewed_before_the_body_starts(a
             assert held.lease.remaining_s > 0.2
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("delays", [each / 2 for each in range(10)])
 async def test_a_cancelled_acquisition_leaves_no_key_or_lease(autojump_clock: trio.abc.Clock, delays: float) -> None:
     async with running() as peers:
@@ -198,6 +200,7 @@ async def test_cancellation_does_not_wait_while_there_is_no_leader(autojump_cloc
         assert ([], []) == await left_behind(cluster)
 
 
+@pytest.mark.portable
 @pytest.mark.parametrize("timeout_s", [0.5, 60.0])
 async def test_a_key_that_commits_after_its_caller_gave_up_is_revoked(
     autojump_clock: trio.abc.Clock, timeout_s: float
@@ -221,6 +224,7 @@ async def test_a_key_that_commits_after_its_caller_gave_up_is_revoked(
         assert ([], []) == await left_behind(cluster)
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("delays", [each / 2 for each in range(10)])
 async def test_a_leader_failure_at_any_moment_writes_the_key_once(
     autojump_clock: trio.abc.Clock, delays: float
@@ -283,6 +287,7 @@ async def test_a_lease_whose_id_was_taken_is_not_used_or_revoked(autojump_clock:
         assert [lease.id] == cluster.store.leases()
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("delays", [0.5, 1.5, 2.5, 3.5, 4.5])
 async def test_a_restart_revokes_the_lock_of_a_process_that_was_killed_while_acquiring(
     autojump_clock: trio.abc.Clock, delays: float

@@ -53,6 +53,7 @@ def run_asgi_server():
     asyncio.run(serve())
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(
     "run",
     [
@@ -130,6 +131,7 @@ def test_socket_files_are_private_and_none_is_left_behind(tmp_path, secret):
     assert [] == list(workers.glob("*.sock"))
 
 
+@pytest.mark.portable
 @pytest.mark.linux("needs private Unix sockets")
 def test_socket_files_appear_once_the_disk_has_room(tmp_path, monkeypatch):
     def bind(self, address, bind=socket.socket.bind):
@@ -157,6 +159,7 @@ def test_a_learner_needs_a_boolean_and_a_cluster_to_join(monkeypatch, value):
         Cluster.from_env()
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("was_voter", [False, True])
 def test_a_worker_on_another_machine_does_not_hold_up_writes(monkeypatch, capsys, was_voter):
     page = (ROOT / "docs/containers.md").read_text("utf-8").replace("=...", "=sixteen-bytes-or-more")

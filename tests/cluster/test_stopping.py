@@ -122,6 +122,13 @@ async def cancel_the_block(app: Application, stopped: Callable[[], Awaitable[Non
 STOPS = [stop_by_shutdown, stop_with_the_task, stop_without_the_task, leave_the_block, cancel_the_block]
 
 
+@pytest.mark.fast_cases(
+    "lease-stop_by_shutdown",
+    "lock-stop_with_the_task",
+    "election-stop_without_the_task",
+    "service-leave_the_block",
+    "job-cancel_the_block",
+)
 @pytest.mark.parametrize("stop", STOPS)
 @pytest.mark.parametrize("held", HOLD)
 async def test_a_stopping_process_revokes_its_leases(
@@ -163,6 +170,7 @@ async def test_a_stopping_leader_revokes_its_leases_and_transfers_leadership(aut
                     pass
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("stop", STOPS)
 async def test_the_next_holder_waits_for_a_body_that_cleans_up(
     autojump_clock: trio.abc.Clock, stop: Callable[..., Awaitable[None]]
@@ -219,6 +227,7 @@ async def hold_all(cluster: Cluster, then: Callable[[], Awaitable[None]], *, job
         await then()
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("how", ["left", "error", "cancelled", "shutdown"])
 async def test_one_timeout_bounds_the_whole_shutdown(autojump_clock: trio.abc.Clock, how: str) -> None:
     """All steps share ``shutdown_timeout_s``, with any number of leases and without a quorum."""

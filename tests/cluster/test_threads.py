@@ -59,6 +59,7 @@ async def test_a_busy_event_loop_does_not_starve_the_disk_thread(tmp_path: Path)
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.portable
 @pytest.mark.parametrize("refusal", ["can't start new thread", "can't create new thread at interpreter shutdown"])
 async def test_a_process_that_may_start_no_more_threads_keeps_its_peer(
     refusal: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

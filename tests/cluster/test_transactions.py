@@ -63,6 +63,7 @@ def total(tx: Transaction) -> int:
     return sum(balances)
 
 
+@pytest.mark.portable
 async def test_concurrent_transfers_keep_the_total(autojump_clock: trio.abc.Clock) -> None:
     """Peers transfer amounts between accounts while leaders change. The sum of all accounts is always the same."""
     async with running(request_timeout_s=60.0) as peers:

@@ -54,6 +54,7 @@ async def test_a_restart_after_a_crash_frees_the_lock_and_keeps_the_keys(autojum
                 assert 3 == leader.store.count("sessions/")
 
 
+@pytest.mark.portable
 @pytest.mark.parametrize("node_ids", ["a", "abc"])
 async def test_a_busy_counter_has_full_windows_and_no_errors(autojump_clock, version, node_ids):
     """Calls wait longer than the TTL for their turn, and need no lease while they do."""
@@ -75,6 +76,7 @@ async def test_a_busy_counter_has_full_windows_and_no_errors(autojump_clock, ver
     assert all(totals.count(total) >= totals.count(total + 1) for total in set(totals))
 
 
+@pytest.mark.fast_cases(first=1)
 async def test_a_loop_of_increments_on_the_leader_does_not_starve_a_follower(autojump_clock, version):
     async def hit_forever():
         while True:
@@ -128,6 +130,7 @@ async def test_an_increment_ignores_a_stale_value_of_another_type(autojump_clock
         assert 2 == await follower.store.increment("hits", ttl_s=60)
 
 
+@pytest.mark.portable
 async def test_a_write_that_arrives_after_its_lease_expired_gets_another(autojump_clock, version):
     async with held_at(version, request_timeout_s=120) as (peers, _, follower):
         peers.network.set_faults(loss=0.2)

@@ -88,6 +88,7 @@ def test_scopes_and_typed_maps_validate_the_key_but_not_the_value():
                     view.ttl(key)
 
 
+@pytest.mark.portable
 async def test_an_expiring_key_neither_fails_nor_delays_it_unlike_a_lease_query(autojump_clock):
     async def two_calls():
         try:
@@ -226,6 +227,7 @@ async def manual_limiter(store):
     return names["is_allowed"]
 
 
+@pytest.mark.portable
 async def test_the_manuals_limiter_counts_exactly_and_refuses_locally(autojump_clock):
     async with running() as peers:
         limiters = {cluster: await manual_limiter(cluster.store) for cluster in peers.all}

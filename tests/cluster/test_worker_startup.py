@@ -79,6 +79,7 @@ async def test_workers_that_start_together_read_one_snapshot_file(
     assert first.status().commands_version == (4 if bulk_snapshot_keys == 1 else 2)
 
 
+@pytest.mark.portable
 async def test_a_later_worker_applies_the_commands_since_the_last_snapshot(autojump_clock, start, logs, tmp_path):
     first = await start("one")
     await first.store.update(ITEMS)
@@ -140,6 +141,7 @@ async def test_a_worker_that_starts_without_a_quorum_reads_the_snapshot_file(
     assert 0 < sent_bytes(logs, "c.2") < VALUE_BYTES
 
 
+@pytest.mark.portable
 async def test_a_worker_that_starts_without_a_quorum_leads_once_it_is_back(autojump_clock, start, network):
     workers = await start_together(start, "abc")
     await workers["c.1"].store.put("key", 1, ttl_s=600)
@@ -248,6 +250,7 @@ async def test_a_worker_does_not_wait_for_a_host_peer_that_is_stalled(tmp_path):
         await host.wait_listening(TcpTransport(), hello, settings)
 
 
+@pytest.mark.portable
 async def test_a_worker_stores_no_snapshot_but_can_send_one(autojump_clock, start, network, nursery):
     """A peer can join through a worker, and a worker that was made the leader can catch up a follower."""
     settings = Settings(snapshot_log_entries=5, trailing_entries=1)

@@ -178,6 +178,7 @@ def test_transports_and_machines_that_cannot_be_copied_are_refused() -> None:
             Cluster("a", address="127.0.0.1:7001", data_dir="state", workers=True, **wrong)  # type: ignore[arg-type]
 
 
+@pytest.mark.portable
 async def test_workers_leave_out_the_ports_of_members_on_their_host(tmp_path: Path, nursery: trio.Nursery) -> None:
     """Three machines are tried out on one host, with ports in a row."""
     network, members = MemoryNetwork(), {"a": "host:7001", "b": "host:7002", "c": "host:7003"}

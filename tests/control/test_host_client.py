@@ -90,6 +90,7 @@ def test_secrets_are_masked(store, cli):
         assert "swordfish" not in repr([peer.call("search"), peer.call("changes")])
 
 
+@pytest.mark.portable
 def test_a_write_that_spans_processes_is_validated_by_each(store, cli):
     Path("invalid.toml").write_text("shop.discount = 1\nmail.port = 'high'\n", "utf-8")
     assert "mail/port" in cli("import invalid.toml", 1)
@@ -104,6 +105,7 @@ def test_a_write_that_spans_processes_is_validated_by_each(store, cli):
     assert {"other": 1, "shop/banner": "1.10", "mail/port": 2} == dict(store)
 
 
+@pytest.mark.portable
 def test_doctor_reports_a_value_that_another_process_rejects(store, cli):
     store["mail/port"] = "high"
     cli("get mail/port")  # waits until that process has the value
@@ -184,6 +186,7 @@ def test_problems_that_differ_only_in_a_measurement_or_the_reporter_are_merged()
     ] == merge_problems(["no leader for 3.0 s"], workers)
 
 
+@pytest.mark.portable
 def test_a_field_that_only_the_newer_program_has_can_be_set(start, cli):
     start(shop=Shop())
     start(shop=(settings := NewerShop()))

@@ -58,6 +58,7 @@ async def test_an_edited_key_expires_at_its_original_time_and_stays_gone(cluster
     assert 0 == (await peer.leases([lease["id"]]))[0]["remaining_s"]
 
 
+@pytest.mark.fast_cases(first=1)
 async def test_settings_that_are_saved_together_keep_their_own_ttls(cluster, peer, autojump_clock):
     await cluster.store.put("s/banner", "Sale", ttl_s=20)
     await edit(peer, {"s/discount": 40, "s/banner": "Big sale", "s/mail/host": "mx"})
@@ -94,6 +95,7 @@ async def test_an_undo_restores_a_temporary_value_as_temporary_and_a_permanent_o
         assert expected == (cluster.store["s/discount"], cluster.store.entry("s/discount").lease)
 
 
+@pytest.mark.fast_cases(first=1)
 async def test_an_undo_does_not_bring_back_an_expired_value(cluster, peer, autojump_clock):
     await edit(peer, {"s/discount": 40})
     await trio.sleep(15)

@@ -211,6 +211,7 @@ async def test_thousands_of_tiny_headers_are_refused(autojump_clock):
         assert (await stream.receive_some()).startswith(b"HTTP/1.1 431")
 
 
+@pytest.mark.portable
 @each_transport
 async def test_unread_responses_stay_within_the_pool_and_time_out(transport, autojump_clock, monkeypatch):
     monkeypatch.setattr(limits, "POOL_BYTES", 1500 * KIB)
@@ -374,6 +375,7 @@ async def test_the_keys_of_watches_count(autojump_clock, monkeypatch):
         assert ("", True) == (reasons[0], "no memory left" in reasons[-1])
 
 
+@pytest.mark.portable
 async def test_a_lease_is_renewed_while_the_pool_is_full(autojump_clock, monkeypatch):
     async with running_gateway(users=None) as gateway:
         lease = await gateway.store.grant_lease(60)
@@ -469,6 +471,7 @@ def few_connections(monkeypatch):
     monkeypatch.setattr(limits, "TRUSTED_MAX", 3)
 
 
+@pytest.mark.fast_cases(first=1)
 @each_transport
 @pytest.mark.parametrize(
     ("users", "has_token"), [(USERS, False), slow(USERS, True), slow(None, False)], ids=["guests", "users", "no users"]
@@ -523,6 +526,7 @@ async def test_the_host_with_the_most_guests_gives_way(few_connections):
         assert [False, True, False, False] == [client.is_displaced for client in clients]
 
 
+@pytest.mark.portable
 @each_transport
 async def test_a_connection_is_refused_if_all_others_are_in_use(transport, few_connections, autojump_clock, caplog):
     async with running_gateway() as gateway:

@@ -253,6 +253,7 @@ async def test_a_connection_without_a_preface_times_out(autojump_clock):
         assert trio.current_time() == pytest.approx(10, abs=1)
 
 
+@pytest.mark.portable
 @settings(max_examples=200, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     st.lists(st.tuples(st.integers(0, 11), st.integers(0, 255), st.integers(0, 5), st.binary(max_size=40)), max_size=12)

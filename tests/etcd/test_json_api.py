@@ -66,6 +66,7 @@ async def test_a_page_in_a_browser_is_refused(autojump_clock, headers, status):
         assert (status == 200) == ("a" in cluster.store)
 
 
+@pytest.mark.portable
 async def test_malformed_and_large_requests_are_refused(autojump_clock, caplog):
     """The connection goes on, and the log has no traceback."""
     malformed = [b"{", b"[]", b"1", b"\xff", b'{"key":"\\', b'{"a":' * 2000 + b"1" + b"}" * 2000]
@@ -82,6 +83,7 @@ async def test_malformed_and_large_requests_are_refused(autojump_clock, caplog):
     assert "Traceback" not in caplog.text
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(
     ("data", "expected"),
     [

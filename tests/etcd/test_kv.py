@@ -84,6 +84,7 @@ def test_any_bytes_are_a_key_and_keep_their_order():
     assert keys == [encode_key(key) for key in stored]
 
 
+@pytest.mark.portable
 async def test_a_large_range_does_not_block_other_tasks():
     """While 20,000 keys are encoded, other tasks run every few hundred keys."""
     turns = 0
@@ -141,6 +142,7 @@ async def test_a_large_range_is_deleted_in_steps():
         assert ["a"] == list(cluster.store)
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(
     ("stored", "read"),
     [

@@ -132,6 +132,7 @@ def test_small_and_large_leases_are_checked_alike(filler):
         keyspace.attachments.move(f"p/{key}", 7, 0)
 
 
+@pytest.mark.portable
 async def test_no_call_depends_on_hidden_keys_or_changes_them(autojump_clock):
     """The same calls get the same answers from two maps that differ only in their hidden keys."""
     hidden, everything = b"_replikv/x/1", {"key": b"\0", "range_end": b"\0"}

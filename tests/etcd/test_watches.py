@@ -130,6 +130,7 @@ async def test_all_events_of_a_revision_come_together():
         assert [(1, True), (1, False)] == [(len(response.events), response.fragment) for response in parts]
 
 
+@pytest.mark.portable
 async def test_progress_comes_behind_all_events(autojump_clock):
     """On request, for all watches of the stream at once: a client may go on from its revision."""
     async with Cluster("a") as cluster, connected(cluster) as client:
@@ -221,6 +222,7 @@ async def test_a_stream_that_requires_a_leader_ends_without_one(autojump_clock):
                 assert [(EventType.PUT, b"a", b"1")] == short(await patient.receive())
 
 
+@pytest.mark.portable
 async def test_watches_of_the_same_keys_share_their_events(autojump_clock):
     """One watch of the map serves them, also those that began in the past. It ends with the last of them."""
     async with Cluster("a") as cluster, connected(cluster) as client:

@@ -53,6 +53,7 @@ def contents(keyspace):
     )
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("batched", [False, True])
 @pytest.mark.parametrize("seed", range(8))
 def test_a_snapshot_has_the_state_of_its_start_and_depends_on_nothing_else(seed, batched):

@@ -69,6 +69,7 @@ def test_a_digest_is_recorded_every_64_positions_after_the_first_upgrade() -> No
     assert 3 == len({digest for digest in found.values() if digest})
 
 
+@pytest.mark.portable
 @settings(max_examples=60)
 @given(upgrade_at=st.integers(0, 150), cuts=st.lists(st.integers(1, 130), max_size=20), restore_at=st.integers(0, 300))
 def test_digests_do_not_depend_on_entry_boundaries(upgrade_at: int, cuts: list[int], restore_at: int) -> None:

@@ -74,6 +74,7 @@ def same(left: Any, right: Any) -> bool:
     return bool(left == right) and (type(left) is int or str(left) == str(right))
 
 
+@pytest.mark.portable
 @settings(max_examples=300)
 @given(plain)
 def test_every_storable_value_round_trips(value: Any) -> None:

@@ -224,6 +224,7 @@ def test_every_truncation_is_refused(command: bytes) -> None:
         }
 
 
+@pytest.mark.portable
 @settings(max_examples=300)
 @given(st.sampled_from(GOOD), st.data())
 def test_garbage_never_raises(command: bytes, data: st.DataObject) -> None:

@@ -133,6 +133,7 @@ def chunks_of(replica: Replica) -> list[bytes]:
     return list(replica.snapshot())
 
 
+@pytest.mark.portable
 @settings(max_examples=100)
 @given(log=some_log(60), data=st.data())
 def test_equal_logs_make_equal_replicas(log: list[bytes], data: st.DataObject) -> None:
@@ -160,6 +161,7 @@ def test_equal_logs_make_equal_replicas(log: list[bytes], data: st.DataObject) -
         assert plain.digest() == replica.digest()
 
 
+@pytest.mark.portable
 @settings(max_examples=60)
 @given(log=some_log(40), data=st.data())
 def test_a_snapshot_has_the_state_at_the_time_of_the_call(log: list[bytes], data: st.DataObject) -> None:
@@ -177,6 +179,7 @@ def test_a_snapshot_has_the_state_at_the_time_of_the_call(log: list[bytes], data
     assert expected == found + list(snapshot)
 
 
+@pytest.mark.portable
 @settings(max_examples=300)
 @given(st.binary(max_size=80) | st.binary(max_size=40).map(lambda tail: b"\x01\x01\0\0" + b"\0" * 24 + tail))
 def test_garbage_has_a_result(command: bytes) -> None:

@@ -133,6 +133,7 @@ SortedKeysComparison.TestCase.settings = settings(max_examples=80, stateful_step
 TestSortedKeysComparison = SortedKeysComparison.TestCase
 
 
+@pytest.mark.portable
 @settings(max_examples=20)
 @given(st.integers(0, 300), st.randoms(use_true_random=False))
 def test_blocks_are_merged_when_keys_are_removed(count: int, randomness: random.Random) -> None:

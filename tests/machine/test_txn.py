@@ -388,6 +388,7 @@ def choices_of(steps: st.SearchStrategy[Any]) -> st.SearchStrategy[RawTxn]:
 choices = choices_of(plain_steps | choices_of(plain_steps | choices_of(plain_steps)))
 
 
+@pytest.mark.portable
 @settings(max_examples=150)
 @given(choice=choices)
 def test_every_transaction_arrives_as_it_was_sent(choice: RawTxn) -> None:
@@ -417,6 +418,7 @@ def puts_twice(way: list[Any]) -> bool:
     )
 
 
+@pytest.mark.portable
 @settings(max_examples=150)
 @given(choice=choices)
 def test_duplicate_writes_are_found_in_every_branch(choice: RawTxn) -> None:
@@ -424,6 +426,7 @@ def test_duplicate_writes_are_found_in_every_branch(choice: RawTxn) -> None:
     assert any(map(puts_twice, ways(choice))) == (written_twice(choice) is not None)
 
 
+@pytest.mark.portable
 @settings(max_examples=150)
 @given(choice=choices, data=st.data())
 def test_a_malformed_transaction_changes_nothing(choice: RawTxn, data: st.DataObject) -> None:
@@ -444,6 +447,7 @@ def test_a_malformed_transaction_changes_nothing(choice: RawTxn, data: st.DataOb
     assert damage == "bytes" or ResultStatus.FAILED == result[0]
 
 
+@pytest.mark.portable
 @settings(max_examples=200)
 @given(noise=st.binary(max_size=200))
 def test_noise_is_refused(noise: bytes) -> None:

@@ -92,6 +92,7 @@ plain = st.recursive(
 )
 
 
+@pytest.mark.portable
 @settings(max_examples=150)
 @given(plain)
 def test_plain_data_comes_back_equal(value: object) -> None:
@@ -226,6 +227,7 @@ def test_a_value_over_the_limit_is_refused(value: object) -> None:
         encode_value(value, 100)
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(
     "make",
     [
@@ -260,6 +262,7 @@ def test_a_value_that_is_far_too_large_is_refused_at_once(make: Callable[[], obj
     assert steps < 20_000
 
 
+@pytest.mark.portable
 @settings(max_examples=300)
 @given(plain)
 def test_no_value_that_fits_is_refused(value: object) -> None:

@@ -95,6 +95,7 @@ async def test_every_peer_reports_the_runs_of_the_whole_cluster(autojump_clock: 
         )
 
 
+@pytest.mark.portable
 async def test_a_run_whose_process_died_is_counted_without_a_duration(autojump_clock: trio.abc.Clock) -> None:
     async with running("abc") as peers:
         started, schedules = trio.Event(), [Schedule(peers[node], autostart=node == "a") for node in "ab"]
@@ -155,6 +156,7 @@ async def test_job_findings_do_not_count_as_problems_of_the_host(autojump_clock:
         assert 1 == scrape(cluster, names[1])["problem failed"]
 
 
+@pytest.mark.portable
 async def test_a_partitioned_peer_does_not_report_its_stale_view(autojump_clock: trio.abc.Clock) -> None:
     async with running("abc") as peers:
         leader, (follower, _) = await peers.leader(), await peers.followers()

@@ -35,6 +35,7 @@ def writers(container, file):
     return json.loads(container.exec(f"replikv backup {file} --json"))["written_by"]
 
 
+@pytest.mark.portable
 def test_a_backup_outlives_a_container_without_the_volume(containers, tmp_path):
     peer, one_off = containers
     one_off.exec("mount -t tmpfs none backups")

@@ -69,6 +69,7 @@ def inodes(directory):
     return {path: path.stat().st_ino for name in ("*.sock", "local.json", "meta") for path in directory.rglob(name)}
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("sockets", [False, slow(True)])
 @pytest.mark.parametrize(
     ("running", "starting"),
@@ -89,6 +90,7 @@ def test_a_second_process_is_refused_until_the_first_is_gone(start, tmp_path, ru
     assert "3" == ask(second, running)
 
 
+@pytest.mark.fast_cases(first=0)
 @pytest.mark.parametrize("weak", ["/1/lock", "/(0|data)/lock"], ids=["slot", "takeover"])
 @pytest.mark.parametrize("has_address", [False, slow(True)])
 def test_a_worker_is_refused_if_only_some_locks_fail(start, tmp_path, weak, has_address):
@@ -139,6 +141,7 @@ def test_a_peer_that_is_waiting_to_join_is_protected(start, tmp_path):
         DiskStorage(tmp_path / "data").close()
 
 
+@pytest.mark.portable
 def test_a_copy_of_a_running_peers_directory_starts(start, tmp_path):
     assert "1" == ask(start(), WORKER)
     shutil.copytree(tmp_path / "data", tmp_path / "copy", ignore=shutil.ignore_patterns("*.tmp"))

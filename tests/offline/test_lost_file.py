@@ -18,6 +18,7 @@ SETTINGS = Settings(wal_segment_bytes=8192)
 KEYS = 18
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("snapshots", [(), (9,), (8, 12)])
 @pytest.mark.parametrize("compacted", [False, True])
 async def test_start_verify_and_export_agree_on_each_lost_file(

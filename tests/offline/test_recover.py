@@ -211,6 +211,7 @@ async def test_a_recovered_peer_works_normally(root: Path) -> None:
         assert ["a"] == list(cluster.status().members)
 
 
+@pytest.mark.portable
 async def test_a_peer_of_the_old_cluster_is_rejected(root: Path) -> None:
     """If it returns with its old data, under an id that the new cluster has too, both sides reject each other."""
     recover(root / "a", dict.fromkeys("abc"), settings=SETTINGS)
@@ -544,6 +545,7 @@ def attempt(directory: Path, filesystem: OsFileSystem) -> bool:
     return True
 
 
+@pytest.mark.fast_cases(first=0)
 @pytest.mark.parametrize("error", [CrashError, slow(StorageError)])
 def test_an_interrupted_recovery_loses_nothing_and_can_be_repeated(tmp_path: Path, error: type[Exception]) -> None:
     """The process may end, or the disk fail, before each call of the file system. The old data is then under its own

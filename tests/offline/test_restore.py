@@ -183,6 +183,7 @@ async def test_a_custom_machine_is_restored_without_its_code(tmp_path: Path) -> 
 # -- rejections --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.portable
 def test_a_damaged_backup_restores_nothing(backup: Path, tmp_path: Path) -> None:
     """Any changed byte and any truncation is detected before the directory is created."""
     data = backup.read_bytes()
@@ -355,6 +356,7 @@ async def test_leased_keys_are_not_exported(tmp_path: Path) -> None:
     assert (1, 1) == (restored.keys, restored.leased_keys_left_out)
 
 
+@pytest.mark.portable
 async def test_leases_expire_after_a_restore(tmp_path: Path, mock_clock: trio.testing.MockClock) -> None:
     """The new leader grants each lease its full time once more. Then it expires."""
 

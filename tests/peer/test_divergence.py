@@ -299,6 +299,7 @@ def test_a_truncated_frame_is_invalid(size: int) -> None:
 # -- all of it ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.portable
 @settings(max_examples=60)
 @given(st.integers(0, 2**32), st.booleans())
 def test_only_the_diverged_replica_stops_under_faults(seed: int, one_is_odd: bool) -> None:

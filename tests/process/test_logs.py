@@ -78,6 +78,7 @@ def run(*, before: str = "pass", within: str = "pass") -> tuple[str, str]:
     return done.stdout, done.stderr
 
 
+@pytest.mark.portable
 def test_without_configuration_only_warnings_are_written_and_to_standard_error() -> None:
     """Standard output belongs to the application. Lower levels are not written."""
     output, errors = run()
@@ -96,6 +97,7 @@ def test_the_standard_librarys_levels_and_handlers_count() -> None:
     assert ("", "") == run(before="logging.getLogger('replikv').setLevel(logging.CRITICAL)")
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("when", ["before", "within"])
 def test_structlog_is_followed_once_it_is_configured(when: str) -> None:
     """This includes loggers that were created before."""

@@ -54,6 +54,7 @@ print(results.count(True), gc.isenabled())
 """
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(
     "read",
     [

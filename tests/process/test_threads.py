@@ -269,6 +269,7 @@ def test_in_guest_mode_a_task_of_the_host_loop_can_subscribe() -> None:
     asyncio.run(host())
 
 
+@pytest.mark.portable
 async def test_a_health_check_reports_a_blocked_loop() -> None:
     """The loop may even wait for the thread of the health check. Neither waits for ever."""
     told: list[Any] = []

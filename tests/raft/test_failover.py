@@ -27,6 +27,7 @@ def successors(network):
     return [(peer.raft.id, peer.raft.term) for peer in network if peer.raft.role is Role.LEADER][1:]
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("order", ["23", "32", *map("".join, itertools.permutations("2345"))])
 def test_the_first_voter_is_elected_without_a_tick(order):
     """In whichever order the voters get their reports."""

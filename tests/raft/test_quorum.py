@@ -65,6 +65,7 @@ def test_vote_result_is_decided_when_no_answer_can_change_it(voters: frozenset[s
     assert naive_vote_result(voters, frozenset(), votes) is vote_result(voters, votes)
 
 
+@pytest.mark.portable
 @given(VOTERS, VOTERS, VOTES)
 def test_joint_vote_result_needs_both_halves(
     voters: frozenset[str], outgoing: frozenset[str], votes: dict[str, bool]

@@ -32,6 +32,7 @@ ENOUGH = {
 }
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("first", range(0, STORMS, BLOCK))
 def test_random_faults_break_no_invariant_and_the_cluster_recovers(first: int) -> None:
     """Whatever the weather, no invariant breaks and no read goes back; when it clears, the cluster works again."""

@@ -83,6 +83,7 @@ async def test_a_job_that_is_disabled_everywhere_is_reported_once(autojump_clock
     assert (note["log_level"], note["reason"]) == ("info", "REPLIKV_JOBS is false")
 
 
+@pytest.mark.portable
 @pytest.mark.parametrize("quiet_s", [40, long(600)])  # a false warning would appear within 20 s
 async def test_an_unstarted_schedule_is_a_problem_only_while_no_other_process_runs_its_job(autojump_clock, quiet_s):
     async with running() as peers:

@@ -56,6 +56,7 @@ async def test_a_failed_run_is_retried_with_exponential_backoff(failures, expect
         assert (failures > 3) == bool(job_findings(cluster)) == ("no attempts left" in caplog.text)
 
 
+@pytest.mark.portable
 async def test_each_due_run_gets_its_own_retries_and_the_backoff_stays_within_the_interval(autojump_clock):
     async with Cluster("a") as cluster:
         attempts, times = [], []
@@ -328,6 +329,7 @@ def test_an_asyncio_job_that_awaits_a_cancelled_future_has_failed():
 # -- a run that returns ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(
     ("check", "expected"),
     [

@@ -19,6 +19,7 @@ def outcomes(cluster, name="work"):
     return [run["outcome"] for run in reversed(describe_job(cluster.store, name)["runs"])]
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(
     ("takes_s", "grace_s", "waits_s", "outcome"),
     [
@@ -52,6 +53,7 @@ async def test_a_shutdown_waits_for_a_run_until_its_grace_period_is_over(
         assert ([outcome], []) == (outcomes(peers["b"]), peers["b"].store.leases())
 
 
+@pytest.mark.portable
 async def test_other_processes_take_over_the_other_jobs_during_the_grace_period(autojump_clock):
     async with running() as peers:
         nodes = []

@@ -94,6 +94,7 @@ def set_clock():
     return lambda seconds: job_state._origin.set(job_state._origin.get(time.time()) + seconds)
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(("missed", "expected"), [("once", [0, 60, 120]), ("skip", [0, 60, 120]), ("all", [0])])
 async def test_an_interval_job_keeps_its_pace_when_the_clock_is_set_back(missed, expected, set_clock, autojump_clock):
     """With ``missed="all"``, the runs of that hour have been made already."""
@@ -171,6 +172,7 @@ def function_of(module, body="pass", file="tasks.py"):
     return namespace["cleanup"]
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(
     ("other", "options", "reported"),
     [
@@ -202,6 +204,7 @@ async def test_different_functions_with_one_name_are_reported(
             assert [] == first.doctor()
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("new_schedule", [False, True], ids=["one schedule", "a schedule per lifespan"])
 @pytest.mark.parametrize("is_open", [False, True], ids=["restarted", "kept open"])
 async def test_a_lifespan_that_runs_again_replaces_its_jobs(new_schedule, is_open, autojump_clock):

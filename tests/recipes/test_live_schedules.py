@@ -57,6 +57,7 @@ async def set_interval(cluster, seconds, *, at):
     await trio.sleep(0.1)
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("missed", ["once", "all", "skip"])
 @pytest.mark.parametrize(("seconds", "starts"), [(3, [0, 7, 10, 13, 16]), (8, [0, 8, 16]), (15, [0, 15])])
 async def test_a_new_interval_counts_from_the_last_run(seconds, starts, missed, autojump_clock):
@@ -135,6 +136,7 @@ async def test_an_overridden_interval_lasts_as_long_as_the_override(autojump_clo
         assert "every 10 s" == shown(cluster)["when"]
 
 
+@pytest.mark.portable
 async def test_an_owner_that_is_partitioned_during_a_change_causes_no_extra_run(autojump_clock):
     async with running() as peers:
         pollers = [Poller(cluster, missed="all") for cluster in peers.all]
@@ -196,6 +198,7 @@ async def test_a_job_waits_for_its_first_valid_schedule(autojump_clock, caplog):
         assert ([70, 75], {}) == (poller.starts, shown(cluster)["problems"])
 
 
+@pytest.mark.portable
 async def test_the_last_valid_schedule_survives_a_failover(autojump_clock):
     async with running() as peers:
         pollers = {id_of(cluster): Poller(cluster) for cluster in peers.all}
@@ -212,6 +215,7 @@ async def test_the_last_valid_schedule_survives_a_failover(autojump_clock):
         assert any("keeps its last valid one (every 2 s)" in finding for finding in survivor.doctor())
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("stored", [3600, 0])
 async def test_a_restart_never_uses_the_default(stored, tmp_path):
     async with Cluster("a", data_dir=tmp_path) as cluster:

@@ -33,6 +33,7 @@ async def hold(block, seconds):
         await trio.sleep(seconds)
 
 
+@pytest.mark.fast_cases(first=0)
 @pytest.mark.parametrize("kind", [kind if kind == "semaphore" else slow(kind) for kind in BLOCKS])
 async def test_a_turn_costs_the_same_with_ten_times_as_many_waiters(autojump_clock, kind):
     async def calls_per_task(count):

@@ -66,6 +66,7 @@ async def test_a_task_that_keeps_ending_is_restarted_with_bounded_backoff(fails,
         assert count + 1 == len(times)
 
 
+@pytest.mark.portable
 async def test_a_minute_of_running_clears_the_error_and_the_backoff(autojump_clock):
     async with Cluster("a") as cluster:
         attempts, breaks = [], trio.Event()

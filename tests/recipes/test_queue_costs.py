@@ -80,6 +80,7 @@ async def test_an_item_costs_six_writes_with_one_consumer(autojump_clock):
         assert 6 + 2 + 3 * 4 == workers.writes - before
 
 
+@pytest.mark.fast_cases(first=0)
 @pytest.mark.parametrize("count", [12, slow(48)])
 @pytest.mark.parametrize("options", [{}, slow({"tasks": 4}), slow({"fresh": True}), slow({"work_s": 0.3})], ids=str)
 async def test_idle_consumers_race_only_once(autojump_clock, count, options):

@@ -59,6 +59,7 @@ async def test_a_failing_item_does_not_block_later_items(autojump_clock: trio.ab
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.portable
 async def test_pauses_double_up_to_ten_minutes(autojump_clock: trio.abc.Clock) -> None:
     """Each pause has the right length, or some heartbeats more."""
     slow = Settings(heartbeat_interval_s=5.0, election_timeout_s=20.0)
@@ -190,6 +191,7 @@ async def test_a_very_short_delay_lasts_two_heartbeats(autojump_clock, heartbeat
             assert 2 * heartbeat_s <= trio.current_time() - failed < 6 * heartbeat_s
 
 
+@pytest.mark.portable
 @pytest.mark.parametrize("absent", ["", "c"], ids=["current", "command version 2"])
 async def test_retries_back_off_when_more_items_fail_than_the_quotas_allow(autojump_clock, absent):
     async with running(absent=absent, leases_max=4) as peers, trio.open_nursery() as nursery:

@@ -110,6 +110,7 @@ async def test_a_full_batch_requeues_an_item_that_took_its_number_in_flight(auto
         assert [line["items"] for line in logs if line["log_level"] == "warning"] == [1]
 
 
+@pytest.mark.portable
 async def test_outcome_does_not_confirm_a_put_whose_number_was_taken(autojump_clock):
     async with running() as peers, overtaken(peers, "items") as follower, trio.open_nursery() as nursery:
         leader = await peers.leader()
@@ -127,6 +128,7 @@ async def test_outcome_does_not_confirm_a_put_whose_number_was_taken(autojump_cl
         assert "no lease" in outcome.reason  # the command did reach the log
 
 
+@pytest.mark.fast_cases(first=0)
 @pytest.mark.parametrize("seed", [1, *map(slow, range(2, 8))])
 async def test_no_item_is_lost_while_the_counter_keeps_being_rewound(autojump_clock, seed):
     rng, stored, taken = random.Random(seed), [], []

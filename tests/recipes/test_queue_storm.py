@@ -157,6 +157,7 @@ class World:
         assert {number: number for number in self.dead} == self.queue.dead_letters()
 
 
+@pytest.mark.portable
 @settings(max_examples=60)
 @given(steps=st.lists(STEPS, max_size=30))
 def test_a_queue_equals_the_model(steps: list[tuple[str, int]]) -> None:

@@ -171,6 +171,7 @@ async def test_a_disconnected_service_is_listed_again_when_it_returns(autojump_c
         assert ([], 0) == left_behind(other)
 
 
+@pytest.mark.portable
 async def test_a_change_of_leader_unlists_no_endpoint(autojump_clock: trio.abc.Clock) -> None:
     """Ten leaders are disconnected, one after the other. The other peers list all endpoints all the time."""
     async with running() as peers, trio.open_nursery() as nursery:
@@ -563,6 +564,7 @@ STEPS = st.one_of(
 )
 
 
+@pytest.mark.portable
 @settings(max_examples=60)
 @given(steps=st.lists(STEPS, max_size=25))
 def test_picks_are_fair_among_healthy_endpoints(steps: list[tuple[str, Any]]) -> None:

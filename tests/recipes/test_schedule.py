@@ -60,6 +60,7 @@ async def job_of(cluster):
     return job
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(("end", "within_s"), [("shutdown", 1), ("kill", 10)])
 @pytest.mark.parametrize(("cut_off", "dues"), [("skip", [0, 20]), ("repeat", [0, 0, 20])])
 async def test_another_process_takes_over(end, within_s, cut_off, dues, autojump_clock):
@@ -77,6 +78,7 @@ async def test_another_process_takes_over(end, within_s, cut_off, dues, autojump
         assert dues == work.dues
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("turns", range(0, 24, 2))
 async def test_a_stop_while_a_run_is_claimed_loses_no_run(turns, autojump_clock):
     """A run that was claimed and has not begun goes to the next process."""
@@ -323,6 +325,7 @@ def test_jobs_on_threads():
     assert {True, "cancelled"} == set(seen.queue)
 
 
+@pytest.mark.portable
 def test_a_thread_that_does_not_end_keeps_its_lease(tmp_path):
     """The stop neither waits for ever, nor lets another run begin beside it."""
     begun, free, network = threading.Event(), threading.Event(), blocking.MemoryNetwork()

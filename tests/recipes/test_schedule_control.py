@@ -217,6 +217,7 @@ def test_cancelling_run_now_signals_a_plain_function_and_waits_for_it(api):
     assert [True] == ended
 
 
+@pytest.mark.portable
 @pytest.mark.usefixtures("project")
 def test_run_now_in_a_command_connects_and_runs_nothing_else():
     with blocking.Cluster.from_env(settings=SMALL) as server:

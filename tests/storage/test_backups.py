@@ -58,6 +58,7 @@ def test_written_bytes_match_format_1(tmp_path: Path) -> None:
     assert GOLDEN.read_bytes() == (tmp_path / "backup").read_bytes()
 
 
+@pytest.mark.portable
 def test_any_changed_byte_is_damage(tmp_path: Path) -> None:
     """Every changed byte is found as damage, with the file and an offset at or before the byte."""
     data = GOLDEN.read_bytes()

@@ -78,6 +78,7 @@ def test_any_changed_bit_of_the_last_frame_is_damage() -> None:
         assert classify_tail(changed, 0, 1, 0) is Tail.DAMAGED, position
 
 
+@pytest.mark.portable
 @given(payload=st.binary(max_size=3000), written=st.sets(st.integers(0, 6)))
 @settings(max_examples=200)
 def test_any_missing_sectors_are_torn(payload: bytes, written: set[int]) -> None:

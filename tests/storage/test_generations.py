@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
+import pytest
+
 from replikv.storage.generations import Generation, Label, Listing, generations_in, hash_name, newest_backup
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
@@ -30,6 +32,7 @@ def after_writing(backups, kept, names=()):
     return names
 
 
+@pytest.mark.portable
 def test_backups_are_thinned_out_by_hours_and_days():
     """One is written every ten minutes for a week."""
     backups = [Generation(1, ONE, number + 1, START + number * timedelta(minutes=10)) for number in range(7 * 144)]

@@ -33,6 +33,7 @@ def volume(request, tmp_path):
     return tmp_path
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("socket_files", [True, False])
 def test_a_worker_creates_everything_for_the_service(volume, socket_files, monkeypatch):
     if not socket_files:
@@ -57,6 +58,7 @@ def test_an_offline_command_recreates_missing_files_for_the_service(volume):
     assert {SERVICE} == set(owners(volume).values())
 
 
+@pytest.mark.fast_cases(first=1)
 def test_a_log_in_a_shared_directory_does_not_attract_another_clusters_files(volume):
     os.chown(volume, 0, 0)
     before, settings = owners(volume), Settings(control_socket=str(volume / "control.sock"))

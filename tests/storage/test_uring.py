@@ -124,6 +124,7 @@ def send(message):
 """
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.usefixtures("ring")
 @pytest.mark.parametrize(
     ("setup", "unbuffered"),

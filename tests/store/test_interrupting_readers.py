@@ -63,6 +63,7 @@ async def test_dropping_an_iterator_runs_no_python_code(autojump_clock) -> None:
         assert ([], {}) == (lines, peer_of(cluster).replica.keyspace._breakable_pins)
 
 
+@pytest.mark.portable
 async def test_each_read_sees_one_revision_at_each_line_of_a_change(autojump_clock) -> None:
     """Puts, deletes, transactions and compactions are interrupted."""
     async with Cluster("a", settings=Settings(history_revisions=2)) as cluster:

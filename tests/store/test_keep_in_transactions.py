@@ -22,6 +22,7 @@ def write_all(tx, steps):
     return refused
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("scope", ["", "scope/"])
 @pytest.mark.parametrize("initial", ["missing", "permanent", "leased", "expiring"])
 async def test_every_sequence_of_writes_has_the_same_result_as_outside_a_transaction(autojump_clock, initial, scope):

@@ -76,6 +76,7 @@ async def test_count_takes_the_arguments_of_keys(store: Store) -> None:
 KEYS = ["", "a", "aa", "ab", "b", "ba"]
 
 
+@pytest.mark.portable
 @given(
     steps=st.lists(st.tuples(st.sampled_from(KEYS), st.booleans()), max_size=30),
     bounds=st.tuples(st.sampled_from(["", "a", "b"]), *[st.none() | st.sampled_from(KEYS)] * 2),

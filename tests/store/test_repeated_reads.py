@@ -66,6 +66,7 @@ def test_every_read_returns_what_was_put(store: Store, replicator: LocalReplicat
         spoil(found)
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("seed", range(10))
 def test_reads_follow_every_change(store: Store, replicator: LocalReplicator, seed: int) -> None:
     """Puts, deletes, updates of several keys and installed snapshots are seen by the next read."""

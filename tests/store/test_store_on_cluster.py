@@ -38,6 +38,7 @@ async def test_operations_agree_with_their_replica() -> None:
         store["a"]
 
 
+@pytest.mark.portable
 async def test_thousands_of_concurrent_puts_are_watched_in_order() -> None:
     """A watch gets each one once, and a slow reader does not delay others."""
     seen: list[Change] = []

@@ -122,6 +122,7 @@ def test_histories_of_a_sequential_map_are_linearizable(history: list[Operation]
     assert ("ok", "ok") == (check(history).outcome, check_revisions(history).outcome)
 
 
+@pytest.mark.portable
 @hypothesis_settings(max_examples=400)
 @given(falsified())
 def test_the_verdict_matches_an_exhaustive_search(history: list[Operation]) -> None:

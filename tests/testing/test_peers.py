@@ -30,6 +30,7 @@ async def lead(cluster: Cluster, log: list[tuple[str, float]]) -> None:
             await trio.sleep_forever()
 
 
+@pytest.mark.portable
 def test_a_seed_repeats_a_run() -> None:
     """The elections, the delays of the network, and the order of tasks depend on the seed."""
 

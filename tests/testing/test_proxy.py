@@ -215,6 +215,7 @@ async def test_a_connection_without_lost_bytes_continues() -> None:
         assert b"b" == await receive(stream, 1)
 
 
+@pytest.mark.portable
 async def test_a_stall_loses_nothing() -> None:
     """During a stall the sender blocks, and memory is bounded. Afterwards all bytes arrive."""
     data = bytes(range(256)) * 4 * 1024
@@ -350,6 +351,7 @@ def test_invalid_values_are_rejected(wrong: Callable[[], object]) -> None:
         wrong()
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("join", [False, True])
 async def test_peers_find_each_other_by_their_routes(join: bool) -> None:
     """Members have addresses without a listener, and each dials the others through its own proxies.

@@ -101,6 +101,7 @@ def test_a_machine_that_keeps_the_contract_passes() -> None:
         assert report.counts["operation propose"] > 20
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(
     ("machine", "reason"),
     [

@@ -34,6 +34,7 @@ FAST = ("acknowledge-before-sync", "take-equal-arguments-for-one-cluster")
 """The bugs that run in the fast tier."""
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(
     "name", [name if name in FAST else slow(name) if name in QUICK else long(name) for name in sorted(CATALOGUE)]
 )

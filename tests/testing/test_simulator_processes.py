@@ -130,6 +130,7 @@ def test_a_trio_without_the_private_name_is_refused(monkeypatch):
         Simulation(Options(seed=1)).run()
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("disaster", ["moved", "copied", "intruder", "majority", "together", "rolled", "neighbour"])
 def test_a_cluster_passes_each_disaster(disaster):
     """The disaster takes place."""

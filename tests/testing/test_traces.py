@@ -104,6 +104,7 @@ def trace() -> list[Event]:
 # -- accepted ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("seed", [1, *map(slow, range(2, 5)), *map(long, range(5, 41))])
 @pytest.mark.parametrize(
     ("values", "events"),
@@ -176,6 +177,7 @@ async def test_real_clusters_are_traced(autojump_clock: trio.abc.Clock) -> None:
     assert sum(json.loads(line)["name"] == "Replicate" for line in lines) > 20
 
 
+@pytest.mark.portable
 def test_traces_of_etcd_are_read(trace: list[Event]) -> None:
     """The envelope of etcd is accepted, and its form of the initial state: an empty log and one change for each first
     member.
@@ -300,6 +302,7 @@ def no_such_event(trace: list[Event]) -> Falsified:
     return trace, index + 1
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(
     "falsify",
     [
@@ -328,6 +331,7 @@ def test_falsified_traces_are_rejected(trace: list[Event], falsify: Callable[[li
     assert verdict.line == line, f"line {verdict.line}: {verdict.reason}"
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(
     "bug",
     [

@@ -251,6 +251,7 @@ async def test_a_slow_peer_has_a_bounded_queue_and_delays_no_others() -> None:
             assert 0 == a.statistics()["b"]["dropped_frames"]
 
 
+@pytest.mark.portable
 @pytest.mark.linux("relies on TCP_USER_TIMEOUT")
 async def test_a_stalled_connection_is_closed(mock_clock: MockClock) -> None:
     """A half-open connection with queued frames is closed after about ``connect_timeout_s``, and its memory is

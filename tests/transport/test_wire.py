@@ -69,6 +69,7 @@ def test_an_announced_frame_is_not_allocated() -> None:
         tracemalloc.stop()
 
 
+@pytest.mark.portable
 def test_single_byte_reads_cost_no_more_than_the_frame() -> None:
     """The memory for a frame that arrives byte by byte is about its size."""
     frame = bytes(50_000)

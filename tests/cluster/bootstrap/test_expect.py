@@ -66,6 +66,7 @@ async def test_too_few_founders_wait_and_report_it(pods, autojump_clock):
     await pods.cluster_id()
 
 
+@pytest.mark.portable
 @pytest.mark.parametrize("founded", [False, True])
 async def test_a_partition_delays_the_founding(pods, autojump_clock, founded):
     """Each side has enough processes. One of them may have a cluster already."""
@@ -152,6 +153,7 @@ async def test_the_variables_of_the_manifest_bootstrap_a_cluster(monkeypatch, tm
     assert list(tmp_path.glob("backups/*.backup"))
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_a_founding_under_faults_gives_one_cluster(seed):
     """Twice as many pods as expected start late, crash and are cut off, and the name service lags."""
@@ -163,6 +165,7 @@ def test_a_founding_under_faults_gives_one_cluster(seed):
     assert report.counts["clusters bootstrapped with expect="]
 
 
+@pytest.mark.portable
 @pytest.mark.parametrize("cut_off", [False, True])
 def test_older_answers_of_the_name_service_cause_no_second_founding(cut_off):
     """All five have agreed. Then the last three get a list from before the start of the first two."""

@@ -17,6 +17,7 @@ async def interrupt_the_restore(pods, location):
     aside.rename(location)
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("has_backup", [True, False])
 async def test_the_others_take_over_once_it_returns_without_its_disk(autojump_clock, tmp_path, has_backup):
     (location := tmp_path / "backups").mkdir()

@@ -252,6 +252,7 @@ async def refused(cluster: Cluster, error: type[Exception], match: str, *, withi
             await trio.sleep_forever()
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("taken", ["a", "b", "c", "d"])
 async def test_a_joiner_with_a_taken_node_id_is_refused(autojump_clock: trio.abc.Clock, taken: str) -> None:
     """The new peer is rejected if a leader, follower or learner has its id. That member is not affected."""

@@ -38,6 +38,7 @@ def test_members_in_memory_that_have_met_the_last_old_process_found_anew():
         assert 3 == sum(process.cluster.ready() for process in simulation.site.processes())
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("delay_s", [0.008, 0.01, 0.013])
 def test_a_member_in_memory_that_has_only_the_hellos_of_old_processes_founds_anew(delay_s):
     """They end before their refusals arrive, and their successors have other incarnations."""
@@ -56,6 +57,7 @@ def test_a_member_in_memory_that_has_only_the_hellos_of_old_processes_founds_ane
         assert 3 == sum(process.cluster.ready() for process in simulation.site.processes())
 
 
+@pytest.mark.portable
 def test_an_empty_peer_that_is_killed_while_it_joins_again_goes_on():
     """The cluster has committed its next incarnation, and its directory still has the first."""
     with machines(start="members") as (simulation, (first, second, third)):
@@ -72,6 +74,7 @@ def test_an_empty_peer_that_is_killed_while_it_joins_again_goes_on():
         assert simulation.recover()
 
 
+@pytest.mark.portable
 def test_a_peer_that_is_killed_before_its_first_snapshot_raises_no_alarm():
     """It returns empty, with its new incarnation. The leader does not expect the entries of the former one."""
     with machines() as (simulation, hosts):
@@ -90,6 +93,7 @@ def test_a_peer_that_is_killed_before_its_first_snapshot_raises_no_alarm():
         assert not simulation.counts["disk rollbacks detected"]
 
 
+@pytest.mark.portable
 @pytest.mark.parametrize("seed", range(4))
 def test_a_peer_that_applies_an_old_address_of_its_leader_catches_up(seed):
     """The others have moved twice while it was down, and many entries lie between the two moves."""
@@ -117,6 +121,7 @@ def test_a_peer_that_applies_an_old_address_of_its_leader_catches_up(seed):
         assert simulation.recover()
 
 
+@pytest.mark.portable
 def test_a_learner_without_a_leader_is_not_ready_and_says_why():
     with machines(spares=1, voters_max=3) as (simulation, (*voters, learner)):
         for host in (*voters, learner):
@@ -136,6 +141,7 @@ def test_a_learner_without_a_leader_is_not_ready_and_says_why():
         assert cluster.ready()
 
 
+@pytest.mark.portable
 def test_a_removed_peer_that_joins_again_tells_the_others_of_its_removal():
     """It alone knows that the change is committed. Until the other voter knows that, too, it cannot be elected."""
     with machines(peers=2) as (simulation, hosts):

@@ -64,6 +64,7 @@ async def test_a_majority_begins_without_the_third_after_a_while(autojump_clock,
         await peers.roles("abc")
 
 
+@pytest.mark.portable
 @pytest.mark.parametrize("first", ["a", "ab"])
 async def test_with_join_a_cluster_begins_with_all_only(autojump_clock, tmp_path, first) -> None:
     """The doctor reports that. An operator who starts the members one by one sees it, too."""
@@ -78,6 +79,7 @@ async def test_with_join_a_cluster_begins_with_all_only(autojump_clock, tmp_path
         await peers.roles("abc")
 
 
+@pytest.mark.portable
 @pytest.mark.parametrize("joining", [True, False])
 async def test_a_wrong_list_may_be_mended_before_the_cluster_begins(autojump_clock, tmp_path, joining) -> None:
     """The members are restarted one after the other, and the list may change several times."""
@@ -96,6 +98,7 @@ async def test_a_wrong_list_may_be_mended_before_the_cluster_begins(autojump_clo
         await peers["c"].store.put("k", 1)
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("late", [0.0, 5.0])
 async def test_a_disk_may_be_lost_before_the_cluster_begins(autojump_clock, tmp_path, late) -> None:
     """It had no data, so the other members continue without it."""
@@ -125,6 +128,7 @@ async def test_a_founding_member_joins_a_leader_that_was_just_elected(autojump_c
 # -- later starts ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("emptied", [True, False])
 @pytest.mark.parametrize("late", [0.0, 6.0, 60.0])
 async def test_removed_members_join_again(autojump_clock, tmp_path, emptied, late) -> None:
@@ -325,6 +329,7 @@ async def test_first_members_without_data_find_those_that_came_later(autojump_cl
         await peers.roles("abc")
 
 
+@pytest.mark.portable
 async def test_the_list_of_first_members_may_change(autojump_clock, tmp_path) -> None:
     """Others have joined since, and the founding members are gone."""
     async with running("a", disks=tmp_path) as peers:
@@ -372,6 +377,7 @@ async def test_clusters_of_different_names_stay_apart(autojump_clock, tmp_path) 
 # -- anything, in any order --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("seed", [*range(6), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(6, 12))])
 async def test_no_second_cluster_takes_writes(autojump_clock, tmp_path, seed) -> None:
     """Peers with constant arguments are killed, emptied, removed and started at random. As long as a majority of the

@@ -53,6 +53,7 @@ async def twins(disks: Path | None) -> AsyncIterator[tuple[Peers, Peers]]:
             await cluster.shutdown()
 
 
+@pytest.mark.portable
 @pytest.mark.parametrize("data", ["kept", "kept, without origins", "lost", "in memory", "in memory, without join"])
 async def test_a_member_gets_an_address_of_the_other_cluster(
     autojump_clock: trio.abc.Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, data: str
@@ -94,6 +95,7 @@ async def test_an_empty_peer_waits_for_the_cluster_that_join_names(
             await start(production, node_id)
 
 
+@pytest.mark.portable
 async def test_addresses_of_both_clusters_let_a_new_peer_wait(autojump_clock: trio.abc.Clock) -> None:
     """It cannot know which one is meant, and says so. The two differ in their origins only."""
     async with twins(None) as (production, staging), trio.open_nursery() as nursery:
@@ -176,6 +178,7 @@ async def test_an_address_with_another_name_is_skipped(autojump_clock: trio.abc.
         assert {"a", "b"} == set((await peers.join("b", via="sa")).status().members)
 
 
+@pytest.mark.portable
 async def test_restore_and_recover_give_new_origins(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
     """Also if one backup is restored twice for the same members, which gives the same cluster id."""
     origins = set()

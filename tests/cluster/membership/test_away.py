@@ -11,6 +11,7 @@ from support.clusters import peer_of, running
 from replikv import Settings
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("durable", [True, False])
 @pytest.mark.parametrize("snapshots", [True, False])
 async def test_a_returning_peer_finds_a_cluster_of_only_new_members(

@@ -22,6 +22,7 @@ def failure(number: int, path: Path) -> StorageError:
     return storage_error("write to", path, OSError(number, os.strerror(number)))
 
 
+@pytest.mark.portable
 async def test_snapshots_to_a_member_with_a_full_disk_back_off(
     autojump_clock: trio.abc.Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -48,6 +48,7 @@ async def test_a_peer_that_was_only_cut_off_joins_again(
         await peers.roles("a", "b")
 
 
+@pytest.mark.portable
 async def test_three_voters_with_disks_remain(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
     """Of five, two are removed, but not a third. One that was removed returns with its directory alone."""
     async with running("abcde", disks=tmp_path, member_remove_after_s=5) as peers:

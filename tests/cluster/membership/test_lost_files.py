@@ -73,6 +73,7 @@ LOSSES = [
 ]
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("lose", LOSSES)
 async def test_lost_files_end_an_idle_peer(tmp_path: Path, lose: Callable[[Path], None]) -> None:
     """The body is cancelled, and the error says what is gone."""

@@ -16,6 +16,7 @@ from support.tiers import slow
 from replikv import Cluster
 
 
+@pytest.mark.fast_cases(first=0)
 @pytest.mark.parametrize("workers", [1, slow(2)])
 async def test_replacing_a_worker_in_every_pod_at_once_loses_nothing(autojump_clock, tmp_path, workers):
     """As with gunicorn's --max-requests behind an even balancer. Every pod gets its vote back."""
@@ -82,6 +83,7 @@ async def test_a_graceful_stop_right_after_a_kill_keeps_the_quorum(autojump_cloc
         await pods.check(within_s=3)
 
 
+@pytest.mark.portable
 async def test_a_pod_takes_the_address_of_an_initial_member_that_never_connected(autojump_clock, tmp_path):
     """The membership has no attributes for that member, so it does not record it as ephemeral."""
     with capture_logs() as logs:
@@ -173,6 +175,7 @@ async def test_a_worker_is_ready_only_once_its_host_votes_again(autojump_clock, 
         await pods.check()
 
 
+@pytest.mark.portable
 async def test_lease_notes_of_an_earlier_cluster_revoke_nothing(autojump_clock, tmp_path):
     """A new cluster grants the same lease ids again. Notes of the same cluster still free a lock at once."""
     async with deployment(tmp_path, expect=1) as pods:
@@ -201,6 +204,7 @@ async def test_lease_notes_of_an_earlier_cluster_revoke_nothing(autojump_clock, 
             await trio.sleep(3)
 
 
+@pytest.mark.portable
 async def test_an_empty_bootstrap_and_the_stop_of_the_last_copy_are_logged(autojump_clock, tmp_path, monkeypatch):
     """The first warning names the data of a single-host cluster."""
     monkeypatch.chdir(tmp_path)

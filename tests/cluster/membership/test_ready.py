@@ -22,6 +22,7 @@ async def served(peers: Peers) -> None:
 # -- without disks: a put is enough ------------------------------------------------------------------------------------
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("members", ["ab", "abc", "abcde"])
 async def test_peers_in_memory_are_restarted_one_after_the_other(autojump_clock: trio.abc.Clock, members: str) -> None:
     """The leader may be among them. A put on the former peer is enough to continue, because a peer that stops waits for
@@ -123,6 +124,7 @@ async def test_killed_peers_come_back_one_after_the_other(
             await served(peers)
 
 
+@pytest.mark.portable
 async def test_readiness_waits_for_voters_that_are_down(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
     """If another voter stopped now, there would be no quorum. With five voters, there would."""
     for members, waits in (("abc", True), ("abcde", False)):
@@ -162,6 +164,7 @@ async def test_a_peer_logs_why_it_is_not_ready(autojump_clock: trio.abc.Clock, t
         assert "ready" == [line["event"] for line in logs if line["log_level"] == "warning"][-1]
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("voters_max", [3, 5])
 @pytest.mark.parametrize("gone_first", [False, True])
 async def test_machines_are_replaced(
@@ -240,6 +243,7 @@ async def test_planned_changes_cause_no_alarm(autojump_clock: trio.abc.Clock, tm
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.portable
 async def test_a_returning_peer_is_dialed_at_once(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
     """Otherwise, the peer would miss messages for a while, and the next restart could cost the quorum."""
     async with running("abc", disks=tmp_path, reconnect_delay_s=60.0, reconnect_delay_max_s=60.0) as peers:

@@ -99,6 +99,7 @@ async def test_a_removal_cancels_the_body(autojump_clock: trio.abc.Clock) -> Non
         assert ["entered", "cleaned up", "left"] == steps
 
 
+@pytest.mark.portable
 async def test_pending_calls_of_a_removed_peer_have_correct_outcomes(autojump_clock: trio.abc.Clock) -> None:
     """Each pending call returns, or raises an error that says whether it was applied, and the data agrees with that."""
     async with running("abc") as peers:
@@ -230,6 +231,7 @@ async def test_a_second_change_meanwhile_is_refused(autojump_clock: trio.abc.Clo
         await peers.roles("abcd")
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(
     "kill_after_s",
     [0.0, 0.06, 0.12, 0.2, *(pytest.param(after_s, marks=pytest.mark.long) for after_s in (0.03, 0.09, 0.15, 0.3))],
@@ -334,6 +336,7 @@ async def test_a_change_can_be_repeated_after_a_lost_answer(
             await follower.remove_member("x")
 
 
+@pytest.mark.portable
 async def test_a_change_that_may_still_commit_is_not_reported_as_failed(
     autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -371,6 +374,7 @@ async def test_a_lagging_caller_does_not_report_its_change_as_failed(autojump_cl
         await peers.roles("abc")
 
 
+@pytest.mark.portable
 async def test_a_peer_removed_and_added_while_away_continues(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
     """Its disk is still valid. It applies both changes, and continues."""
     async with running("abc", disks=tmp_path) as peers:

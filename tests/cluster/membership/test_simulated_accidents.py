@@ -34,6 +34,7 @@ def cut_off(simulation, *hosts):
     return simulation.site.network.partition(between(hosts, simulation.site.hosts), math.inf, "test")
 
 
+@pytest.mark.fast_cases(first=0)
 @pytest.mark.parametrize("in_memory", [False, slow(True)])
 def test_a_member_that_missed_the_bootstrap_starts_no_second_cluster(in_memory):
     """It has heard that the first member is empty. Much later it hears the same of one that has lost its data."""
@@ -57,6 +58,7 @@ def test_a_member_that_missed_the_bootstrap_starts_no_second_cluster(in_memory):
         assert all("n1" in process.cluster.store for process in simulation.site.processes())
 
 
+@pytest.mark.fast_cases(first=0)
 @pytest.mark.parametrize("seed", [1, *map(slow, range(2, 8))])
 def test_a_bootstrap_goes_on_after_all_members_restart_in_its_first_election(seed):
     with machines(seed=seed) as (simulation, hosts):
@@ -95,6 +97,7 @@ def test_an_empty_voter_keeps_its_vote_when_it_meets_an_emptied_member():
         assert simulation.recover()
 
 
+@pytest.mark.portable
 def test_a_disk_that_returns_after_an_empty_start_restores_the_majority():
     """The third disk hangs in an idle cluster, so nothing shows that the leader could not commit a replacement."""
     with machines() as (simulation, hosts):
@@ -111,6 +114,7 @@ def test_a_disk_that_returns_after_an_empty_start_restores_the_majority():
         assert not late.node.driver.outdated
 
 
+@pytest.mark.portable
 def test_a_disk_that_returns_while_it_is_being_replaced_heals():
     """It has followed the leader by the time the change is committed, and its connections stay open."""
     with machines(write_s=0.05, delay_s=0.01) as (simulation, hosts):
@@ -159,6 +163,7 @@ def test_a_voter_is_not_removed_if_the_quorum_would_need_a_disk_that_hangs():
         assert can_write(simulation, leader, 1.0)
 
 
+@pytest.mark.fast_cases(first=0)
 @pytest.mark.parametrize("pause_s", [slow(0.0), 2.5])
 def test_a_late_refusal_does_not_stop_a_member_that_was_killed_while_joining(pause_s):
     """It starts again empty. A lagging member refuses its first hello: at once, or when it has long caught up."""
@@ -179,6 +184,7 @@ def test_a_late_refusal_does_not_stop_a_member_that_was_killed_while_joining(pau
         assert not simulation.counts["peers ended by WrongClusterError"]
 
 
+@pytest.mark.portable
 def test_a_founder_that_is_deleted_before_its_first_connection_is_replaced_and_removed():
     """It never said that it is ephemeral."""
     with machines(start="expect", ephemeral=True) as (simulation, hosts):
@@ -195,6 +201,7 @@ def test_a_founder_that_is_deleted_before_its_first_connection_is_replaced_and_r
         assert simulation.advance_until(lambda: gone.node_id not in founder.node.raft.membership.ids, 20.0)
 
 
+@pytest.mark.portable
 def test_a_learner_succeeds_a_voter_that_stops_while_another_is_down():
     with machines(in_memory=True, spares=1, voters_max=3) as (simulation, hosts):
         leader, stopping, dead = start(simulation, hosts[:3])
@@ -411,6 +418,7 @@ def test_a_follower_catches_up_although_the_leader_takes_snapshots_during_the_tr
         assert simulation.advance_until(lambda: behind.node.raft.log.committed == leader.node.raft.log.committed, 15.0)
 
 
+@pytest.mark.portable
 def test_an_admission_from_before_the_bootstrap_does_not_let_an_emptied_member_vote():
     """The third member admits the emptied one while both are empty. Their connection is half-open from then on."""
     with machines(in_memory=True) as (simulation, (first, second, third)):

@@ -127,6 +127,7 @@ async def test_a_new_command_waits_for_the_end_of_a_rolling_upgrade(
         await peers.converge()
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("source", ["its log", "its snapshot", "the log of the others", "their snapshot"])
 async def test_an_old_program_that_comes_back_stops(
     autojump_clock: trio.abc.Clock, tmp_path: Path, source: str

@@ -39,6 +39,7 @@ async def test_writes_survive_the_loss_of_the_zone_whose_pods_started_first(auto
         await pods.check(within_s=1)
 
 
+@pytest.mark.portable
 async def test_a_pod_whose_vote_is_withheld_is_ready_and_delays_no_shutdown(autojump_clock, tmp_path):
     async with deployment(tmp_path) as pods:
         await begin(pods)

@@ -13,6 +13,7 @@ STALE_S = dns_staleness_max_s(QUICK)
 WAY_OUT = "scale the Deployment to zero and up again"
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(
     ("has_backup", "outcome", "discount"),
     [(True, "restarts from the latest backup", 15), (False, "restarts empty", None)],

@@ -54,6 +54,7 @@ def outcome(decision: Decision) -> object:
     return "stays" if decision is None else type(decision)
 
 
+@pytest.mark.portable
 @pytest.mark.parametrize("offset", range(7))  # an odd stride, so that every fact varies within each slice
 def test_each_refusal_has_the_outcome_in_the_table(offset: int) -> None:
     """The outcome is that of the table, and each row of the table is needed."""

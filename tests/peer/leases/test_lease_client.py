@@ -140,6 +140,7 @@ async def test_sent_and_unsent_questions_time_out(lease_client: LeaseClient, ask
     assert dict.fromkeys((1, 2, 3, 4), "unavailable") == await askers.settled()
 
 
+@pytest.mark.portable
 async def test_frames_are_bounded(lease_client: LeaseClient, askers: Askers) -> None:
     """If there are more questions, they are sent in several frames."""
     await askers.ask(*range(1, REQUESTS_PER_FRAME + 2))

@@ -55,6 +55,7 @@ plain = st.recursive(
 )
 
 
+@pytest.mark.portable
 @given(requests)
 def test_a_request_round_trips(request: Request) -> None:
     """Each kind of it, with everything that it has."""
@@ -103,6 +104,7 @@ def test_any_bytes_are_refused(body: bytes) -> None:
         decode_all(head + body)
 
 
+@pytest.mark.portable
 @given(st.sampled_from(["change", "join", "compare", "accepted", "denied", "other", 1, None]), plain, st.data())
 def test_any_json_is_refused_or_of_the_right_types(kind: Any, value: Any, data: st.DataObject) -> None:
     """What is taken for a request can be encoded again, and is the same: no field is of another type."""
@@ -118,6 +120,7 @@ def test_any_json_is_refused_or_of_the_right_types(kind: Any, value: Any, data: 
     assert request == decode_request(encode_request(request))
 
 
+@pytest.mark.portable
 @given(requests, st.data())
 def test_a_cut_or_changed_frame_is_refused_or_parses(request: Request, data: st.DataObject) -> None:
     """No exception but the one."""

@@ -386,6 +386,7 @@ WITHOUT_THREE_ZONES = clusters([""]) | clusters(["1", "2"])
 """Clusters in which no vote is moved or withheld for the sake of zones. ``test_zones.py`` covers the others."""
 
 
+@pytest.mark.portable
 @given(WITHOUT_THREE_ZONES, VOTERS_MAX)
 def test_the_number_of_voters_stays_within_bounds(states: list[MemberState], voters_max: int) -> None:
     """Voters never become fewer, but for one of an even number, nor more than the maximum, unless there were more."""
@@ -395,6 +396,7 @@ def test_the_number_of_voters_stays_within_bounds(states: list[MemberState], vot
     assert len(before) - (len(before) % 2 == 0) <= len(after) <= max(voters_max, len(before))
 
 
+@pytest.mark.portable
 @given(clusters(), VOTERS_MAX)
 def test_role_changes_converge(states: list[MemberState], voters_max: int) -> None:
     """After the changes there is nothing more to do: votes are not passed on in circles."""
@@ -403,6 +405,7 @@ def test_role_changes_converge(states: list[MemberState], voters_max: int) -> No
         assert () == changes_of(changed(states, changes), voters_max)
 
 
+@pytest.mark.portable
 @given(clusters(), VOTERS_MAX)
 def test_role_changes_keep_a_live_majority(states: list[MemberState], voters_max: int) -> None:
     """A majority of the voters before and of those after is alive, whenever something is proposed."""
@@ -413,6 +416,7 @@ def test_role_changes_keep_a_live_majority(states: list[MemberState], voters_max
         assert quorum_risk(keeping_up, after, alive_within_s=ALIVE_WITHIN_S) is None
 
 
+@pytest.mark.portable
 @given(WITHOUT_THREE_ZONES, VOTERS_MAX)
 def test_only_eligible_learners_are_promoted_and_only_gone_voters_demoted(
     states: list[MemberState], voters_max: int
@@ -435,6 +439,7 @@ def test_only_eligible_learners_are_promoted_and_only_gone_voters_demoted(
     assert early <= 1
 
 
+@pytest.mark.portable
 @given(clusters(), VOTERS_MAX, st.randoms(use_true_random=False))
 def test_the_order_of_the_members_makes_no_difference(
     states: list[MemberState], voters_max: int, order: random.Random

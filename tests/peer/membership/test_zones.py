@@ -153,6 +153,7 @@ def is_healthy(state: MemberState) -> bool:
     return not state.silent_s and state.caught_up and state.promotable
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("seed", range(8))
 def test_random_clusters_settle_safely_in_one_change(seed: int) -> None:
     random = Random(seed)

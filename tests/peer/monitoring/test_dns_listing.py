@@ -26,6 +26,7 @@ async def assert_no_findings(clusters, for_s=REPORTED_S):
             await trio.sleep(0.5)
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(("voters_max", "voters"), [(5, "abcd"), (3, "abc")], ids=["voter", "learner"])
 async def test_every_worker_reports_an_unlisted_pod_until_it_is_listed(autojump_clock, tmp_path, voters_max, voters):
     async with deployment(tmp_path) as pods:
@@ -67,6 +68,7 @@ async def test_stale_answers_about_a_starting_or_stopping_pod_are_not_reported(a
         await assert_no_findings(pods.all, STALE_S)
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(
     "arguments",
     [{"join": ["shop:7000", "a:7000"]}, {"join": "a:7000"}, {"learner": True, "expect": None}, {"ephemeral": False}],

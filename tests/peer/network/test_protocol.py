@@ -172,6 +172,7 @@ def test_lease_answers_round_trip(number: int, items: tuple[tuple[int, int, int]
         decode(frame + b"\0", "us", "them")
 
 
+@pytest.mark.portable
 @given(numbers, numbers, numbers, memberships())
 def test_snapshot_headers_round_trip(term: int, index: int, of: int, membership: Membership) -> None:
     """They have the membership at the index of the snapshot."""
@@ -201,6 +202,7 @@ def test_garbage_raises_only_malformed_frame_error(frame: bytes) -> None:
     assert frame[0] in set(FrameKind)
 
 
+@pytest.mark.portable
 @given(json_values | st.fixed_dictionaries(dict.fromkeys(FIELDS, json_values)))
 @example([])
 @example({field: [] for field in FIELDS})

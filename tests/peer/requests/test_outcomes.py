@@ -243,6 +243,7 @@ async def test_many_questions_go_in_several_batches(asker: Asker) -> None:
 # -- all of it ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.portable
 @settings(max_examples=60)
 @given(st.integers(0, 2**32))
 def test_reported_outcomes_stay_true_under_faults(seed: int) -> None:

@@ -125,6 +125,7 @@ async def test_no_more_than_the_limit_is_in_flight(nursery: trio.Nursery) -> Non
     assert 5 == len(await peer.settled())
 
 
+@pytest.mark.portable
 async def test_sequences_stay_within_the_window(nursery: trio.Nursery) -> None:
     """While the first command has no answer, sequences stop a window above it."""
     peer = Peer(nursery, in_flight_max=10**9)
@@ -481,6 +482,7 @@ async def test_a_session_that_a_snapshot_no_longer_has_leaves_outcomes_unknown(p
 # -- all of it ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.portable
 @settings(max_examples=60)
 @given(st.integers(0, 2**32))
 def test_commands_apply_at_most_once_with_correct_outcomes_under_faults(seed: int) -> None:

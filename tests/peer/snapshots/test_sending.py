@@ -247,6 +247,7 @@ class Blob(StateMachine):
         self.blob = b"".join(chunks)
 
 
+@pytest.mark.portable
 async def test_a_large_chunk_of_a_custom_machine_goes_through(nursery: trio.Nursery) -> None:
     """Frames stay far below their limit, whatever the size of the machine's chunks."""
     blob = random.Random(1).randbytes(20 * 1024 * 1024)

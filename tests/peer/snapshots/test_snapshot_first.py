@@ -76,6 +76,7 @@ async def test_an_empty_storage_gets_its_first_snapshot(nursery: trio.Nursery, s
     assert metadata == storage.image.snapshot()
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("frames", [0, 1, 3, len(CHUNKS) + 1])
 async def test_a_channel_that_breaks_leaves_an_empty_storage(
     nursery: trio.Nursery, storage: Storage, tmp_path: Path, frames: int

@@ -209,6 +209,7 @@ def test_settings_and_jobs_outlast_a_run_of_the_cluster(tmp_path):
 # -- from outside ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.portable
 def test_the_peer_of_the_machine_knows_the_class_of_its_worker(tmp_path):
     """With ``workers=True`` it serves the shell: it checks and hides, and runs no job."""
     transport, ran = blocking.MemoryTransport(blocking.MemoryNetwork()), threading.Event()

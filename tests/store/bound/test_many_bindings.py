@@ -18,6 +18,7 @@ class Tenant:
         assert self.low <= self.high
 
 
+@pytest.mark.portable
 async def test_a_bind_or_a_write_calls_nothing_for_the_other_objects(autojump_clock):
     """This holds below another bound prefix, and with a callback for each object and one for all of them."""
 

@@ -244,7 +244,7 @@ async def test_other_values_and_keys_are_refused(cluster, store):
             await store.put("anything", value)
 
 
-async def test_an_expired_value_returns_to_the_default(store, live):
+async def test_an_expired_value_returns_to_the_default(autojump_clock, store, live):
     await store.put("longest", 3 * HOUR)
     await store.put("longest", 4 * HOUR, ttl_s=5)
     await trio.sleep(10)

@@ -86,6 +86,7 @@ async def test_the_value_survives_a_restart_or_a_restore(autojump_clock, tmp_pat
         assert_kept(hosts["a"])
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("by_snapshot", [False, True])
 @pytest.mark.parametrize("high", [None, 20, 70])
 async def test_a_process_that_catches_up_agrees(autojump_clock, high, by_snapshot):
@@ -108,6 +109,7 @@ async def test_a_process_that_catches_up_agrees(autojump_clock, high, by_snapsho
         assert_kept(behind, pool)
 
 
+@pytest.mark.portable
 async def test_a_process_that_starts_before_the_copy_is_saved_adopts_it(autojump_clock):
     async with running() as peers:
         leader, (witness, _) = await peers.leader(), await peers.followers()
@@ -251,6 +253,7 @@ async def test_releases_do_not_keep_undoing_each_others_copies(autojump_clock, t
         assert len(prefixes) == store.count(LAST_VALID_PREFIX)
 
 
+@pytest.mark.portable
 async def test_a_busy_setting_does_not_delay_other_copies(autojump_clock):
     async with Cluster("a") as cluster:
         store, _, _ = cluster.store, cluster.bind("pool/", Pool()), cluster.bind("other/pool/", Pool())
@@ -274,6 +277,7 @@ async def test_a_rejected_value_stays_rejected_after_the_other_field_changes(aut
         assert Pool(50, 100) == early == peers["c"].bind("pool/", Pool())
 
 
+@pytest.mark.portable
 @pytest.mark.parametrize("seed", range(10))
 async def test_processes_agree_after_random_changes(autojump_clock, seed):
     rng = random.Random(seed)

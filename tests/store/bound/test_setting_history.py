@@ -103,6 +103,7 @@ async def test_a_write_that_changes_nothing_is_not_recorded(cluster, autojump_cl
     assert ([(None, 1, "first")], []) == (steps(stored(cluster), "author"), stored(cluster, "s/high"))
 
 
+@pytest.mark.fast_cases(first=0)
 @pytest.mark.parametrize("seed", [0, slow(1), slow(2)])
 async def test_the_records_match_any_sequence_of_changes(autojump_clock, tmp_path, seed):
     """Values repeat and return after deletions, across compactions and restarts."""
@@ -210,6 +211,7 @@ async def test_a_change_that_is_replayed_at_startup_has_no_time(autojump_clock, 
         assert [False, True] == ["time" in each for each in stored(peers["a"])]
 
 
+@pytest.mark.fast_cases(first=0)
 @pytest.mark.parametrize("seed", [0, slow(1)])
 async def test_the_history_has_no_gaps_under_faults(autojump_clock, tmp_path, seed):
     """Peers write concurrently while calls are cancelled, the network splits and peers are killed."""

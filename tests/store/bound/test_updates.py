@@ -226,6 +226,7 @@ CLASSES = [Frozen, Converting, OwnInit, Defaults, Struct, ByFieldValidator, ByIn
 CLASSES += [Validated, ByRootValidator, ByInputDefault, Conditional, WithSetter, Intercepting]
 
 
+@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("kind", CLASSES)
 @pytest.mark.parametrize("given", [{}, {"host": "given", "debug": True}], ids=["defaults", "arguments"])
 async def test_a_bound_object_equals_one_built_from_the_same_values(cluster, kind, given, autojump_clock):

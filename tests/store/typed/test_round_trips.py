@@ -125,6 +125,7 @@ def test_a_struct_with_paths_as_keys_is_refused_if_msgspec_would_return_text():
             stored(record)
 
 
+@pytest.mark.fast_cases(first=1)
 @every_kind
 @hypothesis_settings(max_examples=300)
 @given(data=st.data())

@@ -12,6 +12,7 @@ import dataclasses
 from collections.abc import Iterable
 from typing import Any, TypeAlias
 
+import pytest
 import trio
 import trio.testing
 from hypothesis import HealthCheck, given, settings
@@ -275,6 +276,7 @@ class World:
         self.blocks.callback(reader.watch.close)
 
 
+@pytest.mark.portable
 @settings(max_examples=200, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(first=st.lists(OPEN, min_size=1, max_size=4), steps=st.lists(STEPS, min_size=3, max_size=30))
 async def test_streams_equal_the_models(
