@@ -96,6 +96,7 @@ def test_a_daemon_thread_that_waits_for_changes_prints_no_error_at_the_end() -> 
 
 
 @pytest.mark.fast_cases(first=0)
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("program", ["wait_in_a_call", slow("wait_to_enter"), slow("work_in_a_body"), slow("leave")])
 def test_control_c_ends_a_program_wherever_it_is(program: str, cluster: Cluster) -> None:
     """It ends by KeyboardInterrupt alone. Its locks are released at once."""

@@ -36,6 +36,7 @@ def _own_interval():
 ROWS = [0.001, *(pytest.param(row_s, marks=pytest.mark.slow) for row_s in (0.00005, 0.0003, 0.003, 0.01))]
 
 
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.portable
 @pytest.mark.parametrize("row_s", ROWS)
 def test_a_job_that_never_calls_replikv_keeps_its_leadership(row_s):
@@ -48,6 +49,7 @@ def test_a_job_that_never_calls_replikv_keeps_its_leadership(row_s):
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(first=2)
 @pytest.mark.parametrize("row_s", ROWS)
 def test_a_busy_event_loop_keeps_its_leadership(row_s):
     """Each turn of the loop releases the interpreter lock for a moment."""

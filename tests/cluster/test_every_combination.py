@@ -149,6 +149,7 @@ def test_the_table_has_one_cell_for_each_feature_and_event():
     "lock-leases_max-full",
     "service-clear-new",
 )
+@pytest.mark.slow_cases(every=5)
 @pytest.mark.parametrize(("row", "column", "word"), [in_tier(*cell) for cell in cells()])
 async def test_a_feature_keeps_working(autojump_clock, tmp_path, row, column, word):
     async with deployment(tmp_path, **ONE_HOST) as pods, trio.open_nursery() as nursery:

@@ -343,6 +343,19 @@ async def test_every_operation_on_trio(autojump_clock, monkeypatch, tmp_path, st
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(
+    "Asyncio-not_started",
+    "Asyncio-waiting_host",
+    "Asyncio-running",
+    "Asyncio-stalled",
+    "Asyncio-restored",
+    "Asyncio-shutting_down",
+    "Threads-waiting_worker",
+    "Threads-running",
+    "Threads-restarted",
+    "Threads-partitioned",
+    "Threads-closed",
+)
 @pytest.mark.parametrize("state", [state for state in PLAIN if state != "forked"])
 @pytest.mark.parametrize("kind", [Asyncio, Threads])
 async def test_every_operation_with_the_peer_in_its_own_thread(tmp_path, kind, state):

@@ -292,6 +292,7 @@ async def test_each_increment_counts_once_however_frames_fare(autojump_clock: tr
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("seed", [0, slow(1), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 10))])
 async def test_each_increment_counts_once_however_often_the_leader_changes(
     autojump_clock: trio.abc.Clock, seed: int

@@ -129,6 +129,7 @@ async def test_a_leader_in_memory_records_the_time_before_it_demotes_itself(auto
 
 
 @pytest.mark.fast_cases(first=0)
+@pytest.mark.slow_cases(first=3)
 @pytest.mark.parametrize("write", [with_ttl, slow(never_renewed), slow(abandoned)])
 @pytest.mark.parametrize("every_s", [119, slow(65), slow(85)])
 async def test_a_crash_adds_at_most_a_minute(autojump_clock, tmp_path, write, every_s):
@@ -316,6 +317,7 @@ async def test_checkpoints_trigger_no_backup_and_a_restore_continues_the_count_o
         assert 1000 == pytest.approx((await store.time_to_live(granted)).remaining_s, abs=1)
 
 
+@pytest.mark.slow_cases(first=6)
 @pytest.mark.parametrize("seed", [0, *map(slow, range(1, 20)), *map(long, range(20, 120))])
 async def test_a_ttl_of_eight_election_timeouts_survives_a_partitioned_leader(autojump_clock, seed):
     async with running(seed=seed) as peers:

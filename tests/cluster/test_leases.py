@@ -213,6 +213,7 @@ async def test_leases_do_not_expire_without_a_quorum(autojump_clock: trio.abc.Cl
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("seed", range(3))
 async def test_bad_networks_cost_no_lease(autojump_clock: trio.abc.Clock, seed: int) -> None:
     """Frames are lost, repeated, late and reordered, and renewed leases stay."""

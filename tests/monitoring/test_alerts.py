@@ -73,6 +73,7 @@ def prometheus(tmp_path: Path) -> Prometheus:
     return Prometheus(tmp_path)
 
 
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("names", ["a", "abc"])
 async def test_two_rolling_deploys_fire_no_alert(autojump_clock, tmp_path, prometheus, names):
     """This is the worst case, in which every host is the leader when it is restarted."""

@@ -7,7 +7,7 @@ import pytest
 from harness.release_process import CURRENT, ReleaseProcess
 from harness.serving import separate_hosts
 from support.polling import wait_until
-from support.releases import check_out, releases_since
+from support.releases import LATEST, check_out, releases_since
 
 import replikv
 from replikv.offline.locations import list_backups, restore_to_location
@@ -60,6 +60,7 @@ def newest(location):
         return ()
 
 
+@pytest.mark.slow_cases("1f7432b", LATEST)
 def test_each_release_restores_what_the_other_wrote(start, released, location):
     expected = {}
     for number, source in enumerate((released, CURRENT, released, CURRENT)):
@@ -72,6 +73,7 @@ def test_each_release_restores_what_the_other_wrote(start, released, location):
     assert {"key0": "value"} == initial_map(start(released))
 
 
+@pytest.mark.slow_cases(LATEST)
 def test_backups_continue_throughout_a_rolling_upgrade(start, released, location):
     hosts = separate_hosts("abc")
     processes = {node: start(released, node, **hosts[node]) for node in hosts}

@@ -98,6 +98,7 @@ def check_diagnosis(first, second, cause):
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize(
     ("first_lacks", "second_lacks", "cause"),
     [

@@ -132,6 +132,7 @@ def test_a_gunicorn_worker_that_reaches_max_requests_waits_for_the_grace_period(
     assert_completed_once(project, cluster)
 
 
+@pytest.mark.slow_cases("gunicorn", "celery")
 @pytest.mark.parametrize(
     ("parts", "command"),
     [

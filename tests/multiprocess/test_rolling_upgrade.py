@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from harness.release_process import CURRENT, ReleaseProcess
 from support.ports import ports_in_a_row
-from support.releases import check_out, releases_since
+from support.releases import LATEST, check_out, releases_since
 from support.tiers import long
 
 from replikv.demo.ports import free_ports
@@ -42,6 +42,7 @@ def read_keys(process: ReleaseProcess) -> set[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("commit", RELEASES_WITHOUT_ORIGINS)
 def test_two_clusters_from_one_manifest_are_upgraded(tmp_path: Path, commit: str) -> None:
     """No acknowledged put is lost. Afterwards they stay apart when an address moves from one to the other."""
@@ -84,6 +85,7 @@ def test_two_clusters_from_one_manifest_are_upgraded(tmp_path: Path, commit: str
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases("2ebc7ca-a", "792d0ce-a", f"{LATEST}-a")
 @pytest.mark.parametrize(
     ("commit", "upgraded"),
     [
@@ -119,6 +121,7 @@ def test_a_mixed_cluster_survives_the_kill_of_each_member(tmp_path: Path, commit
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(LATEST)
 @pytest.mark.parametrize("commit", releases_since("1f7432b"))
 def test_hosts_with_workers_are_upgraded_and_rolled_back(tmp_path, commit):
     """Workers of both releases take turns with a lock, under leaders of both releases, and lose no write."""

@@ -115,6 +115,7 @@ UVICORN = ("uvicorn", "--workers=2", "--port={port}", "asgi:app")
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize(
     ("command", "workers"),
     [

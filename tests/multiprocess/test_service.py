@@ -35,6 +35,7 @@ async def read_line(process: trio.Process) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 async def test_a_terminated_service_is_unlisted(number: signal.Signals, tmp_path: Path) -> None:
     """It ends with exit code 0 and without an error, and the others have removed its address by then."""

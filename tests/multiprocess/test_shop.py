@@ -247,6 +247,7 @@ def test_the_django_files_add_a_setting_a_job_and_a_command_to_a_new_project(tmp
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("pool", ["prefork", "threads", "spawn"])
 def test_a_celery_worker_sees_the_setting_and_runs_jobs(tmp_path, pool):
     pytest.importorskip("celery")

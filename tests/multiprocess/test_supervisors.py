@@ -141,6 +141,7 @@ def add_django_files(project, *settings):
 # -- gunicorn ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_cases(first=3)
 @pytest.mark.parametrize(
     ("parts", "command"),
     [
@@ -366,6 +367,7 @@ def test_a_process_that_is_not_meant_to_run_jobs_need_not_start_its_cluster(proj
 # -- uWSGI -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_cases("master", "no master", "threads", "lazy-apps", "fork hooks")
 @pytest.mark.parametrize(
     ("options", "workers"),
     [
@@ -408,6 +410,7 @@ CHAINED_HOOK = """
 """
 
 
+@pytest.mark.slow_cases("assigned before", "decorator after")
 @pytest.mark.parametrize(
     "parts",
     [

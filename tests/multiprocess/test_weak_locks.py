@@ -104,6 +104,7 @@ def test_a_worker_is_refused_if_only_some_locks_fail(start, tmp_path, weak, has_
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("sockets", [False, long(True)])
 @pytest.mark.parametrize("release", releases_since("792d0ce"))
 def test_a_peer_of_an_earlier_release_is_protected(start, tmp_path, release, sockets):

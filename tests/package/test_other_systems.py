@@ -97,6 +97,7 @@ def test_peers_share_a_map_and_keep_it(system: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases("windows")
 @systems
 def test_the_demo_runs(system: str) -> None:
     """Its processes are started, killed and started again."""
@@ -104,6 +105,7 @@ def test_the_demo_runs(system: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases("macos")
 @systems
 def test_the_simulator_runs(system: str) -> None:
     """It uses processes that are not forked."""
@@ -111,6 +113,7 @@ def test_the_simulator_runs(system: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases("windows")
 @systems
 def test_the_storage_suite_passes(system: str, tmp_path: Path) -> None:
     """This is the public suite for storages, without crashes that leave a file open, which cannot happen there."""

@@ -25,6 +25,11 @@ def test_named(case): ...
 @pytest.mark.fast_cases(first=2)
 @CASES
 def test_counted(case): ...
+
+@pytest.mark.slow
+@pytest.mark.slow_cases(every=2)
+@CASES
+def test_sweep(case): ...
 """
 
 
@@ -50,16 +55,17 @@ def collect(directory, source, *arguments):
     [
         ([], "named[b] counted[a] counted[b]"),
         (["-m", "portable"], "whole named[a] named[c] counted[c]"),
-        (["-m", "slow"], "whole named[s] named[a] named[c] counted[s] counted[c]"),
+        (["-m", "slow"], "whole named[s] named[a] named[c] counted[s] counted[c] sweep[s] sweep[b]"),
+        (["-m", "long"], "named[l] counted[l] sweep[a] sweep[c] sweep[l]"),
     ],
-    ids=["fast", "portable", "slow"],
+    ids=["fast", "portable", "slow", "long"],
 )
-def test_cases_that_leave_the_fast_tier_are_slow_and_portable(tmp_path, arguments, expected):
+def test_the_markers_move_cases_to_the_next_tier(tmp_path, arguments, expected):
     assert expected.split() == re.findall(r"::test_(\S+)", collect(tmp_path, SAMPLE, *arguments))
 
 
 def test_mistakes_fail_the_collection(tmp_path):
     output = collect(tmp_path, SAMPLE.replace('fast_cases("b")', 'fast_cases("typo")').replace("portable", "long"))
-    assert "test_named: fast_cases names ['typo'], but must choose from ['a', 'b', 'c']" in output
+    assert "test_named: the marker names ['typo'], but must choose from ['a', 'b', 'c']" in output
     assert "test_whole: give every test a case in the fast or slow tier" in output
     assert "1 error" in output

@@ -129,6 +129,7 @@ async def test_outcome_does_not_confirm_a_put_whose_number_was_taken(autojump_cl
 
 
 @pytest.mark.fast_cases(first=0)
+@pytest.mark.slow_cases(first=0)
 @pytest.mark.parametrize("seed", [1, *map(slow, range(2, 8))])
 async def test_no_item_is_lost_while_the_counter_keeps_being_rewound(autojump_clock, seed):
     rng, stored, taken = random.Random(seed), [], []

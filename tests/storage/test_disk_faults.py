@@ -80,6 +80,7 @@ def test_a_call_that_fails_loses_nothing_that_was_acknowledged(error: int, strid
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(first=2)
 @pytest.mark.parametrize("error", [errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EMFILE])
 @pytest.mark.parametrize("stride", [29, long(1)])
 def test_no_combination_of_failures_loses_an_acknowledged_write(error: int, stride: int) -> None:

@@ -24,6 +24,7 @@ def check(line, store, prefix):
         assert (ahead[-2:] if ahead[1:] else []) == line.nearest(own.create_revision, 2, lambda key: "1" in key)
 
 
+@pytest.mark.slow_cases(every=3)
 @pytest.mark.parametrize("seed", [0, *map(slow, range(1, 6))])
 @pytest.mark.parametrize(("scope", "prefix"), [("app/", "line/"), ("", "")])
 async def test_a_line_follows_random_changes(autojump_clock, seed, scope, prefix):

@@ -16,21 +16,29 @@ def long(*values: object, id: str | None = None) -> object:  # noqa: A002  # nam
 
 
 def assign_tiers(cases: list[pytest.Function]) -> None:
-    """Apply the ``fast_cases`` and ``portable`` markers to all the cases of one test function.
+    """Apply the ``slow_cases``, ``fast_cases`` and ``portable`` markers to all the cases of one test function.
 
-    Raises ValueError if ``fast_cases`` names a case that does not exist, or that has its own tier.
+    Raises ValueError if a marker names a case that its tier does not have.
     """
+    in_ci = [case for case in cases if not case.get_closest_marker("long")]
+    slow_cases = [case for case in in_ci if case.get_closest_marker("slow")]
+    fast_cases = [case for case in in_ci if case not in slow_cases]
+    if marker := cases[0].get_closest_marker("slow_cases"):
+        for case in _all_except(slow_cases, *marker.args, **marker.kwargs):
+            case.add_marker("long")
     if marker := cases[0].get_closest_marker("fast_cases"):
-        unmarked = {
-            case.callspec.id: case
-            for case in cases
-            if not (case.get_closest_marker("slow") or case.get_closest_marker("long"))
-        }
-        fast = marker.args or list(unmarked)[: marker.kwargs["first"]]
-        if unknown := set(fast) - unmarked.keys():
-            raise ValueError(f"fast_cases names {sorted(unknown)}, but must choose from {list(unmarked)}")
-        for name in unmarked.keys() - fast:
-            unmarked[name].add_marker("portable")
+        for case in _all_except(fast_cases, *marker.args, **marker.kwargs):
+            case.add_marker("portable")
     for case in cases:
         if case.get_closest_marker("portable"):
             case.add_marker("slow")
+
+
+def _all_except(
+    cases: list[pytest.Function], *ids: str, first: int | None = None, every: int = 1
+) -> list[pytest.Function]:
+    by_id = {case.callspec.id: case for case in cases}
+    kept = ids or list(by_id)[:first:every]
+    if unknown := set(kept) - by_id.keys():
+        raise ValueError(f"the marker names {sorted(unknown)}, but must choose from {list(by_id)}")
+    return [case for name, case in by_id.items() if name not in kept]

@@ -384,6 +384,7 @@ def run_django(created_in, *arguments):
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(first=3)
 @pytest.mark.usefixtures("server")
 @pytest.mark.parametrize(
     ("command", "created_in"),

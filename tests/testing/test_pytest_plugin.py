@@ -167,6 +167,7 @@ def link_packages(directory: Path, *names: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("plugins", [[], ["pytest_trio"]], ids=["without-pytest-trio", "with-pytest-trio"])
 def test_the_plugin_works_under_pytest_7_2(old_pytest: list[str], users_tests: Path, plugins: list[str]) -> None:
     """The plugin is loaded through its entry point, as it is wherever replikv is installed."""

@@ -110,6 +110,7 @@ def test_all_invariants_hold() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(first=3)
 @pytest.mark.parametrize("seed", REGRESSION_SEEDS)
 def test_a_seed_that_led_to_a_fix_passes(seed):
     report = run(Options.draw(seed))
@@ -144,6 +145,7 @@ def test_leases_keep_their_age_through_the_expiry_drill() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases("1", "4")
 @pytest.mark.parametrize("version", range(1, KNOWN_VERSION))
 def test_a_cluster_stays_on_an_older_command_version(version):
     counts = collections.Counter()

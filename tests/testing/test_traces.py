@@ -105,6 +105,7 @@ def trace() -> list[Event]:
 
 
 @pytest.mark.fast_cases(first=1)
+@pytest.mark.slow_cases(every=3)
 @pytest.mark.parametrize("seed", [1, *map(slow, range(2, 5)), *map(long, range(5, 41))])
 @pytest.mark.parametrize(
     ("values", "events"),

@@ -76,6 +76,7 @@ def sent(browser):
     return [url.removeprefix("api/").partition("?")[0] for url in browser.run("sent.splice(0)")]
 
 
+@pytest.mark.slow_cases("double click", "held Enter")
 @pytest.mark.parametrize("repeat", REPEATS.values(), ids=REPEATS)
 def test_a_repeated_press_counts_once(browser, form, cluster, shop, repeat):
     def press(target, label, *requests):

@@ -13,7 +13,7 @@ from pathlib import Path
 
 Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
 
-TIER_MARKERS = tuple(f"pytest.mark.{name}" for name in ("slow", "long", "portable", "fast_cases"))
+TIER_MARKERS = tuple(f"pytest.mark.{name}" for name in ("slow", "long", "portable", "fast_cases", "slow_cases"))
 TIER_SHORTHANDS = ("slow", "long")
 """Moving a test to another tier is not an edit, because the test still expects the same."""
 

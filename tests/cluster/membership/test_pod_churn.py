@@ -70,6 +70,7 @@ class Churn:
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 100))])
 async def test_the_data_survives_and_tokens_grow(autojump_clock, tmp_path, seed):
     chance, token = random.Random(seed), 0

@@ -136,6 +136,7 @@ async def test_a_durable_member_keeps_its_vote_when_it_stops(autojump_clock, tmp
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(first=3)
 @pytest.mark.parametrize("seed", [*range(6), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(6, 12))])
 async def test_pods_that_stop_together_leave_the_vote_to_the_one_that_stays(autojump_clock, tmp_path, seed):
     """Learners that are shutting down get no vote. Odd seeds keep the data in memory."""

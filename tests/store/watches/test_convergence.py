@@ -94,6 +94,7 @@ async def test_only_a_large_subscription_can_miss_deletions_and_then_says_so(sto
 
 
 @pytest.mark.fast_cases(first=1)
+@pytest.mark.slow_cases(first=15)
 @pytest.mark.parametrize("seed", [*range(3), *map(slow, range(3, 60))])
 async def test_a_mirror_converges_through_bursts_compactions_and_snapshots(store, replicator, autojump_clock, seed):
     rng = random.Random(seed)
