@@ -64,7 +64,7 @@ def select_edited(tree: Path) -> Path:
     """Write the quick check's selection for the plugin and return its path. Print the edits that it does not cover."""
     modules = {}
     for name in edited_files(tree, ROOT):
-        if Path(name).match("test_*.py"):
+        if name.startswith("tests/") and Path(name).match("test_*.py"):
             modules[name] = unedited_tests(tree / name, ROOT / name)
         elif name not in (CONFIGURATION, "tests/releases.txt") and not name.endswith((".md", ".patch")):
             sys.stderr.write(f"NOTE {name} was edited or removed, and only the full check runs all tests that use it\n")

@@ -52,3 +52,20 @@ jobs:
           python-version: "3.13"
       - run: python -m venv .venv && .venv\Scripts\pip install -e ".[cli]" && .venv\Scripts\replikv demo
       - run: .venv\Scripts\pip install -e ".[test]" && .venv\Scripts\pytest
+
+  portable:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [macos-latest, windows-latest]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: python -m pip install -e ".[test]"
+      - run: python -m pytest -m portable

@@ -8,7 +8,7 @@ RELEASED = '''
 """A module."""
 import pytest
 from replikv import Settings, Store
-from support.tiers import long, slow
+from support.tiers import slow
 
 DEFAULT = 10
 
@@ -56,6 +56,7 @@ def edited(directory, current):
         pytest.param("DEFAULT = 10", "DEFAULT = 10\npytestmark = pytest.mark.skip", ALL, id="a skipped module"),
         pytest.param("class ", "@pytest.fixture(autouse=True)\ndef more(): ...\nclass ", ALL, id="an autouse fixture"),
         pytest.param("class ", "def test_default(): ...\nclass ", {"test_default"}, id="a shadowed test"),
+        pytest.param("class ", "from support.time import frozen\nclass ", ALL, id="an import for its effect"),
         pytest.param("class ", "class class ", ALL, id="a syntax error"),
     ],
 )
@@ -68,12 +69,11 @@ def test_an_edit_selects_the_tests_that_it_can_affect(tmp_path, old, new, tests)
     [
         pytest.param("A module.", "The same module.", id="the module's docstring"),
         pytest.param("DEFAULT = 10", "DEFAULT = (\n    10  # seconds\n)", id="formatting and comments"),
-        pytest.param("Settings, Store", "Cluster, Settings, Store", id="a new import"),
-        pytest.param("class ", "OTHER = 1\ndef test_new(): assert OTHER\nclass ", id="a new test"),
+        pytest.param("class ", "from replikv import OTHER\ndef test_new(): assert OTHER\nclass ", id="a new test"),
         pytest.param("def test_default", "@pytest.mark.portable\ndef test_default", id="a slower tier"),
         pytest.param("async def", '@pytest.mark.fast_cases("a-1")\nasync def', id="fewer fast cases"),
         pytest.param('("a", 1)', 'slow("a", 1)', id="a slow case"),
-        pytest.param("slow(", "long(", id="long cases"),
+        pytest.param("slow", "long", id="long cases"),
     ],
 )
 def test_additions_formatting_and_tiers_are_not_edits(tmp_path, old, new):
@@ -85,15 +85,16 @@ def test_every_test_of_a_removed_module_is_selected(tmp_path):
     assert ALL == edited(tmp_path, None)
 
 
-def test_changed_and_removed_files_are_listed(tmp_path):
+@pytest.mark.parametrize("directory", ["tests/data", "examples"])
+def test_changed_and_removed_files_are_listed(tmp_path, directory):
     trees = {
         "release": {"same": "1", "changed": "1", "removed": "1"},
         "checkout": {"same": "1", "changed": "2", "new": ""},
     }
     for tree, files in trees.items():
-        (tmp_path / tree / "tests/data").mkdir(parents=True)
+        (tmp_path / tree / directory).mkdir(parents=True)
         for name, text in files.items():
-            (tmp_path / tree / "tests/data" / name).write_text(text, "utf-8")
-    assert ["tests/data/changed", "tests/data/removed"] == list(
+            (tmp_path / tree / directory / name).write_text(text, "utf-8")
+    assert [f"{directory}/changed", f"{directory}/removed"] == list(
         edited_files(tmp_path / "release", tmp_path / "checkout")
     )

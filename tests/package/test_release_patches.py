@@ -12,7 +12,7 @@ pytestmark = pytest.mark.skipif(not shutil.which("git"), reason="Git is not inst
 
 MODULE = "tests/test_old.py"
 FILES = {
-    "README.md": "```python\nfrom replikv.aio import Cluster\n\nawait Cluster().store.put(key, 1)\n```\n",
+    "README.md": "from replikv.aio import Cluster\nawait Cluster().store.put(key, len(key))\npytest.fixture()\n",
     MODULE: """\
 import pytest
 from replikv.aio import Cluster
@@ -62,6 +62,8 @@ def patch(tree, old, new, name=MODULE):
         ("private import Disk", "moved import Disk"),
         ("private import decode", "moved import decode"),
         ("size=", "bytes="),
+        ("@pytest.fixture\n", "@pytest.fixture(scope='function')\n"),
+        ("size=1", "size=len('a')"),
     ],
 )
 def test_private_imports_and_fixtures_may_change(tree, old, new):
@@ -82,6 +84,10 @@ def test_private_imports_and_fixtures_may_change(tree, old, new):
         ("replikv.aio import", "replikv.moved import", "a documented import"),
         ("timeout_s=5", "timeout_s=50", "a documented call"),
         ('put("key", 1)', 'put("key", 1, ttl_s=None)', "a documented call"),
+        ("== value\n", "== value\nfrom os import getpid as test_value\n", "redefines test_value"),
+        ("EXPECTED = 1\n", "EXPECTED = 1\nfrom errno import ENOENT as EXPECTED\n", "redefines EXPECTED"),
+        ("EXPECTED = 1\n", "EXPECTED = 1\nclass Cluster: ...\n", "redefines Cluster"),
+        ("    disk = ", "    from builtins import Exception as KeyError\n    disk = ", "redefines KeyError"),
         ("    return cluster", "    return return", "syntax error"),
         pytest.param("import pytest\n", "import pytest\n" * (CHANGED_LINES_MAX + 2), "the limit is", id="too long"),
     ],

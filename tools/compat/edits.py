@@ -1,6 +1,6 @@
 """Finds the released tests that have been edited or removed in the checkout.
 
-A test is a top-level function or class. It counts as edited if its code differs, or that of anything that it uses in
+A test is a top-level function or class. It counts as edited if its code differs, or that of anything that it names in
 its own module: a constant, a function, a fixture or an import. Other modules and data files are not followed.
 """
 
@@ -76,7 +76,7 @@ def _is_passive(decorator: str) -> bool:
     return decorator.startswith(("contextlib.", "dataclass", "functools."))
 
 
-def _references(statement: ast.stmt) -> Iterator[str]:
+def _references(statement: ast.AST) -> Iterator[str]:
     """Yield the names that a statement may use. Fixtures are requested by arguments and by strings."""
     for node in ast.walk(statement):
         match node:
@@ -87,6 +87,7 @@ def _references(statement: ast.stmt) -> Iterator[str]:
 def _fingerprints(source: bytes) -> dict[str, dict[str, list[str]]]:
     """Return, for each test in a module, the code of every name that it depends on, including its own."""
     module = ast.parse(source)
+    named = set(_references(module))
     _WithoutTiers(module).visit(module)
     code: dict[str, list[str]] = defaultdict(list)
     uses: dict[str, set[str]] = defaultdict(set)
@@ -95,7 +96,10 @@ def _fingerprints(source: bytes) -> dict[str, dict[str, list[str]]]:
             code[name].append(ast.dump(definition))
             uses[name].update(_references(definition))
     implicit = {name for name in code if name.startswith(("pytest_", "setup_", "teardown_"))}
-    implicit |= {EVERY_TEST, "pytestmark", "*"}
+    implicit |= {EVERY_TEST, "pytestmark"}
+    # An import that nothing names is there for its effect, as is that of an autouse fixture.
+    imports = [each for each in module.body if isinstance(each, ast.Import | ast.ImportFrom)]
+    implicit |= {name for each in imports for name, _ in _bindings(each)} - named
 
     def fingerprint(test: str) -> dict[str, list[str]]:
         found, pending = {}, {test, *implicit} & code.keys()
@@ -109,8 +113,8 @@ def _fingerprints(source: bytes) -> dict[str, dict[str, list[str]]]:
 
 
 def edited_files(release: Path, checkout: Path) -> Iterator[str]:
-    """Yield the files in the release's ``tests`` directory that differ from the checkout's, or are missing there."""
-    for path in sorted((release / "tests").rglob("*")):
+    """Yield the files in the release's tests and examples that differ from the checkout's, or are missing there."""
+    for path in sorted([*release.glob("tests/**/*"), *release.glob("examples/**/*")]):
         name = path.relative_to(release).as_posix()
         current = checkout / name
         if path.is_file() and not (current.is_file() and current.read_bytes() == path.read_bytes()):

@@ -7,6 +7,7 @@ direct ways to do that. A fixture can still hide a regression indirectly, so a p
 from __future__ import annotations
 
 import ast
+import builtins
 import re
 import subprocess
 from collections import Counter
@@ -38,7 +39,8 @@ class Manual:
         return module in self._dotted or f"{module}.{name}" in self._dotted
 
     def has_call(self, call: ast.Call) -> bool:
-        return ast.unparse(call.func).rpartition(".")[2] in self._callables
+        name = ast.unparse(call.func)
+        return name != "pytest.fixture" and not hasattr(builtins, name) and name.rpartition(".")[2] in self._callables
 
 
 class _WithoutImports(ast.NodeTransformer):
@@ -70,6 +72,19 @@ def _protected(source: bytes, manual: Manual) -> Iterator[str]:
             yield f"code that is neither an import nor a fixture: {ast.unparse(node)}"
 
 
+def _definitions(module: ast.Module) -> Counter[str]:
+    """Count how often each name is imported anywhere in a module, or defined as a top-level function or class."""
+    aliases = [node.asname or node.name for node in ast.walk(module) if isinstance(node, ast.alias)]
+    return Counter([*aliases, *(node.name for node in module.body if isinstance(node, Definition))])
+
+
+def _shadowed(released: bytes, patched: bytes) -> set[str]:
+    """Return the names that the released module has or uses, and to which the patch adds another meaning."""
+    before, after = ast.parse(released), ast.parse(patched)
+    used = {"*", *_definitions(before), *(node.id for node in ast.walk(before) if isinstance(node, ast.Name))}
+    return used & (_definitions(after) - _definitions(before)).keys()
+
+
 def _git_apply(tree: Path, patch: Path, *options: str) -> list[str]:
     done = subprocess.run(["git", "apply", *options, patch], cwd=tree, capture_output=True, text=True, check=False)
     if done.returncode:
@@ -89,12 +104,15 @@ def apply_patch(tree: Path, patch: Path) -> None:
         raise PatchError(f"changes {lines} lines, but the limit is {CHANGED_LINES_MAX}")
 
     manual = Manual(tree)
-    released = {name: Counter(_protected((tree / name).read_bytes(), manual)) for _, _, name in rows}
+    sources = {name: (tree / name).read_bytes() for _, _, name in rows}
     _git_apply(tree, patch)
-    for name, before in released.items():
+    for name, released in sources.items():
+        patched = (tree / name).read_bytes()
         try:
-            after = Counter(_protected((tree / name).read_bytes(), manual))
+            before, after = Counter(_protected(released, manual)), Counter(_protected(patched, manual))
         except SyntaxError as error:
             raise PatchError(f"leaves a syntax error in {name}: {error}") from None
         if changed := (before - after) or (after - before):
             raise PatchError(f"changes, in {name}, {next(iter(changed))}")
+        if shadowed := _shadowed(released, patched):
+            raise PatchError(f"redefines {min(shadowed)} in {name}")
