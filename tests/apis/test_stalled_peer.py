@@ -72,7 +72,6 @@ def test_a_thread_sees_the_loss_of_each_kind_of_block():
         wait_until(lambda: not cluster.store.leases())
 
 
-@pytest.mark.portable
 def test_the_body_of_each_kind_of_block_is_cancelled_on_asyncio():
     """The block raises, and names the stalled process."""
 

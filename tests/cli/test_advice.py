@@ -46,7 +46,6 @@ async def test_advice_from_a_peer_without_a_majority(tmp_path, complaint):
         assert ("successor" in printed, "to=" in printed, "wait_leader" in printed) == (True, False, False)
 
 
-@pytest.mark.portable
 async def test_advice_from_a_leader(tmp_path, complaint):
     transport = MemoryTransport(MemoryNetwork())
     async with Cluster("a", address="a:1", data_dir=tmp_path / "a", transport=transport) as cluster:

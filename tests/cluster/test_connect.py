@@ -105,7 +105,6 @@ def test_without_a_cluster_it_warns_and_creates_nothing(caplog):
     command.close()
 
 
-@pytest.mark.portable
 def test_an_asyncio_cluster_connects_with_and_without_an_event_loop():
     async def command():
         async with cluster.connect():

@@ -416,7 +416,6 @@ async def test_status_shows_the_last_backup_on_every_voter(autojump_clock, tmp_p
         assert {newest.created.timestamp()} == {pod.status().last_backup_time for pod in pods.all}
 
 
-@pytest.mark.portable
 async def test_recovery_retries_a_location_that_fails_briefly(autojump_clock, tmp_path, location):
     async with deployment(tmp_path, backup=location, workers=False) as pods:
         await pods.begin()

@@ -141,7 +141,6 @@ async def test_a_worker_that_starts_without_a_quorum_reads_the_snapshot_file(
     assert 0 < sent_bytes(logs, "c.2") < VALUE_BYTES
 
 
-@pytest.mark.portable
 async def test_a_worker_that_starts_without_a_quorum_leads_once_it_is_back(autojump_clock, start, network):
     workers = await start_together(start, "abc")
     await workers["c.1"].store.put("key", 1, ttl_s=600)

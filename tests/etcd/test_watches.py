@@ -130,7 +130,6 @@ async def test_all_events_of_a_revision_come_together():
         assert [(1, True), (1, False)] == [(len(response.events), response.fragment) for response in parts]
 
 
-@pytest.mark.portable
 async def test_progress_comes_behind_all_events(autojump_clock):
     """On request, for all watches of the stream at once: a client may go on from its revision."""
     async with Cluster("a") as cluster, connected(cluster) as client:

@@ -204,7 +204,6 @@ async def test_different_functions_with_one_name_are_reported(
             assert [] == first.doctor()
 
 
-@pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("new_schedule", [False, True], ids=["one schedule", "a schedule per lifespan"])
 @pytest.mark.parametrize("is_open", [False, True], ids=["restarted", "kept open"])
 async def test_a_lifespan_that_runs_again_replaces_its_jobs(new_schedule, is_open, autojump_clock):
