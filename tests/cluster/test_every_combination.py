@@ -116,10 +116,14 @@ service    full      full       full        new       edit    edit       edit
 MAIN_ROWS = {"plain", "typed", "expiring", "counter", "json", "settings", "history", "job", "queue", "retry"}
 MAIN_ROWS |= {"lock", "service"}
 MAIN_COLUMNS = {"new_location", "clear", "to_new", "to_same", "ttl_to_new", "keys_max", "leases_max", "dashboard"}
+SLOW_STRIDE = 4
 
 
 def in_tier(row, column, word):
-    """A cell is fast if it has a main row and a main column, slow if it has one of them, and otherwise long."""
+    """A cell starts out fast with a main row and a main column, slow with one of them, and otherwise long.
+
+    The test's markers then keep a sample of the fast and the slow cells in their tier.
+    """
     return (long, slow, pytest.param)[(row in MAIN_ROWS) + (column in MAIN_COLUMNS)](row, column, word)
 
 
@@ -133,6 +137,13 @@ def cells():
 
 def test_the_table_has_one_cell_for_each_feature_and_event():
     assert sorted(itertools.product(FEATURES, EVENTS)) == sorted(cell[:2] for cell in cells())
+
+
+def test_ci_runs_a_cell_of_every_row_and_column():
+    slow_cells = [(row, column) for row, column, _ in cells() if (row in MAIN_ROWS) != (column in MAIN_COLUMNS)]
+    rows, columns = zip(*slow_cells[::SLOW_STRIDE], strict=True)
+    assert set(FEATURES) == MAIN_ROWS.union(rows)
+    assert set(EVENTS) == MAIN_COLUMNS.union(columns)
 
 
 @pytest.mark.fast_cases(
@@ -149,7 +160,7 @@ def test_the_table_has_one_cell_for_each_feature_and_event():
     "lock-leases_max-full",
     "service-clear-new",
 )
-@pytest.mark.slow_cases(every=5)
+@pytest.mark.slow_cases(every=SLOW_STRIDE)
 @pytest.mark.parametrize(("row", "column", "word"), [in_tier(*cell) for cell in cells()])
 async def test_a_feature_keeps_working(autojump_clock, tmp_path, row, column, word):
     async with deployment(tmp_path, **ONE_HOST) as pods, trio.open_nursery() as nursery:

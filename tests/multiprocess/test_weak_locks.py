@@ -15,7 +15,7 @@ from harness import PROGRAMS_DIR
 from support.control_sockets import write_address_file
 from support.polling import wait_until
 from support.ports import ports_in_a_row
-from support.releases import check_out, releases_since
+from support.releases import LATEST, check_out, releases_since
 from support.tiers import long, slow
 
 from replikv import DataDirInUseError, Settings
@@ -104,7 +104,7 @@ def test_a_worker_is_refused_if_only_some_locks_fail(start, tmp_path, weak, has_
 
 
 @pytest.mark.slow
-@pytest.mark.slow_cases(first=1)
+@pytest.mark.slow_cases(f"{LATEST}-False")
 @pytest.mark.parametrize("sockets", [False, long(True)])
 @pytest.mark.parametrize("release", releases_since("792d0ce"))
 def test_a_peer_of_an_earlier_release_is_protected(start, tmp_path, release, sockets):

@@ -27,6 +27,9 @@ step_one() { work one; }
 step_two() { work two; }
 step_three() { work three; }
 step_four() { work four; }
+step_install() { [ "$BROKEN" != install ]; }
+selected+=($BROKEN)
+run_step install
 run_step one
 run_in_parallel two three
 run_step four
@@ -59,6 +62,13 @@ def test_a_failed_command_stops_only_its_step_and_fails_the_run(tmp_path, broken
     assert dict.fromkeys(NAMES, "passed") | {broken: "FAILED"} == results
     assert set(NAMES) - {broken} == {path.stem for path in tmp_path.glob("*.finished")}
     assert done.stdout.endswith(f"./script {broken}\n")
+    assert 1 == done.returncode
+
+
+def test_a_failed_prerequisite_fails_the_run(tmp_path):
+    done, results = run(tmp_path, "two", broken="install")
+    assert {"install": "FAILED", "two": "passed"} == results
+    assert done.stdout.endswith("./script two\n")
     assert 1 == done.returncode
 
 

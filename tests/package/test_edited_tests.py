@@ -68,6 +68,7 @@ def test_an_edit_selects_the_tests_that_it_can_affect(tmp_path, old, new, tests)
     ("old", "new"),
     [
         pytest.param("A module.", "The same module.", id="the module's docstring"),
+        pytest.param("    return DEFAULT", '    """In seconds."""\n    return DEFAULT', id="a docstring"),
         pytest.param("DEFAULT = 10", "DEFAULT = (\n    10  # seconds\n)", id="formatting and comments"),
         pytest.param("class ", "from replikv import OTHER\ndef test_new(): assert OTHER\nclass ", id="a new test"),
         pytest.param("def test_default", "@pytest.mark.portable\ndef test_default", id="a slower tier"),

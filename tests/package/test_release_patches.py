@@ -88,6 +88,7 @@ def test_private_imports_and_fixtures_may_change(tree, old, new):
         ("EXPECTED = 1\n", "EXPECTED = 1\nfrom errno import ENOENT as EXPECTED\n", "redefines EXPECTED"),
         ("EXPECTED = 1\n", "EXPECTED = 1\nclass Cluster: ...\n", "redefines Cluster"),
         ("    disk = ", "    from builtins import Exception as KeyError\n    disk = ", "redefines KeyError"),
+        ("import pytest\n", "import fake as pytest\n", "a documented import: pytest"),
         ("    return cluster", "    return return", "syntax error"),
         pytest.param("import pytest\n", "import pytest\n" * (CHANGED_LINES_MAX + 2), "the limit is", id="too long"),
     ],

@@ -110,7 +110,6 @@ def test_all_invariants_hold() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.slow_cases(first=3)
 @pytest.mark.parametrize("seed", REGRESSION_SEEDS)
 def test_a_seed_that_led_to_a_fix_passes(seed):
     report = run(Options.draw(seed))

@@ -22,7 +22,7 @@ EVERY_TEST = ""
 
 
 class _WithoutTiers(ast.NodeTransformer):
-    """Removes the decorators and the ``parametrize`` shorthands that only choose a tier."""
+    """Removes the decorators and the ``parametrize`` shorthands that only choose a tier, and docstrings."""
 
     def __init__(self, module: ast.Module) -> None:
         imports = [node for node in module.body if isinstance(node, ast.ImportFrom) and node.module == "support.tiers"]
@@ -34,6 +34,8 @@ class _WithoutTiers(ast.NodeTransformer):
                 node.decorator_list = [
                     each for each in node.decorator_list if ast.unparse(each).partition("(")[0] not in TIER_MARKERS
                 ]
+                if ast.get_docstring(node) is not None:
+                    del node.body[0]
             case ast.Call(ast.Name(name), values, keywords) if name in self.shorthands:
                 if keywords:
                     return ast.Call(ast.parse("pytest.param", mode="eval").body, values, keywords)
@@ -96,7 +98,7 @@ def _fingerprints(source: bytes) -> dict[str, dict[str, list[str]]]:
             code[name].append(ast.dump(definition))
             uses[name].update(_references(definition))
     implicit = {name for name in code if name.startswith(("pytest_", "setup_", "teardown_"))}
-    implicit |= {EVERY_TEST, "pytestmark"}
+    implicit |= {EVERY_TEST, "pytestmark", "*"}
     # An import that nothing names is there for its effect, as is that of an autouse fixture.
     imports = [each for each in module.body if isinstance(each, ast.Import | ast.ImportFrom)]
     implicit |= {name for each in imports for name, _ in _bindings(each)} - named

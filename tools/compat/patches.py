@@ -32,7 +32,7 @@ class Manual:
     def __init__(self, tree: Path) -> None:
         pages = [*tree.glob("README.md"), *tree.glob("docs/*.md")]
         text = "\n".join(page.read_text("utf-8") for page in pages)
-        self._dotted = {"replikv", *re.findall(r"\breplikv(?:\.\w+)+", text)}
+        self._dotted = {"pytest", "replikv", *re.findall(r"\breplikv(?:\.\w+)+", text)}
         self._callables = set(re.findall(r"\b([A-Za-z]\w*)\(", text)) | set(re.findall(r"(?m)^### (\w+)$", text))
 
     def has_import(self, module: str, name: str = "") -> bool:
@@ -74,7 +74,7 @@ def _protected(source: bytes, manual: Manual) -> Iterator[str]:
 
 def _definitions(module: ast.Module) -> Counter[str]:
     """Count how often each name is imported anywhere in a module, or defined as a top-level function or class."""
-    aliases = [node.asname or node.name for node in ast.walk(module) if isinstance(node, ast.alias)]
+    aliases = [node.asname or node.name.partition(".")[0] for node in ast.walk(module) if isinstance(node, ast.alias)]
     return Counter([*aliases, *(node.name for node in module.body if isinstance(node, Definition))])
 
 
