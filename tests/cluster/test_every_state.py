@@ -348,12 +348,11 @@ async def test_every_operation_on_trio(autojump_clock, monkeypatch, tmp_path, st
     "Asyncio-waiting_host",
     "Asyncio-running",
     "Asyncio-stalled",
-    "Asyncio-restored",
     "Asyncio-shutting_down",
     "Threads-waiting_worker",
-    "Threads-running",
     "Threads-restarted",
     "Threads-partitioned",
+    "Threads-restored",
     "Threads-closed",
 )
 @pytest.mark.parametrize("state", [state for state in PLAIN if state != "forked"])

@@ -89,7 +89,7 @@ def test_the_demo_prints_its_steps_and_leaves_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.slow_cases("SIGINT-130", "SIGKILL--9")
+@pytest.mark.slow_cases("SIGKILL--9")
 @pytest.mark.parametrize(("name", "code"), [("SIGINT", 130), ("SIGTERM", 143), ("SIGKILL", -9)])
 def test_a_demo_that_is_ended_leaves_nothing(name: str, code: int, tmp_path: Path) -> None:
     """Its processes end and its files are deleted, also when the demo is killed."""

@@ -90,6 +90,7 @@ def mirroring(source, destination):
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("direction", ["to etcd", "from etcd"])
 def test_a_mirror_follows_under_load(direction, tmp_path):
     """Keys that were there before, those that are put and deleted meanwhile, and those that end with a lease."""

@@ -93,6 +93,7 @@ async def test_two_rolling_deploys_fire_no_alert(autojump_clock, tmp_path, prome
     prometheus.assert_fired()
 
 
+@pytest.mark.slow_cases("partition-3-alerts0", "partition-4-alerts1")
 @pytest.mark.parametrize(
     ("fault", "times", "alerts"),
     [("partition", 3, []), ("partition", 4, ["ReplikvManyElections"]), ("crash", 4, ["ReplikvManyElections"])],

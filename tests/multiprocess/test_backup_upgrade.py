@@ -60,7 +60,7 @@ def newest(location):
         return ()
 
 
-@pytest.mark.slow_cases("1f7432b", LATEST)
+@pytest.mark.slow_cases(LATEST)
 def test_each_release_restores_what_the_other_wrote(start, released, location):
     expected = {}
     for number, source in enumerate((released, CURRENT, released, CURRENT)):

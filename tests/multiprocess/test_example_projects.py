@@ -160,6 +160,7 @@ def project(request: pytest.FixtureRequest, tmp_path: Path) -> Project:
     return Project(request.param, tmp_path)
 
 
+@pytest.mark.slow_cases("django")
 def test_unit_tests_pass_and_leave_no_data_behind(project: Project) -> None:
     result = project.run(project.commands.test)
     assert "Ran 0 tests" not in result.stderr  # Django exits with 0 if it finds no tests
@@ -219,6 +220,7 @@ def check_dashboard(project: Project, client: Any) -> None:
     project.wait_for("/products", lambda products: products["tea"]["cents"] == 300)
 
 
+@pytest.mark.slow_cases("fastapi")
 def test_command_without_a_cluster_warns_and_uses_the_defaults(project: Project) -> None:
     inventory = project.commands.inventory
     project.set_up()

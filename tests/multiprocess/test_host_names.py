@@ -77,6 +77,7 @@ def test_the_log_and_doctor_name_the_loopback_address_and_the_remedy(project):
     wait_until(lambda: project.log.count("listening on loopback only") == len(PORTS))
 
 
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize(
     ("addresses", "listen"),
     [

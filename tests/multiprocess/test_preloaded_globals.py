@@ -69,6 +69,7 @@ def test_workers_share_a_global_scope_and_lock(project, command):
     assert "Traceback" not in project.log
 
 
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize(
     ("app", "command"), [(WSGI, PRELOAD), (CELERY, f"{CELERY_WORKER} --concurrency 2")], ids=["gunicorn", "celery"]
 )

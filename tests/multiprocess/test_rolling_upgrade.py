@@ -85,7 +85,7 @@ def test_two_clusters_from_one_manifest_are_upgraded(tmp_path: Path, commit: str
 
 
 @pytest.mark.slow
-@pytest.mark.slow_cases("2ebc7ca-a", "792d0ce-a", f"{LATEST}-a")
+@pytest.mark.slow_cases("2ebc7ca-a", f"{LATEST}-a")
 @pytest.mark.parametrize(
     ("commit", "upgraded"),
     [

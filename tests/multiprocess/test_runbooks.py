@@ -133,6 +133,7 @@ def test_one_host_grows_to_three_and_keeps_its_data(project):
     wait_for_state(project, *others, discount=25)
 
 
+@pytest.mark.slow_cases("gunicorn with one worker")
 @pytest.mark.parametrize(
     ("parts", "command", "workers"),
     [

@@ -69,7 +69,7 @@ def assert_released(cluster, holders):
     assert [] == [key for key in cluster.store if key.startswith("_replikv/leading/")]
 
 
-@pytest.mark.slow_cases("uvicorn", "uvicorn reload", "uvicorn worker in preloaded gunicorn", "gunicorn", "uwsgi")
+@pytest.mark.slow_cases("uvicorn", "uvicorn worker in preloaded gunicorn", "gunicorn", "uwsgi")
 @pytest.mark.parametrize(
     ("parts", "command", "status"),
     [
@@ -220,13 +220,7 @@ IN_CI = {
 }
 
 
-@pytest.mark.slow_cases(
-    "uvicorn, aio lifespan, SIGTERM",
-    "uvicorn workers, SIGINT",
-    "gunicorn, SIGTERM",
-    "gunicorn, aio lifespan, SIGINT",
-    "uwsgi, SIGTERM",
-)
+@pytest.mark.slow_cases("uvicorn, aio lifespan, SIGTERM", "gunicorn, SIGTERM", "uwsgi, SIGTERM")
 @pytest.mark.parametrize(
     ("parts", "command", "number"),
     [

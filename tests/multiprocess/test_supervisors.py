@@ -180,6 +180,7 @@ def test_gunicorn_master_runs_the_jobs_of_a_cluster_that_workers_do_not_inherit(
 # -- reloaders ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize(
     ("package", "command"),
     [
@@ -367,7 +368,7 @@ def test_a_process_that_is_not_meant_to_run_jobs_need_not_start_its_cluster(proj
 # -- uWSGI -------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow_cases("master", "no master", "threads", "lazy-apps", "fork hooks")
+@pytest.mark.slow_cases("master", "lazy-apps", "fork hooks")
 @pytest.mark.parametrize(
     ("options", "workers"),
     [

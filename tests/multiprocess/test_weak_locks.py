@@ -70,6 +70,7 @@ def inodes(directory):
 
 
 @pytest.mark.fast_cases(first=1)
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("sockets", [False, slow(True)])
 @pytest.mark.parametrize(
     ("running", "starting"),

@@ -15,7 +15,7 @@ pytestmark = [
 SETUP = """
 set -eu -o pipefail
 work=$(mktemp -d -p .)
-started=()
+declare -A started=()
 say() { echo "== $*"; }
 """
 SCRIPT = """
@@ -31,8 +31,9 @@ step_install() { [ "$BROKEN" != install ]; }
 selected+=($BROKEN)
 run_step install
 run_step one
-run_in_parallel two three
+start_steps two three
 run_step four
+finish_steps three two
 summarize
 """
 NAMES = ["one", "two", "three", "four"]

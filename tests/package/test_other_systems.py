@@ -82,6 +82,7 @@ systems = pytest.mark.parametrize("system", ["windows", "macos"])
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases("windows")
 @systems
 def test_peers_share_a_map_and_keep_it(system: str, tmp_path: Path) -> None:
     """They use TCP and disks, and the commands for directories and backups work, too."""

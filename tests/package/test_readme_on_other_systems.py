@@ -97,7 +97,7 @@ def wait_for_price(server, port, price):
     pytest.fail("the server exited")
 
 
-@pytest.mark.slow_cases("native", "docker_desktop", "windows")
+@pytest.mark.slow_cases("native", "docker_desktop")
 def test_the_cli_and_the_dashboard_reach_the_service(project):
     [port] = free_ports(1)
     workers = 1 if project.system == "windows" else 2  # uvicorn shares its socket differently on real Windows
@@ -119,7 +119,7 @@ def test_the_cli_and_the_dashboard_reach_the_service(project):
         wait_for_price(server, port, 100)
 
 
-@pytest.mark.slow_cases("native", "macos-long-path")
+@pytest.mark.slow_cases("native", "windows")
 def test_the_cli_reaches_the_first_program_before_and_after_a_kill(project):
     for value in ("one", "two"):
         with project.running(MAP, "shop") as program:

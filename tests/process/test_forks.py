@@ -112,7 +112,7 @@ def test_a_forked_worker_has_no_open_files_and_its_calls_raise(program: Run) -> 
     assert (["held []", "the parent goes on"], "") == program(child)
 
 
-@pytest.mark.slow_cases(first=2)
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize(
     ("end", "status", "told"),
     [

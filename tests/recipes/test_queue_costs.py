@@ -99,6 +99,7 @@ async def test_idle_consumers_race_only_once(autojump_clock, count, options):
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases("5-0.0005", "24-0.0005", "1-0.1")
 @pytest.mark.parametrize(("burst", "delay_s"), [(5, 0.0005), (24, 0.0005), (60, 0.0005), (1, 0.03), (1, 0.1)])
 async def test_bursts_and_slow_networks_cost_at_most_twelve_writes_per_item(autojump_clock, burst, delay_s):
     async with working(delay_s) as workers:

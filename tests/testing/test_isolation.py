@@ -332,6 +332,7 @@ def server(project):  # noqa: F811
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.usefixtures("server")
 @pytest.mark.parametrize("options", [["--basetemp=scratch"], ["-n2", "--dist=each"]], ids=["plain", "xdist"])
 def test_pytest_never_touches_the_development_cluster(options, tmp_path_factory):

@@ -150,6 +150,7 @@ def test_partial_traces_of_other_runs_are_accepted(seed: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("count", [2, long(50)])
 @pytest.mark.parametrize("traceable", [True, False])
 def test_many_traces_are_accepted(traceable: bool, count: int) -> None:
