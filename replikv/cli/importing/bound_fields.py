@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from typing import Any, Protocol
 
 from replikv.cli.importing.document import SEPARATOR
-from replikv.control.client import ControlClient
 from replikv.errors import ConfigurationError
 from replikv.machine.json_values import to_json
 from replikv.machine.values import decode_value
 
-__all__ = ["BoundFields", "parents_of"]
+__all__ = ["BoundFields", "Callee", "parents_of"]
+
+
+class Callee(Protocol):
+    """A process that answers control calls about its bound settings."""
+
+    def call(self, name: str, /, **arguments: Any) -> Any:
+        """Make a call and return its result."""
 
 
 def parents_of(key: str) -> Iterator[str]:
@@ -22,7 +28,7 @@ def parents_of(key: str) -> Iterator[str]:
 class BoundFields:
     """The fields of all bound objects, according to the peer's ``bindings`` call."""
 
-    def __init__(self, peer: ControlClient) -> None:
+    def __init__(self, peer: Callee) -> None:
         try:
             self.bindings: list[dict[str, Any]] = peer.call("bindings")
         except ConfigurationError:  # the peer runs an earlier release that lacks this call

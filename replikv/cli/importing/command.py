@@ -9,14 +9,14 @@ import functools
 import json
 import sys
 from collections.abc import Iterator, Mapping
-from typing import Any, BinaryIO, Final
+from typing import Any, Final
 
 from replikv.cli.arguments import hiding_passwords, read_address, read_path
 from replikv.cli.comments import attach_comment
 from replikv.cli.escapes import printable
 from replikv.cli.importing.bound_fields import BoundFields
 from replikv.cli.importing.document import IsOneValue
-from replikv.cli.importing.files import FORMATS, ReadOptions, check_complete, literals_of, read_file
+from replikv.cli.importing.files import FORMATS, ReadOptions, check_complete, literals_of, open_file, read_file
 from replikv.cli.importing.live_state import LiveState
 from replikv.cli.importing.pruning import Pruning, check_prefix, check_replacement
 from replikv.cli.importing.running import Difference, check_settings, compare, fit_to_settings, masked, write
@@ -26,7 +26,7 @@ from replikv.cluster.config import check_node_id
 from replikv.control.client import socket_of
 from replikv.control.host_client import HostClient
 from replikv.control.lookalikes import ineffective_writes
-from replikv.errors import ConfigurationError, EncodingError, ReplikvError, StorageError, UnavailableError
+from replikv.errors import ConfigurationError, EncodingError, ReplikvError, UnavailableError
 from replikv.machine.json_values import to_json
 from replikv.machine.jsonlines import ExportReader
 from replikv.machine.values import decode_value
@@ -295,7 +295,7 @@ def _items(
         key_bytes_max=key_bytes_max,
         value_bytes_max=value_bytes_max,
     )
-    with _opened(options.file) as file:
+    with open_file(options.file) as file:
         try:
             items, notes = read_file(file, options.file, read_options)
             yield items
@@ -303,21 +303,6 @@ def _items(
             raise EncodingError(f"{options.file}, {exc}; nothing was imported") from exc
     for note in notes:
         print(f"replikv import: {note}", file=sys.stderr)
-
-
-@contextlib.contextmanager
-def _opened(file: str) -> Iterator[BinaryIO]:
-    if file == "-":
-        yield sys.stdin.buffer
-        return
-    with contextlib.ExitStack() as stack:
-        try:
-            opened = stack.enter_context(read_path("FILE", file).open("rb"))
-        except OSError as exc:
-            if "://" in file or "@" in file.partition(":")[2]:  # do not quote an address, which may have a password
-                raise StorageError("FILE must be a file, not a URL; download or export the keys first") from None
-            raise StorageError(f"cannot open {file}: {exc.strerror or exc}") from exc
-        yield opened
 
 
 def _print_pruned(difference: Difference, *, with_values: bool) -> None:

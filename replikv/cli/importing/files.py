@@ -2,26 +2,29 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import io
 import itertools
 import json
 import re
+import sys
 from collections.abc import Iterable, Iterator
 from pathlib import PurePath
 from typing import Any, BinaryIO, Final
 
+from replikv.cli.arguments import read_path
 from replikv.cli.importing.document import Document, DocumentItems, IsOneValue
 from replikv.cli.importing.exports import RedactingExportReader
 from replikv.cli.importing.json_files import read_json
 from replikv.cli.importing.text import decode
 from replikv.cli.importing.toml_files import read_toml
-from replikv.errors import ConfigurationError, EncodingError
+from replikv.errors import ConfigurationError, EncodingError, StorageError
 from replikv.machine.commands import encode_key
 from replikv.machine.jsonlines import FORMAT
 from replikv.offline.restore import MapItems
 
-__all__ = ["FORMATS", "ReadOptions", "check_complete", "literals_of", "read_file"]
+__all__ = ["FORMATS", "ReadOptions", "check_complete", "literals_of", "open_file", "read_file"]
 
 MIB: Final = 1 << 20
 
@@ -67,6 +70,22 @@ class ReadOptions:
     """Where flattening stops. The keys that it is given include the prefix."""
     key_bytes_max: int
     value_bytes_max: int
+
+
+@contextlib.contextmanager
+def open_file(file: str) -> Iterator[BinaryIO]:
+    """Open the file that the command line names, or standard input for ``-``. Raise StorageError."""
+    if file == "-":
+        yield sys.stdin.buffer
+        return
+    with contextlib.ExitStack() as stack:
+        try:
+            opened = stack.enter_context(read_path("FILE", file).open("rb"))
+        except OSError as exc:
+            if "://" in file or "@" in file.partition(":")[2]:  # do not quote an address, which may have a password
+                raise StorageError("FILE must be a file, not a URL; download or export the keys first") from None
+            raise StorageError(f"cannot open {file}: {exc.strerror or exc}") from exc
+        yield opened
 
 
 def read_file(file: BinaryIO, name: str, options: ReadOptions) -> tuple[MapItems, list[str]]:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from decimal import Decimal
 from typing import Any, Final
 
-from replikv.cli.importing.bound_fields import BoundFields
+from replikv.cli.importing.bound_fields import BoundFields, Callee
 from replikv.cli.importing.live_state import LiveState, is_marker
 from replikv.control.client import ControlClient
 from replikv.control.protocol import LINE_BYTES_MAX
@@ -61,7 +61,7 @@ class Difference:
 
 
 def fit_to_settings(
-    peer: ControlClient,
+    peer: Callee,
     fields: BoundFields,
     items: dict[str, bytes],
     ttls_ms: Mapping[str, int],
