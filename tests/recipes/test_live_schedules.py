@@ -3,7 +3,9 @@
 import asyncio
 import dataclasses
 import datetime
+import enum
 import queue
+from zoneinfo import ZoneInfo
 
 import pydantic
 import pytest
@@ -275,6 +277,67 @@ def test_a_trigger_can_be_rebuilt_from_its_description():
     for trigger in (Every(0, 0, 0, 0.001), Every(1, 2, 3, 0), Every(36_500, 0, 0, 0), Cron("@daily", "Asia/Tokyo")):
         assert trigger.after(1e9, 1e9) == parse_trigger(trigger.description).after(1e9, 1e9)
     assert not any(map(parse_trigger, ["", "forever", "every x s", "every 0 s", "a b c d e f"]))
+
+
+def member(value, mixin=object):
+    return enum.Enum("Choice", {"ONE": value}, type=None if mixin is object else mixin).ONE
+
+
+async def test_a_schedule_is_stored_as_the_text_or_number_that_its_arguments_stand_for(autojump_clock):
+    class Named(enum.Enum):
+        DAILY = 1
+
+        def __str__(self):
+            return f"@{self.name.lower()}"
+
+    tokyo, minute = "Asia/Tokyo", datetime.timedelta(minutes=1)
+    lines = [member("@daily"), member("0 0 * * *", str), enum.StrEnum("Line", {"ONE": "@daily"}).ONE, Named.DAILY]
+    zones = [ZoneInfo(tokyo), member(tokyo), member(tokyo, str), member(ZoneInfo(tokyo))]
+    cases = [
+        *(("cron", "line", line, "0 0 * * * UTC") for line in lines),
+        *(("cron", "zone", zone, f"0 0 * * * {tokyo}") for zone in zones),
+        *(("cron", "zone", zone, "0 0 * * * UTC") for zone in (ZoneInfo("UTC"), datetime.UTC)),
+        *(("every", "seconds", seconds, "every 1 min") for seconds in (member(60, int), minute, member(minute))),
+        ("every", "hours", member(1.5), "every 90 min"),
+    ]
+    async with Cluster("a") as cluster:
+        schedule, expected = Schedule(cluster), {}
+        for method, parameter, value, when in cases:
+            for argument in (value, lambda value=value: value):
+                name = f"job {len(expected)}"
+                arguments = ({"line": "@daily"} if method == "cron" else {}) | {parameter: argument}
+                getattr(schedule, method)(**arguments, name=name)(trio.lowlevel.checkpoint)
+                expected[name] = when
+        await trio.sleep(1)
+        assert (expected, []) == ({n: describe_job(cluster.store, n)["when"] for n in expected}, cluster.doctor())
+
+
+def test_arguments_that_stand_for_no_valid_schedule_are_rejected():
+    schedule = Schedule(Cluster("a"))
+    with pytest.raises(ConfigurationError, match="unknown time zone"):
+        schedule.cron("@daily", zone=datetime.timezone(datetime.timedelta(hours=1)))
+    with pytest.raises(ConfigurationError, match="not a valid cron expression"):
+        schedule.cron(member("daily"))
+    for minutes in (member("5"), datetime.timedelta(minutes=5)):
+        with pytest.raises(ConfigurationError, match="minutes must be a number"):
+            schedule.every(minutes=minutes)
+
+
+@pytest.mark.parametrize(("is_bound_first", "when"), [(True, "every 1 h"), (False, "every 10 s")])
+async def test_a_schedule_follows_the_defaults_until_its_settings_are_bound(is_bound_first, when, autojump_clock):
+    cluster, settings, runs = Cluster("a"), Live(), []
+    if is_bound_first:
+        cluster.bind("settings/", settings)
+    async with cluster:
+        state = JobState(when="every 1 h", next=time_of_day() + 3540, due=time_of_day() - 60)  # it ran a minute ago
+        await cluster.store.update({"settings/poll_s": 3600, JobKeys("work").state: state.stored()})
+
+        @Schedule(cluster).every(seconds=lambda: settings.poll_s)
+        async def work(run):
+            runs.append(run)
+
+        await trio.sleep(1)
+        assert (when, 0 if is_bound_first else 1) == (shown(cluster)["when"], len(runs))
 
 
 def test_a_live_timedelta_with_threads():

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import datetime
+import enum
 from collections.abc import Callable
 
 import replikv
@@ -72,10 +73,10 @@ class Schedule(ScheduleBase):
     def every(
         self,
         *,
-        days: float | Callable[[], float] = 0,
-        hours: float | Callable[[], float] = 0,
-        minutes: float | Callable[[], float] = 0,
-        seconds: float | Callable[[], float | datetime.timedelta] = 0,
+        days: float | enum.Enum | Callable[[], float | enum.Enum] = 0,
+        hours: float | enum.Enum | Callable[[], float | enum.Enum] = 0,
+        minutes: float | enum.Enum | Callable[[], float | enum.Enum] = 0,
+        seconds: float | datetime.timedelta | enum.Enum | Callable[[], float | datetime.timedelta | enum.Enum] = 0,
         name: str | None = None,
         missed: Missed = "once",
         cut_off: CutOff = "skip",
@@ -97,10 +98,10 @@ class Schedule(ScheduleBase):
         schedule, or waits for its first one, and :meth:`Cluster.doctor` reports that.
 
         Args:
-            days: The days in the interval. The four units are added together.
+            days: The days in the interval. The four units are added together. An enum member stands for its value.
             hours: The hours in the interval.
             minutes: The minutes in the interval.
-            seconds: The seconds in the interval. A function may also return a ``timedelta``.
+            seconds: The seconds in the interval, or a ``timedelta``.
             name: The job's cluster-wide name. Defaults to the function's name.
             missed: What to do about runs that could not start on time. ``"once"`` performs a single run in place of all
                 of them, ``"all"`` performs each one, and ``"skip"`` drops any run that is more than a minute late.
@@ -135,9 +136,9 @@ class Schedule(ScheduleBase):
 
     def cron(
         self,
-        line: str | Callable[[], str],
+        line: str | enum.Enum | Callable[[], str | enum.Enum],
         *,
-        zone: str | Callable[[], str] = "UTC",
+        zone: str | datetime.tzinfo | enum.Enum | Callable[[], str | datetime.tzinfo | enum.Enum] = "UTC",
         name: str | None = None,
         missed: Missed = "once",
         cut_off: CutOff = "skip",
@@ -155,12 +156,14 @@ class Schedule(ScheduleBase):
         usual interval. If that adds more than a day to the wait, the job is rescheduled and may repeat a run. A job of
         either kind with ``missed="all"`` always waits, because it has already performed every run up to that time.
 
-        ``line`` and ``zone`` can be functions that read live settings, as in :meth:`every`.
+        ``line`` and ``zone`` can be functions that read live settings, as in :meth:`every`. An enum member stands for
+        its value.
 
         Args:
             line: A five-field cron expression, such as ``"0 3 * * *"``, or one of ``@hourly``, ``@daily``, ``@weekly``,
                 ``@monthly`` and ``@yearly``.
-            zone: The time zone in which the expression is evaluated, such as ``"Europe/Berlin"``.
+            zone: The time zone in which the expression is evaluated: a name such as ``"Europe/Berlin"``, a
+                ``ZoneInfo``, or ``datetime.UTC``.
             name: The job's cluster-wide name. Defaults to the function's name.
             missed: What to do about runs that could not start on time. See :meth:`every`.
             cut_off: What to do about a run that was aborted. See :meth:`every`.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import enum
 import inspect
 import math
 import zoneinfo
@@ -159,15 +160,31 @@ def declare_trigger(kind: Callable[..., Trigger], **arguments: Any) -> Trigger |
     for name, function in functions.items():
         if inspect.iscoroutinefunction(function):
             raise ConfigurationError(f"{name} cannot be an async function; use one like lambda: settings.{name}")
-    fixed = kind(**arguments | {name: _PLACEHOLDERS[name] for name in functions})
+
+    def build(results: dict[str, Any]) -> Trigger:
+        return kind(**{name: _plain(name, value) for name, value in (arguments | results).items()})
+
+    fixed = build({name: _PLACEHOLDERS[name] for name in functions})
 
     def evaluate() -> Trigger:
-        results = {name: function() for name, function in functions.items()}
-        if isinstance(seconds := results.get("seconds"), datetime.timedelta):
-            results["seconds"] = seconds.total_seconds()
-        return kind(**arguments | results)
+        return build({name: function() for name, function in functions.items()})
 
     return evaluate if functions else fixed
+
+
+def _plain(name: str, argument: object) -> object:
+    """Return the text or number that an argument stands for, so that its type does not affect the stored schedule."""
+    value = argument.value if isinstance(argument, enum.Enum) else argument
+    match name, value:
+        case "seconds", datetime.timedelta() as interval:
+            return interval.total_seconds()
+        case "zone", zoneinfo.ZoneInfo(key=str(key)):
+            return key
+        case "zone", datetime.timezone() if value == datetime.UTC:
+            return "UTC"
+        case "line", _ if len(_NICKNAMES.get(str(value), str(value)).split()) != 5:
+            return argument  # an enum's own ``__str__`` may supply the expression
+    return value
 
 
 def parse_trigger(description: str) -> Every | Cron | None:
