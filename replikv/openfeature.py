@@ -80,7 +80,7 @@ class ReplikvProvider(AbstractProvider):
         self._trio_cluster = trio_cluster
         self._lifecycle = trio_cluster._lifecycle
         self._prefix = prefix
-        self._log = get_logger("openfeature")
+        self._log = get_logger("openfeature", redact=trio_cluster.job_host.redact)
         # The task that emits events. It is set between ``initialize`` and ``shutdown``.
         self._listener: Callable[[replikv.Store, trio.Event], Awaitable[None]] | None = None
         # Whether the SDK considers this provider ready.

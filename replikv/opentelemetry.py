@@ -9,14 +9,15 @@ nothing is exported until the function returns.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+import traceback
+from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeVar
 
 try:
-    from opentelemetry.trace import Span, SpanKind, Tracer, get_tracer
+    from opentelemetry.trace import Span, SpanKind, StatusCode, Tracer, get_tracer
 except ImportError as exc:
     raise ImportError(
         "replikv.opentelemetry needs the package opentelemetry-api: pip install opentelemetry-api"
@@ -39,7 +40,7 @@ def traced(store: S, tracer: Tracer | None = None) -> S:
     ``store`` can come from a ``replikv``, ``replikv.aio`` or ``replikv.blocking`` cluster, and may be scoped or typed.
     Neither the original store nor stores derived from the result are traced. Each span is named after its operation, as
     in ``replikv put``, and is a child of the caller's span. It records the key but never the value. An exception marks
-    the span as failed. ``tracer`` defaults to a tracer from the global provider.
+    the span as failed, and is recorded without secrets. ``tracer`` defaults to a tracer from the global provider.
     """
     used = tracer or get_tracer("replikv")
     methods = {
@@ -53,20 +54,42 @@ def traced(store: S, tracer: Tracer | None = None) -> S:
 
 
 def _traced(method: Callable[..., Any], name: str, tracer: Tracer) -> Callable[..., Any]:
-    def span(args: tuple[Any, ...], kwargs: dict[str, Any]) -> AbstractContextManager[Span]:
+    @contextlib.contextmanager
+    def span(store: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[None]:
         attributes = {"db.system.name": "replikv", "db.operation.name": name}
         if name in SINGLE_KEY_OPERATIONS:
             attributes["replikv.key"] = str(args[0] if args else kwargs.get("key"))
-        return tracer.start_as_current_span(f"replikv {name}", kind=SpanKind.CLIENT, attributes=attributes)
+        with tracer.start_as_current_span(
+            f"replikv {name}",
+            kind=SpanKind.CLIENT,
+            attributes=attributes,
+            record_exception=False,
+            set_status_on_exception=False,
+        ) as current:
+            try:
+                yield
+            except Exception as exc:  # it may come from the function that is passed to ``transact``
+                if current.is_recording():
+                    _record_failure(current, exc, store)
+                raise
 
     @functools.wraps(method)
     def call(self: Any, *args: Any, **kwargs: Any) -> Any:
-        with span(args, kwargs):
+        with span(self, args, kwargs):
             return method(self, *args, **kwargs)
 
     @functools.wraps(method)
     async def call_async(self: Any, *args: Any, **kwargs: Any) -> Any:
-        with span(args, kwargs):
+        with span(self, args, kwargs):
             return await method(self, *args, **kwargs)
 
     return call_async if inspect.iscoroutinefunction(method) else call
+
+
+def _record_failure(span: Span, error: Exception, store: Any) -> None:
+    """Record an exception as OpenTelemetry does by default, but without the secrets of the store's cluster."""
+    trio_store = getattr(store, "_wrapped", store)
+    redact = getattr(trio_store, "_store", trio_store)._error_text  # a typed map wraps a plain store
+    message, stacktrace = redact(str(error)), redact("".join(traceback.format_exception(error)))
+    span.record_exception(error, {"exception.message": message, "exception.stacktrace": stacktrace})
+    span.set_status(StatusCode.ERROR, f"{type(error).__name__}: {message}")

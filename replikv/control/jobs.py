@@ -41,6 +41,7 @@ from replikv.errors import ConfigurationError
 from replikv.jobs import state as job_state
 from replikv.jobs.state import FOREVER, NEVER, PREFIX, JobKeys, PastRun
 from replikv.jobs.status import SLICE_JOBS, JobStatus, job_names, job_statuses
+from replikv.store.bound.secrets import error_text
 from replikv.store.store import Store
 from replikv.store.transact import Transaction
 
@@ -90,7 +91,7 @@ def _described_run(run: PastRun) -> dict[str, Any]:
         "node": run.node,
         "outcome": run.outcome,
         "duration_s": run.duration_s if run.duration_s >= 0 else None,
-        "error": run.error or None,
+        "error": error_text(run.error) or None,  # an earlier release may have stored a password
         "attempt": run.attempt,
     }
 

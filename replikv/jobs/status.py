@@ -5,6 +5,8 @@ Everything is derived from the local replica, so every peer reports the same, wh
 A name conflict is reported immediately, unless the functions differ only in their code or only in their schedule. Such
 differences also occur during a deployment, so they are reported after ten minutes. A conflict between explicit names,
 or between functions with the same module name, code and schedule, cannot be detected.
+
+Stored errors are masked again when they are shown, because releases up to 0.5.0 store the passwords in URLs.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from replikv.errors import ClusterClosedError
 from replikv.jobs import state as job_state
 from replikv.jobs.state import FOREVER, NEVER, OUTCOMES, PREFIX, STABLE_S, JobHistory, JobKeys, JobState, PastRun
 from replikv.process.logs import get_logger
+from replikv.store.bound.secrets import error_text
 from replikv.store.store import Store
 
 __all__ = [
@@ -113,7 +116,7 @@ class JobStatus:
                 f"is declared by {self.state.conflict}, and only one of them runs; unless a deploy is changing the"
                 " function, give each job its own name"
             )
-        if error := " ".join(self.state.schedule_error.split()):
+        if error := " ".join(error_text(self.state.schedule_error).split()):
             effect = "does not run" if self.state.next == NEVER else f"keeps its last valid one ({self.state.when})"
             found["invalid schedule"] = (
                 f"has an invalid schedule, so it {effect}: {error}; correct the setting or the schedule's function"
@@ -131,7 +134,7 @@ class JobStatus:
             return {}
         what = "was aborted" if last.outcome == "cut off" else last.outcome
         attempt = f"attempt {last.attempt}, " if last.attempt > 1 else ""
-        cause = last.error or "its process stopped, died or lost its lease"
+        cause = error_text(last.error) or "its process stopped, died or lost its lease"
         if state.outcome == "running":
             advice = "another run is in progress"
         elif is_completed:

@@ -16,6 +16,7 @@ import contextlib
 import inspect
 import logging
 import os
+import re
 import threading
 import time
 import traceback
@@ -38,6 +39,8 @@ FORK_WAIT_S: Final = 1.0
 """How long a fork waits for another thread to finish writing a log line."""
 
 _LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
+
+_FRAME_LOCATION: Final = re.compile(r'\n[ |]+File "[^"\n]*", line \d+(?:, in \S+)?$', re.MULTILINE)
 
 
 class _ForkGuard:
@@ -83,16 +86,23 @@ class Logger:
     suppressed.
     """
 
-    __slots__ = ("_bound", "_component", "_deduplicator")
+    __slots__ = ("_bound", "_component", "_deduplicator", "_redact")
 
-    def __init__(self, component: str, bound: Mapping[str, object], deduplicator: Deduplicator) -> None:
+    def __init__(
+        self,
+        component: str,
+        bound: Mapping[str, object],
+        deduplicator: Deduplicator,
+        redact: Callable[[str], str] | None,
+    ) -> None:
         self._component = component
         self._bound = bound
         self._deduplicator = deduplicator
+        self._redact = redact
 
     def bind(self, **fields: object) -> Logger:
         """Return a logger that adds these fields to every line and shares this logger's deduplication state."""
-        return Logger(self._component, {**self._bound, **fields}, self._deduplicator)
+        return Logger(self._component, {**self._bound, **fields}, self._deduplicator, self._redact)
 
     def debug(self, event: str, **fields: object) -> None:
         """Log a detail that is of interest to replikv developers."""
@@ -111,8 +121,15 @@ class Logger:
         self._write("error", event, fields, None)
 
     def exception(self, event: str, *, exc_info: BaseException, **fields: object) -> None:
-        """Log an error with its traceback."""
-        self._write("error", event, fields, exc_info)
+        """Log an error with its traceback.
+
+        Handlers format an exception themselves, so one that contains a secret is not passed to them. Its redacted
+        traceback becomes the ``reason`` field instead.
+        """
+        if self._redact is not None and (redacted := _redacted_traceback(exc_info, self._redact)) is not None:
+            self._write("error", event, fields | {"reason": redacted}, None)
+        else:
+            self._write("error", event, fields, exc_info)
 
     def _write(self, level: str, event: str, fields: dict[str, object], error: BaseException | None) -> None:
         try:
@@ -180,9 +197,26 @@ class Deduplicator:
         return repeated
 
 
-def get_logger(component: str, *, clock: Callable[[], float] = time.monotonic, **bound: object) -> Logger:
-    """Return a logger for a replikv component. Its standard library logger name is ``replikv.<component>``."""
-    return Logger(component, bound, Deduplicator(clock))
+def get_logger(
+    component: str,
+    *,
+    clock: Callable[[], float] = time.monotonic,
+    redact: Callable[[str], str] | None = None,
+    **bound: object,
+) -> Logger:
+    """Return a logger for a replikv component. Its standard library logger name is ``replikv.<component>``.
+
+    Pass ``redact`` if the logger reports the application's exceptions. It is applied to their tracebacks.
+    """
+    return Logger(component, bound, Deduplicator(clock), redact)
+
+
+def _redacted_traceback(error: BaseException, redact: Callable[[str], str]) -> str | None:
+    """Return the redacted traceback, or None if the exception can be logged as it is."""
+    text = "".join(traceback.format_exception(error))
+    # A short secret can match a path or a line number by chance. Some of structlog's renderers write the ``repr``.
+    quoted = _FRAME_LOCATION.sub("", text), describe(error)
+    return None if all(redact(each) == each.encode(errors="replace").decode() for each in quoted) else redact(text)
 
 
 def _structlog_method(name: str, component: str, level: str) -> Callable[..., object]:

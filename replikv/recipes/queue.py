@@ -602,7 +602,7 @@ class Queue:
         with claim.lease.cleanup(), contextlib.suppress(ReplikvError, KeyError):
             self._claimants.entry_of(claim)
             if self._max_deliveries is not None and failures >= self._max_deliveries:
-                reason = None if error is None else repr(error)[:ERROR_CHARACTERS_MAX]
+                reason = None if error is None else self._store._error_text(repr(error))[:ERROR_CHARACTERS_MAX]
                 dead = await self._unused_number(self._dead, number)
                 txn = self._dead_letter([delivery.fence], number, dead, count, reason)
                 if await self._store.txn(txn.compares, [Delete(claim.key), *txn.then]):
@@ -684,7 +684,9 @@ class Queue:
         for key, item in self._store.items(self._dead + PADDING):
             number = key[len(self._dead) :]
             failures = self._store.local.get(self._failures + number, {})
-            found.append(DeadItem(int(number), item, failures.get("deliveries"), failures.get("error")))
+            if isinstance(error := failures.get("error"), str):  # an earlier release may have stored a password
+                error = self._store._error_text(error, is_stored=True)
+            found.append(DeadItem(int(number), item, failures.get("deliveries"), error))
         return found
 
     def dead_letters(self) -> dict[int, Any]:

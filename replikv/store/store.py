@@ -40,6 +40,7 @@ from replikv.store.arguments import (
     short_repr,
     unwrap,
 )
+from replikv.store.bound.secrets import error_text
 from replikv.store.change import Change, Kind
 from replikv.store.clearing import clear
 from replikv.store.encoding import Encoder
@@ -120,6 +121,13 @@ class Store(LocalReads):
     def _pinned(self) -> Store:
         """Return the same view, tied to the latest run. Raises ClusterClosedError instead of starting the cluster."""
         return Store._linked(Link.pinned_to(self._link.latest()), self._prefix)
+
+    def _error_text(self, error: BaseException | str, *, is_stored: bool = False) -> str:
+        """Return an error as text without the cluster's secrets. Thread-safe.
+
+        An error that ``is_stored`` is only checked for passwords in URLs, which is fast enough for a long listing.
+        """
+        return error_text(error, () if is_stored else self._link.bindings or ())
 
     def _run_local(self, create: Callable[[Store], T]) -> Callable[[], T]:
         """Return a function that returns one object per run, which ``create`` makes from a pinned store.
@@ -715,7 +723,9 @@ class Store(LocalReads):
         self._check_can_subscribe()
         self._hub.check_open()
         self._replicator.check_same_thread()
-        subscription = Subscription(self._hub, options, since, snapshot, callback, on_error, self._replicator)
+        subscription = Subscription(
+            self._hub, options, since, snapshot, callback, on_error, self._replicator, self._error_text
+        )
         self._replicator.start_soon(subscription._run, f"subscription to {selection}")
         return subscription
 

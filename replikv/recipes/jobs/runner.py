@@ -66,7 +66,7 @@ class JobRunner:
         self.job = job
         self._process = process
         self._store = process.cluster.store
-        self.log = get_logger("jobs", node=process.node_id, job=job.name)
+        self.log = get_logger("jobs", redact=job.redact, node=process.node_id, job=job.name)
         # The latest revision of the job's state, and when this process first saw it.
         self._revision, self._unchanged_since = -1, 0.0
         self._has_logged_conflict = False

@@ -1,4 +1,7 @@
-"""Finds the values of secret settings in a text, such as an error message."""
+"""Finds the values of secret settings in a text, such as an error message.
+
+Whatever stores, shows or logs the text of an application's exception passes it through :func:`error_text`.
+"""
 
 from __future__ import annotations
 
@@ -6,17 +9,33 @@ import contextlib
 import functools
 import json
 import re
+import traceback
 import urllib.parse
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from replikv.store.bound.conversion import interpretations, may_be_json
 from replikv.store.bound.fields import ATOMS, fields_of, is_secret, library_of
 
-__all__ = ["HIDDEN", "holds_secret", "parts_of", "quotes", "redact", "redactor", "texts_of", "without_passwords"]
+if TYPE_CHECKING:
+    from replikv.store.bound.binding import Binding
+
+__all__ = [
+    "HIDDEN",
+    "error_text",
+    "holds_secret",
+    "parts_of",
+    "quotes",
+    "redact",
+    "redactor",
+    "texts_of",
+    "without_passwords",
+]
 
 HIDDEN: Final = "**********"
 """The placeholder displayed instead of a secret, as in pydantic."""
+
+_ALL_HIDDEN: Final = "the error is hidden because it may contain a secret"
 
 SHORT_CHARACTERS_MAX: Final = 3
 """The maximum length of a "short" secret. Such secrets are likely to appear inside other words or numbers by chance."""
@@ -24,10 +43,38 @@ SHORT_CHARACTERS_MAX: Final = 3
 FRAGMENT_CHARACTERS_MIN: Final = 12
 """The length from which the start or the end of a secret is hidden too. Many error messages abbreviate long values."""
 
+ERROR_CHARACTERS_MAX: Final = 32_000
+"""How much of an error is kept. Masking runs in an event loop, and an error may quote a whole response body."""
+
+_LOOKAHEAD_CHARACTERS: Final = 1_001
+"""How far to read past that limit to recognize a secret that crosses it: the longest URL password, and its ``@``."""
+
 _URL_PASSWORD: Final = re.compile(r"(://[^\s/:]{0,200}:)(?!\d+(?:[/,?]|$))\S{1,1000}@")  # digits alone are a port
 
 _TOKEN: Final = re.compile(r"[A-Za-z0-9_.~+/=-]*")
 """The usual form of a key, of which a table may have thousands. Only a URL escapes any of these characters."""
+
+
+def error_text(error: BaseException | str, bindings: Iterable[Binding] = ()) -> str:
+    """Return an error as text that is safe to store, show or log. Thread-safe.
+
+    The passwords in URLs and the secrets and credentials of the bindings are replaced with the placeholder. An
+    exception is described by its type, message and notes. Shorten the result, never the argument, because a secret that
+    is cut in two is no longer recognized.
+    """
+    text = error if isinstance(error, str) else "".join(traceback.format_exception_only(error)).strip()
+    if not (text := text[: ERROR_CHARACTERS_MAX + _LOOKAHEAD_CHARACTERS]):
+        return ""
+    secrets = [secret for binding in bindings for secret in binding.known_secrets()]
+    try:
+        hidden = _find(*_index(secrets, text), text) if secrets else bytearray(len(text))
+    except RecursionError:
+        return _ALL_HIDDEN
+    # Both kinds are found in the original text. Replacing one kind first could make the other unrecognizable.
+    for url in _URL_PASSWORD.finditer(text) if "@" in text else ():
+        start, end = url.end(1), url.end() - len("@")
+        hidden[start:end] = b"\1" * (end - start)
+    return _replace(text, hidden[:ERROR_CHARACTERS_MAX]).encode(errors="replace").decode()
 
 
 def without_passwords(text: str) -> str:
@@ -83,17 +130,23 @@ def redact(text: str, secrets: Iterable[object]) -> str:
 def redactor(secrets: Iterable[object], only_for: str | None = None) -> Callable[[str], str]:
     """Return a function that does what :func:`redact` does, and is faster for several texts."""
     try:
-        parts = parts_of(secrets)
-        if only_for is not None and len(parts) > len(only_for) // 10:  # otherwise, indexing the text takes longer
-            parts = frozenset(_candidates(parts, only_for))
-        plain = {found for part in parts for found in texts_of(part) if found}
+        by_fragment, lengths = _index(secrets, only_for)
     except RecursionError:
-        return lambda _: "the error is hidden because it may contain a secret"
+        return lambda _: _ALL_HIDDEN
+    return lambda text: _replace(text, _find(by_fragment, lengths, text))
+
+
+def _index(secrets: Iterable[object], only_for: str | None) -> tuple[dict[str, list[str]], set[int]]:
+    """Return the spellings of the secrets, indexed by their starts and ends, and the lengths of those fragments."""
+    parts = parts_of(secrets)
+    if only_for is not None and len(parts) > len(only_for) // 10:  # otherwise, indexing the text takes longer
+        parts = frozenset(_candidates(parts, only_for))
+    plain = {found for part in parts for found in texts_of(part) if found}
     by_fragment: dict[str, list[str]] = {}
     for spelling in {spelling for secret in plain for spelling in _spellings(secret)}:
         for fragment in {spelling[:FRAGMENT_CHARACTERS_MIN], spelling[-FRAGMENT_CHARACTERS_MIN:]}:
             by_fragment.setdefault(fragment, []).append(spelling)
-    return functools.partial(_redact, by_fragment, set(map(len, by_fragment)))
+    return by_fragment, set(map(len, by_fragment))
 
 
 def _candidates(parts: Iterable[object], text: str) -> Iterator[object]:
@@ -115,22 +168,27 @@ def parts_of(secrets: Iterable[object]) -> frozenset[object]:
     return frozenset(found)
 
 
-def _redact(by_fragment: dict[str, list[str]], lengths: set[int], text: str) -> str:
-    """Redact a text. ``by_fragment`` indexes the secrets by their starts and ends, which have these ``lengths``."""
+def _find(by_fragment: dict[str, list[str]], lengths: set[int], text: str) -> bytearray:
+    """Return a byte for each character of a text, which is 1 if it belongs to a secret. See :func:`_index`."""
     if len(by_fragment) < len(text):
         fragments = {fragment for fragment in by_fragment if fragment in text}
     else:
         fragments = {text[start : start + length] for length in lengths for start in range(len(text))}
-    if not (spellings := {spelling for fragment in fragments for spelling in by_fragment.get(fragment, ())}):
-        return text
     hidden = bytearray(len(text))  # marked first and replaced later, because secrets can overlap
-    for spelling in spellings:
+    for spelling in {spelling for fragment in fragments for spelling in by_fragment.get(fragment, ())}:
         for start, end in _beginnings(text, spelling):
             hidden[start:end] = b"\1" * (end - start)
         for start, end in (
             _beginnings(text[::-1], spelling[::-1]) if spelling[-FRAGMENT_CHARACTERS_MIN:] in text else ()
         ):
             hidden[len(text) - end : len(text) - start] = b"\1" * (end - start)
+    return hidden
+
+
+def _replace(text: str, hidden: bytearray) -> str:
+    """Replace each run of marked characters with the placeholder. The result ends where ``hidden`` does."""
+    if 1 not in hidden:
+        return text[: len(hidden)]
     return "".join(
         HIDDEN if hidden[run.start()] else text[run.start() : run.end()] for run in re.finditer(b"\0+|\1+", hidden)
     )

@@ -27,7 +27,7 @@ from typing import Any, Final
 from replikv.errors import ConfigurationError, EncodingError, ValueTooLargeError
 from replikv.machine.values import decode_value, encode_value
 from replikv.store.bound.fields import fields_of, is_secret_class, library_of, types_in
-from replikv.store.bound.secrets import without_passwords
+from replikv.store.bound.secrets import error_text
 from replikv.store.equality import same_values
 from replikv.store.typed.shapes import MismatchError, as_read, check_recurs, describe
 from replikv.store.typed.texts import NO_SECRETS, from_text, is_stored_as_text, to_text
@@ -142,7 +142,7 @@ class ModelCodec(abc.ABC):
         return type(value).__qualname__ if self.has_secrets else describe(value)
 
     def _failure(self, what: str, exc: Exception) -> MismatchError:
-        reason = without_passwords(" ".join(self._reason(exc).split()))[:_REASON_MAX]
+        reason = " ".join(error_text(self._reason(exc)).split())[:_REASON_MAX]
         return MismatchError(f"{self.description} {what}: {type(exc).__qualname__}: {reason}")
 
     def _reason(self, exc: Exception) -> str:

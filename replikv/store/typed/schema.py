@@ -22,7 +22,7 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar
 from replikv.errors import ConfigurationError, SchemaError, ValueTooLargeError
 from replikv.store.bound.annotations import resolved
 from replikv.store.bound.fields import is_secret_class
-from replikv.store.bound.secrets import HIDDEN
+from replikv.store.bound.secrets import HIDDEN, error_text
 from replikv.store.equality import same_values
 from replikv.store.typed.models import ModelCodec, model_codec_of
 from replikv.store.typed.shapes import (
@@ -157,7 +157,8 @@ class Schema(Generic[T]):
             try:
                 fields = upgrade(fields)
             except Exception as exc:
-                raise MismatchError(f"the upgrade from version {step} failed: {type(exc).__qualname__}: {exc}") from exc
+                reason = f"{type(exc).__qualname__}: {error_text(str(exc))}"
+                raise MismatchError(f"the upgrade from version {step} failed: {reason}") from exc
             if type(fields) is not dict:
                 raise MismatchError(f"the upgrade from version {step} must return a dict, not {describe(fields)}")
         return fields

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 from replikv.errors import EncodingError, ValueTooLargeError
 from replikv.machine.values import decode_value, encode_value
 from replikv.store.arguments import short_repr
-from replikv.store.bound.secrets import without_passwords
+from replikv.store.bound.secrets import error_text, without_passwords
 from replikv.store.typed.texts import from_text, to_text
 
 __all__ = [
@@ -494,7 +494,8 @@ class RecordShape(Shape):
         try:
             return self._class(**arguments)
         except Exception as exc:  # validators and __post_init__ may raise anything
-            raise MismatchError(f"{self.description} rejected the value: {type(exc).__qualname__}: {exc}") from exc
+            reason = f"{type(exc).__qualname__}: {error_text(str(exc))}"
+            raise MismatchError(f"{self.description} rejected the value: {reason}") from exc
 
 
 class _Nothing:

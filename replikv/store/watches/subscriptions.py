@@ -22,6 +22,7 @@ from replikv.machine.record import is_live
 from replikv.process.exception_groups import is_cancellation
 from replikv.process.forks import ProcessLocal, fork_count
 from replikv.process.logs import describe, get_logger
+from replikv.store.bound.secrets import error_text
 from replikv.store.change import Change
 from replikv.store.entry import entry_of
 from replikv.store.replicator import Replicator
@@ -77,6 +78,7 @@ class Subscription(ProcessLocal):
         callback: Callable[[Change], object],
         on_error: Callable[[Exception], object] | None,
         replicator: Replicator,
+        redact: Callable[[str], str],
     ) -> None:
         self._hub = hub
         self._options = options
@@ -91,7 +93,8 @@ class Subscription(ProcessLocal):
         hub.check_retained(since)
         self._watch._start()
         self._scope = trio.CancelScope()
-        self._log = get_logger("subscriptions")
+        self._redact = redact
+        self._log = get_logger("subscriptions", redact=redact)
         if isinstance(callback, Relay):
             hub.relayed[self] = options.selection, fork_count()
 
@@ -122,7 +125,7 @@ class Subscription(ProcessLocal):
                     self._watch._close()
                     await self._call_on_error(exc)
                     return
-                while True:
+                while self._hub.runs_callbacks:
                     try:
                         await self._deliver()
                     except BaseExceptionGroup as group:
@@ -138,7 +141,7 @@ class Subscription(ProcessLocal):
             pass  # the cluster closed or the subscription was cancelled
         except BaseException as exc:
             if not is_cancellation(exc):
-                log_exit(exc)
+                log_exit(exc, self._redact)
             raise
         finally:
             self._cancelled = True  # a thread may still be working on a batch
@@ -269,13 +272,13 @@ class Subscription(ProcessLocal):
         try:
             await _call(self._on_error, error)
         except Exception as exc:
-            self._log.exception("a subscription's on_error failed", exc_info=exc, error=describe(error))
+            self._log.exception("a subscription's on_error failed", exc_info=exc, error=self._redact(describe(error)))
 
 
-def log_exit(error: BaseException) -> None:
+def log_exit(error: BaseException, redact: Callable[[str], str] = error_text) -> None:
     """Log that a callback's exception, such as SystemExit, is propagating to the program's event loop."""
     log = get_logger("subscriptions")
-    log.warning("a subscription's callback ends the program", error=describe(error))
+    log.warning("a subscription's callback ends the program", error=redact(describe(error)))
 
 
 def as_failure(error: BaseException) -> Exception:
