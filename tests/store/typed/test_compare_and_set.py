@@ -2,9 +2,11 @@
 
 import dataclasses
 import time
+import uuid
 
 from pydantic import BaseModel, computed_field
 
+from replikv import KEEP
 from replikv.testing.peers import Peers
 
 
@@ -40,6 +42,24 @@ async def test_a_replica_that_has_not_received_the_expected_value_yet_still_matc
         await ahead.put("ann", Session())
         assert "ann" not in behind
         assert await behind.compare_and_set("ann", Session(), Session(hits=1))
+
+
+async def test_an_old_record_that_gets_a_new_default_at_each_read_needs_replace(store):
+    @dataclasses.dataclass
+    class Tagged(Stock):
+        tags: list[str] = dataclasses.field(default_factory=list)
+
+    @dataclasses.dataclass
+    class Identified(Stock):
+        id: uuid.UUID = dataclasses.field(default_factory=uuid.uuid4)
+
+    await store.typed("stocks/", Stock).update({"tea": Stock(1), "rice": Stock(1)})
+    tagged, stocks = store.typed("stocks/", Tagged), store.typed("stocks/", Identified)
+    assert await tagged.compare_and_set("rice", tagged["rice"], Tagged(2))
+    assert not await stocks.compare_and_set("tea", stocks["tea"], Identified(2))
+    entry = stocks.entry("tea")
+    assert await stocks.replace("tea", entry.value, revision=entry.mod_revision, lease=KEEP)
+    assert await stocks.compare_and_set("tea", stocks["tea"], Identified(2))
 
 
 async def test_the_expected_value_need_not_pass_the_validators(store):
