@@ -30,12 +30,21 @@ def as_written(annotation: Any, value: Any, literal: Any) -> Any:
             return [as_written(_type_at(members, at), item, literal[at]) for at, item in enumerate(value)]
         key_type = next((each[0] for each in map(typing.get_args, members) if len(each) == 2), Any)
         return {
-            as_written(key_type, name, spelling): as_written(_type_at(members, spelling), item, literal[spelling])
+            _key_as_written(key_type, name, spelling): as_written(_type_at(members, spelling), item, literal[spelling])
             for (name, item), spelling in zip(value.items(), literal, strict=True)
         }
     if not isinstance(literal, str) or any(each in (type(value), Any, object) for each in members):
         return value
     return literal if any(_takes_text(member, value, literal) for member in members) else value
+
+
+def _key_as_written(annotation: Any, name: Any, spelling: Any) -> Any:
+    """Return a dict's key. Without a type to go by, ``NO``, ``010`` and ``12:30`` are names, as their author meant."""
+    if not isinstance(spelling, str) or not any(each in (Any, object) for each in alternatives(annotation)):
+        return as_written(annotation, name, spelling)
+    if isinstance(name, int):  # including bools
+        return name if str(name).lower() == spelling.lower() else spelling
+    return spelling if isinstance(name, float) and ":" in spelling else name
 
 
 def _takes_text(member: Any, value: Any, literal: str) -> bool:
