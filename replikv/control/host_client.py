@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Generator
+from collections.abc import Collection, Generator, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -17,7 +17,8 @@ from replikv.control.client import ANSWER_TIMEOUT_S, ControlClient, NoPeerError
 from replikv.control.notices import read_notices
 from replikv.control.protocol import worker_sockets
 from replikv.control.worker_findings import WorkerFindings, ask_workers, merge_problems
-from replikv.errors import ConfigurationError, ReplikvError
+from replikv.errors import ConfigurationError, ReplikvError, SchemaError
+from replikv.machine.reserved_keys import RESERVED_PREFIX
 
 __all__ = ["HostClient"]
 
@@ -52,6 +53,10 @@ class _Process:
             bindings = []
         keys, secrets = (frozenset(key for one in bindings for key in one[name]) for name in ("keys", "secrets"))
         return cls(path, tuple(one["prefix"] for one in bindings), keys, secrets)
+
+    def refuses(self, key: str) -> bool:
+        """Return whether this process would reject any value for a key, because its class has no such field."""
+        return key.startswith(self.prefixes) and key not in self.keys and RESERVED_PREFIX not in key
 
 
 class HostClient(ControlClient):
@@ -99,6 +104,11 @@ class HostClient(ControlClient):
                 return self._items(reader, name, arguments)
         return super().items(name, **arguments)
 
+    def check_writable(self, keys: Collection[str]) -> None:
+        """Raise SchemaError if no process can set these keys together, because each lacks a field that another has."""
+        if self._worker_sockets:
+            self._writer(keys, ())
+
     def _call_for_keys(self, name: str, arguments: dict[str, Any], keys: list[Any]) -> Any:
         owned: dict[_Process, list[Any]] = {}
         for key in keys:
@@ -113,9 +123,32 @@ class HostClient(ControlClient):
             raise ConfigurationError("no single process has bound all of these settings; change them separately")
         values = dict(arguments["values"])
         for owner, own in owned.items():
-            part = arguments | {"values": {key: values[key] for key in own}}
-            values |= self._call(owner, "check" if name == "update" else name, part) or {}
-        return values if name == "as_written" else self._call(next(iter(owned)), name, arguments)
+            # A validator may compare a field with one that another release has, too.
+            part = {key: value for key, value in values.items() if key in own or key in owner.keys}
+            if name == "as_written":
+                values |= self._call(owner, name, arguments | {"values": {key: part[key] for key in own}})
+            else:
+                self._call(owner, "check", arguments | {"values": part})
+        if name != "update":
+            return values if name == "as_written" else None
+        return self._call(self._writer(values.keys() - set(arguments.get("deleted") or ()), owned), name, arguments)
+
+    def _writer(self, keys: Collection[str], preferred: Iterable[_Process]) -> _Process:
+        """Return a process that can set all of these keys in one write. Any process can delete a key."""
+        known = sorted(key for key in keys if any(key in each.keys for each in self._processes))
+        lacking: dict[str, None] = {}
+        for process in (*preferred, *self._processes):
+            if (key := next(filter(process.refuses, known), None)) is None:
+                return process
+            lacking[key] = None
+        raise SchemaError(
+            "the processes on this host have bound different classes to the same prefix, as during a deploy, and none"
+            f" of them has all of {', '.join(sorted(lacking))}, so these cannot change together; set them one at a time"
+            " with 'replikv put' first, or wait until the deploy has finished",
+            min(lacking),
+            "",
+            None,
+        )
 
     def _owner(self, key: str) -> _Process | None:
         """Return a process that has bound the key or, failing that, its prefix."""
