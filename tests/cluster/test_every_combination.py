@@ -68,7 +68,7 @@ machine    gone    gone       new      gone      gone        new          gone
 json       old     new        both     old       old         both         old
 settings   old     new        old      old       old         old          old
 temporary  gone    gone       new      gone      old         old          old
-dependent  gone    new        refused  gone      old         refused      old
+dependent  gone    new        refused  gone      old         old          old
 invalid    old     new        refused  old       old         refused      old
 spoiled    old     new        old      old       old         old          old
 overdue    old     new        both     old       old         both         old

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Protocol
 
 from replikv.cli.importing.document import SEPARATOR
-from replikv.errors import ConfigurationError
+from replikv.errors import ConfigurationError, SchemaError
 from replikv.machine.json_values import to_json
 from replikv.machine.values import decode_value
 
@@ -34,8 +35,9 @@ class BoundFields:
         except ConfigurationError:  # the peer runs an earlier release that lacks this call
             self.bindings = []
         self.prefixes = tuple(each["prefix"] for each in self.bindings)
-        self.keys, self.secrets, self.unions = (
-            {key for each in self.bindings for key in each.get(name, ())} for name in ("keys", "secrets", "unions")
+        self.keys, self.secrets, self.unions, self.optional = (
+            {key for each in self.bindings for key in each.get(name, ())}
+            for name in ("keys", "secrets", "unions", "optional")
         )
         self.nested = self.keys.intersection(parent for key in self.keys for parent in parents_of(key))
         """The keys of the objects whose fields have keys of their own."""
@@ -53,6 +55,27 @@ class BoundFields:
         if key in self.unions and key in self.nested:  # only one of its members has keys for its fields
             return any(key + SEPARATOR + entry not in self.keys for entry in entries)
         return key in self.keys and key not in self.nested
+
+    @contextlib.contextmanager
+    def explaining_releases(self, keys: Iterable[str]) -> Iterator[None]:
+        """Surround the validation of these keys, to say when a rejection may be the verdict of only one release."""
+        try:
+            yield
+        except SchemaError as exc:
+            if not (disputed := sorted(filter(self._differs_between_classes, self.nested.intersection(keys)))):
+                raise
+            raise SchemaError(
+                f"{exc} (the processes on this host have bound different classes for {', '.join(disputed)}; if a deploy"
+                " is in progress, import the file when it has finished)",
+                disputed[0],
+                "",
+                None,
+            ) from exc
+
+    def _differs_between_classes(self, key: str) -> bool:
+        """Return whether several classes have a nested object under this key, and give it different fields."""
+        owners = (each["keys"] for each in self.bindings if key in each["keys"])
+        return len({frozenset(one for one in keys if one.startswith(key + SEPARATOR)) for keys in owners}) > 1
 
     def json_values(self, items: Mapping[str, bytes]) -> dict[str, Any]:
         """Return the items that are under a bound prefix, in the form that control calls take."""

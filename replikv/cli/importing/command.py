@@ -8,7 +8,7 @@ import dataclasses
 import functools
 import json
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from replikv.cli.arguments import hiding_passwords, read_address, read_path
@@ -19,8 +19,9 @@ from replikv.cli.importing.document import IsOneValue
 from replikv.cli.importing.files import FORMATS, ReadOptions, check_complete, literals_of, open_file, read_file
 from replikv.cli.importing.live_state import LiveState
 from replikv.cli.importing.pruning import Pruning, check_prefix, check_replacement
+from replikv.cli.importing.records import StoredRecords
 from replikv.cli.importing.running import Difference, check_settings, compare, fit_to_settings, masked, write
-from replikv.cli.importing.side_effects import changed_lifetimes, overridden_entries, rewound_counters
+from replikv.cli.importing.side_effects import changed_lifetimes, ended_overrides, overridden_entries, rewound_counters
 from replikv.cli.restore import checked_address, leased_keys_note, report
 from replikv.cluster.config import check_node_id
 from replikv.control.client import socket_of
@@ -53,6 +54,9 @@ Pass --format when you pipe YAML, TOML or .env. JSON is an object, or an array o
 that form a key are always text. TOML times without a date must be quoted. Values in .env are text, and $NAME is not
 expanded. Values from etcd and Consul are text if they are valid UTF-8, and bytes otherwise. In a new cluster, all keys
 get the same revision, which is at least one billion.
+
+A nested object with an integer "schema-version" is a record of a typed map and stays whole, unless the cluster already
+stores it flattened. The command names each temporary override that the file ends.
 
 To make the settings match a file that you keep in Git:
 
@@ -106,7 +110,7 @@ def add_import(parser: argparse.ArgumentParser) -> None:
         dest="flatten",
         action="store_false",
         help='store a nested object as one value; by default, {"a": {"b": 1}} becomes the key a/b, unless a is'
-        " a live setting that holds a dict",
+        " a live setting that holds a dict, or a record of a typed map",
     )
     parser.add_argument(
         "--format", choices=FORMATS, help="the file format (default: detected from the name and contents)"
@@ -192,11 +196,13 @@ def _import_running(options: argparse.Namespace) -> None:
         raise UnavailableError(f"{exc}. To create a new cluster there, add --node-id") from exc
     with peer:
         limits, fields = peer.call("limits"), BoundFields(peer)
-        with _items(options, limits["key_bytes_max"], limits["value_bytes_max"], fields.is_one_value) as items:
+        records, sizes = StoredRecords(peer, options.prefix), (limits["key_bytes_max"], limits["value_bytes_max"])
+        with _items(options, *sizes, fields.is_one_value, records.is_record) as items:
             read = dict(items.items())
             found, ttls_ms = fit_to_settings(peer, fields, read, ttls_of(items), lambda: literals_of(items))
             is_export = isinstance(items, ExportReader)
-            job = _RunningImport(peer, fields, limits, found, ttls_ms, is_export, options.flatten and not is_export)
+            is_flattened = options.flatten and not is_export
+            job = _RunningImport(peer, fields, records, limits, found, ttls_ms, is_export, is_flattened)
             if options.prune:
                 check_complete(items, len(found))
                 attach_comment(peer, options.comment, [options.prefix], prefix=True)
@@ -206,9 +212,13 @@ def _import_running(options: argparse.Namespace) -> None:
                 if job.is_flattened:  # otherwise, the user asked to replace whole values
                     for key, value in fields.whole_unions(found):
                         check_replacement(peer, key, value)
+                difference, live, writes = job.plan()
         if not options.prune:
             attach_comment(peer, options.comment, found)
-            difference = job.merge(dry_run=options.dry_run)
+            # Warn first, because a second attempt after an interruption no longer sees the old values.
+            job.print_side_effects(difference, live)
+            if not options.dry_run:
+                write(peer, writes, ttls_ms, limits, live)
         _print_pruned(difference, with_values=options.dry_run)
         if options.dry_run:
             _print_dry_run(difference, found, ttls_ms, items.leased, fields.bindings)
@@ -224,53 +234,56 @@ class _RunningImport:
 
     peer: HostClient
     fields: BoundFields
+    records: StoredRecords
     limits: dict[str, int]
     found: dict[str, bytes]
     ttls_ms: dict[str, int]
     is_export: bool
     is_flattened: bool
 
-    def merge(self, *, dry_run: bool) -> Difference:
-        """Write the items that differ, in as many steps as it takes."""
-        difference, live, writes = self._compare()
-        # Warn first, because a second attempt after an interruption no longer sees the old values.
-        self._print_side_effects(difference, live)
-        if not dry_run:
-            write(self.peer, writes, self.ttls_ms, self.limits, live)
-        return difference
-
     def prune(self, prefix: str, *, dry_run: bool) -> Difference:
         """Write the items that differ and delete the other keys under the prefix, in one transaction."""
         for _ in range(CONFLICTS_MAX):
             pruning = Pruning(self.peer, self.fields, prefix, self.found)
-            difference, live, writes = self._compare()
+            difference, live, writes = self.plan()
             if live.counters or writes.keys() & self.ttls_ms.keys():
                 raise EncodingError(
                     "queues and keys with a TTL cannot be written in one transaction; import without --prune first"
                 )
             if pruning.write(writes, self.limits, dry_run=dry_run):
                 difference.deleted, difference.kept = pruning.deleted, pruning.kept
-                self._print_side_effects(difference, live)
+                self.print_side_effects(difference, live)
                 for warning in pruning.warnings():
                     _warn(warning)
+                for note in pruning.notes():
+                    print(f"replikv import: note: {printable(note)}", file=sys.stderr)
                 return difference
         raise ReplikvError("another client keeps changing the keys to prune, so nothing was imported; try again")
 
-    def _compare(self) -> tuple[Difference, LiveState, dict[str, bytes]]:
+    def plan(self) -> tuple[Difference, LiveState, dict[str, bytes]]:
+        """Compare the file with the cluster, and select the items to write. Raise EncodingError if that is unsafe."""
         peer, found = self.peer, self.found
         difference = compare(peer, found, self.ttls_ms)
         live = LiveState(
             peer, found, difference.same, difference.changed, is_export=self.is_export, settings=self.fields.keys
         )
         difference.skip({key for keys in live.skipped.values() for key in keys})
-        return difference, live, {key: value for key, value in found.items() if difference.writes(key)}
+        writes = {key: value for key, value in found.items() if difference.writes(key)}
+        if self.is_flattened:
+            self.records.check_not_split([key for key in difference.new if key not in self.fields.keys], found)
+        peer.check_writable(writes.keys() - self.ttls_ms.keys())
+        return difference, live, writes
 
-    def _print_side_effects(self, difference: Difference, live: LiveState) -> None:
+    def print_side_effects(self, difference: Difference, live: LiveState) -> None:
+        """Report what the counts of new and changed keys do not show."""
         for label in live.skipped:
             print(f"skipped  {printable(label)}: the cluster keeps its own state")
         if self.is_export:
-            for warning in (*rewound_counters(difference, self.found), *changed_lifetimes(difference, self.ttls_ms)):
+            lifetimes = changed_lifetimes(difference, self.ttls_ms, self.fields.keys)
+            for warning in (*rewound_counters(difference, self.found), *lifetimes):
                 _warn(warning)
+        for warning in ended_overrides(self.peer, self.fields, difference, is_export=self.is_export):
+            _warn(warning)
         for warning in overridden_entries(
             self.peer, self.fields, difference, self.found, is_flattened=self.is_flattened
         ):
@@ -283,7 +296,11 @@ def _warn(message: str) -> None:
 
 @contextlib.contextmanager
 def _items(
-    options: argparse.Namespace, key_bytes_max: int, value_bytes_max: int, is_one_value: IsOneValue | None = None
+    options: argparse.Namespace,
+    key_bytes_max: int,
+    value_bytes_max: int,
+    is_one_value: IsOneValue | None = None,
+    is_record: Callable[[str], bool] = lambda _: True,
 ) -> Iterator[MapItems]:
     """Yield the file's items. If the ``with`` body raises EncodingError, prefix its message with the file name."""
     read_options = ReadOptions(
@@ -292,6 +309,7 @@ def _items(
         prefix=options.prefix,
         flatten=options.flatten,
         is_one_value=is_one_value,
+        is_record=is_record,
         key_bytes_max=key_bytes_max,
         value_bytes_max=value_bytes_max,
     )

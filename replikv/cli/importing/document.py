@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from replikv.errors import EncodingError
 from replikv.machine.commands import encode_key
 from replikv.machine.values import encode_value
+from replikv.store.typed.schema import VERSION_ENTRY
 
 __all__ = [
     "DEPTH_MAX",
@@ -18,8 +19,10 @@ __all__ = [
     "DocumentEntry",
     "DocumentItems",
     "IsOneValue",
+    "StaysWhole",
     "at_line",
     "flattened",
+    "is_versioned",
     "unparsable",
 ]
 
@@ -31,7 +34,10 @@ DEPTH_MAX: Final = 1000
 """The maximum nesting depth, the same as libyaml's. A YAML mapping that contains itself hits this limit."""
 
 IsOneValue: TypeAlias = Callable[[str, Iterable[str]], bool]
-"""Given a mapping's key and the names of its entries, returns whether flattening stops there."""
+"""Given a mapping's key and the names of its entries, returns whether it is the value of one setting."""
+
+StaysWhole: TypeAlias = Callable[[str, Iterable[str], bool], bool]
+"""Given a mapping's key, the names of its entries and :func:`is_versioned`, returns whether flattening stops there."""
 
 
 class DocumentEntry(NamedTuple):
@@ -119,10 +125,15 @@ def unparsable(language: str, text: str, line: int | None, reason: object) -> En
     return EncodingError(at_line(line, f"invalid {language}: {reason}{hint}"))
 
 
-def flattened(tree: dict[str, Any], *, is_one_value: IsOneValue) -> Iterator[DocumentEntry]:
+def is_versioned(value: Any) -> bool:
+    """Return whether a value has the form in which a typed map stores its records."""
+    return type(value) is dict and type(value.get(VERSION_ENTRY)) is int
+
+
+def flattened(tree: dict[str, Any], *, stays_whole: StaysWhole) -> Iterator[DocumentEntry]:
     """Yield the entries of nested dicts. Each entry's location is the tuple of dict keys that leads to it.
 
-    Those dict keys are joined to form the entry's key. A dict is kept whole if it is empty or ``is_one_value``.
+    Those dict keys are joined to form the entry's key. A dict is kept whole if it is empty or ``stays_whole``.
     """
     # A stack that holds each dict's path and its remaining items.
     pending: list[tuple[tuple[str, ...], Iterator[tuple[str, Any]]]] = [((), iter(tree.items()))]
@@ -130,7 +141,7 @@ def flattened(tree: dict[str, Any], *, is_one_value: IsOneValue) -> Iterator[Doc
         path, items = pending[-1]
         for name, value in items:
             here = (*path, name)
-            if type(value) is dict and value and not is_one_value(SEPARATOR.join(here), value):
+            if type(value) is dict and value and not stays_whole(SEPARATOR.join(here), value, is_versioned(value)):
                 if len(here) > DEPTH_MAX:
                     raise EncodingError("the data is nested too deeply")
                 pending.append((here, iter(value.items())))

@@ -9,7 +9,7 @@ import itertools
 import json
 import re
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import PurePath
 from typing import Any, BinaryIO, Final
 
@@ -68,6 +68,8 @@ class ReadOptions:
     """Whether the names of nested objects are joined into keys."""
     is_one_value: IsOneValue | None = None
     """Where flattening stops. The keys that it is given include the prefix."""
+    is_record: Callable[[str], bool] = lambda _: True
+    """Given the key of a mapping that looks like a typed map's record, returns whether to keep it whole."""
     key_bytes_max: int
     value_bytes_max: int
 
@@ -131,18 +133,20 @@ def check_complete(items: MapItems, count: int) -> None:
 
 
 def _read(kind: str, text: str, options: ReadOptions) -> Document:
-    def is_one_value(key: str, names: Iterable[str]) -> bool:
-        return not options.flatten or bool(options.is_one_value and options.is_one_value(options.prefix + key, names))
+    def stays_whole(key: str, names: Iterable[str], is_versioned: bool) -> bool:
+        if not options.flatten or (options.is_one_value and options.is_one_value(options.prefix + key, names)):
+            return True
+        return is_versioned and options.is_record(options.prefix + key)
 
     if kind == "toml":
-        return read_toml(text, is_one_value=is_one_value)
+        return read_toml(text, stays_whole=stays_whole)
     if kind not in {"yaml", "env"}:
-        return read_json(text, is_one_value=is_one_value, kind=options.format)
+        return read_json(text, stays_whole=stays_whole, kind=options.format)
     try:
         if kind == "yaml":
             from replikv.cli.importing.yaml_files import read_yaml  # noqa: PLC0415 - PyYAML is optional
 
-            return read_yaml(text, flatten=options.flatten, is_one_value=is_one_value)
+            return read_yaml(text, flatten=options.flatten, stays_whole=stays_whole)
         from replikv.cli.importing.env_files import read_env  # noqa: PLC0415 - python-dotenv is optional
 
         return read_env(text)

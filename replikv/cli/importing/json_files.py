@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, NoReturn
 
-from replikv.cli.importing.document import Document, DocumentEntry, IsOneValue, at_line, flattened, unparsable
+from replikv.cli.importing.document import Document, DocumentEntry, StaysWhole, at_line, flattened, unparsable
 from replikv.errors import EncodingError
 
 __all__ = ["read_consul", "read_etcd", "read_json"]
@@ -23,7 +23,7 @@ Path = tuple[str | int, ...]
 """The sequence of names and indices that locates a value in a JSON document."""
 
 
-def read_json(text: str, *, is_one_value: IsOneValue, kind: str | None = None) -> Document:
+def read_json(text: str, *, stays_whole: StaysWhole, kind: str | None = None) -> Document:
     """Read a JSON object, or an array of objects that each have a "key" and a "value".
 
     If ``kind`` is None, the output of ``etcdctl`` and ``consul`` is detected from the contents.
@@ -37,7 +37,7 @@ def read_json(text: str, *, is_one_value: IsOneValue, kind: str | None = None) -
         raise EncodingError("line 1: expected an object, such as {" + '"name": "value"}')
 
     def entries(tree: Any) -> Iterable[DocumentEntry]:
-        return flattened(tree, is_one_value=is_one_value) if type(tree) is dict else list(_pairs(text, tree))
+        return flattened(tree, stays_whole=stays_whole) if type(tree) is dict else list(_pairs(text, tree))
 
     return Document(
         entries(data),

@@ -16,6 +16,7 @@ from typing import Any, Final
 from replikv.cli.importing.bound_fields import BoundFields, parents_of
 from replikv.cli.importing.live_state import is_queue_state
 from replikv.cli.importing.running import REQUEST_BYTES, masked
+from replikv.cli.importing.side_effects import examples
 from replikv.control.client import ControlClient
 from replikv.control.protocol import LINE_BYTES_MAX
 from replikv.errors import ConfigurationError, EncodingError, SchemaError, UpgradeRequiredError, ValueTooLargeError
@@ -75,6 +76,8 @@ class Pruning:
         """Maps each key to delete to its current value."""
         self.kept: dict[str, str] = {}
         """Maps each key that stays, although the file lacks it, to the reason."""
+        self._kept_values: dict[str, Any] = {}
+        self._kept_for_name: list[str] = []
         self._revisions: dict[str, int] = {}
         self._recorded = {setting_of(entry["key"]) for entry in self._list(HISTORY_PREFIX + prefix, values=False)}
         with _needing_current_release():
@@ -108,15 +111,22 @@ class Pruning:
                 f"the file's keys already start with {self._prefix}, so --prune would replace {key} with"
                 f" {self._prefix}{key}; remove the prefix from the file's keys, or import without --prefix and --prune"
             )
-        elif self._is_secret(key, value):
+        elif self._is_secret(key):
             self.kept[key] = "it holds a secret or credential"
+        elif self._is_credential(key, value):
+            self.kept[key] = "it holds a secret or credential"
+            if_exempt = Credentials(self._prefix, {}, [key]).masked(key, value)
+            if not entry.get("secret") and not _is_masked(if_exempt, value):
+                self._kept_for_name.append(key)
         else:
             self.deleted[key], self._revisions[key] = value, entry["mod_revision"]
+        if key in self.kept and key in self._fields.keys:
+            self._kept_values[key] = value
 
-    def _is_secret(self, key: str, value: Any) -> bool:
+    def _is_secret(self, key: str) -> bool:
         fields = self._fields
         if key in fields.nested:
-            return bool(_secret_paths(self._peer, key))
+            return key in fields.secrets and bool(_secret_paths(self._peer, key))
         if key in fields.secrets:
             return True
         if key not in fields.keys:  # it may be a secret to another release of the application
@@ -125,23 +135,48 @@ class Pruning:
             records = self._peer.call("setting_history", key=key)["records"] if key in self._recorded else []
             if any((record["new"] or {}).get("omitted") == "secret" for record in records):
                 return True
+        return False
+
+    def _is_credential(self, key: str, value: Any) -> bool:
+        """Return whether a value that is not a secret has a credential's name, or a URL with a password."""
+        fields = self._fields
+        if key in fields.nested:
+            return bool(_secret_paths(self._peer, key))
         if key.startswith(fields.prefixes):
-            return bool(to_json(masked(fields.bindings, key, value)) != to_json(value))
-        return bool(to_json(Credentials(self._prefix, {}, ()).masked(key, value)) != to_json(value))
+            return _is_masked(masked(fields.bindings, key, value), value)
+        return _is_masked(Credentials(self._prefix, {}, ()).masked(key, value), value)
+
+    def notes(self) -> Iterator[str]:
+        """Yield an explanation for the keys that are kept only because of a name, and so may be ordinary ones."""
+        reason = "kept only because a name suggests a credential"
+        if keys := [key for key in self._kept_for_name if key in self._fields.keys]:
+            yield f"{reason}: {', '.join(keys)}; to prune an ordinary setting, mark its field with replikv.NOT_SECRET"
+        if keys := [key for key in self._kept_for_name if key not in self._fields.keys]:
+            yield f"{reason}: {examples(keys)}; remove an ordinary key with 'replikv del'"
 
     def warnings(self) -> Iterator[str]:
-        """Yield a warning for each deletion that may not have the effect that the file's author expects."""
+        """Yield a warning for each omission that may not have the effect that the file's author expects."""
         for key in self.deleted:
             if key in self._recorded and key not in self._fields.keys:
                 yield f"{key} matches no field on this host, but another program or release may still use it"
             for parent in self._fields.nested.intersection(parents_of(key)) & self.kept.keys():
                 yield f"{key} returns to its default only if the kept dict in {parent} does not set it"
+        for section in sorted(self._fields.optional):
+            below = f"{section}/"
+            keys = [key for key in self._kept_values if f"{key}/".startswith(below)]
+            is_null = self._kept_values.get(section, {}) is None
+            if keys and not is_null and not any(f"{key}/".startswith(below) for key in self._items):
+                yield (
+                    f"the optional section {section} is not in the file, but stays switched on because --prune keeps"
+                    f" {', '.join(keys)}; to switch it off, use 'replikv del'"
+                )
 
     def _validate(self) -> None:
         values = self._fields.json_values(self._items)
         deleted = [key for key in self.deleted if key in self._fields.keys]
         try:
-            self._peer.call("check", values=values | dict.fromkeys(deleted), deleted=deleted)
+            with self._fields.explaining_releases(values):
+                self._peer.call("check", values=values | dict.fromkeys(deleted), deleted=deleted)
         except SchemaError as exc:
             if deleted and (kept := [key for key in self.kept if key in self._fields.keys]):
                 raise EncodingError(f"{exc} (--prune keeps {', '.join(kept):.300})") from exc
@@ -169,6 +204,10 @@ class Pruning:
             f"the changes ({len(writes)} to write, {len(self.deleted)} to delete) do not fit in one transaction:"
             f" {exceeded}; import without --prune first, or remove fewer keys at a time"
         )
+
+
+def _is_masked(shown: Any, value: Any) -> bool:
+    return bool(to_json(shown) != to_json(value))  # as JSON, NaN equals itself
 
 
 def _is_recipe_state(key: str, value: Any) -> bool:

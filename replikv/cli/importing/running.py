@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import functools
 import itertools
 import json
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from decimal import Decimal
 from typing import Any, Final
 
@@ -16,7 +15,14 @@ from replikv.cli.importing.bound_fields import BoundFields, Callee
 from replikv.cli.importing.live_state import LiveState, is_marker
 from replikv.control.client import ControlClient
 from replikv.control.protocol import LINE_BYTES_MAX
-from replikv.errors import ConfigurationError, EncodingError, ReplikvError, ValueTooLargeError
+from replikv.errors import (
+    ConfigurationError,
+    EncodingError,
+    LeaseExpiredError,
+    ReplikvError,
+    SchemaError,
+    ValueTooLargeError,
+)
 from replikv.machine.commands import ITEM, UPDATE
 from replikv.machine.json_values import from_json, to_json
 from replikv.machine.reserved_keys import HISTORY_PREFIX, LIMITS_PREFIX, RESERVED_PREFIX
@@ -24,7 +30,16 @@ from replikv.machine.values import decode_value, encode_value
 from replikv.store.bound.credentials import Credentials
 from replikv.store.bound.effective import LAST_VALID_PREFIX
 
-__all__ = ["REQUEST_BYTES", "Difference", "check_settings", "compare", "fit_to_settings", "masked", "write"]
+__all__ = [
+    "REQUEST_BYTES",
+    "Difference",
+    "check_settings",
+    "compare",
+    "entries_of",
+    "fit_to_settings",
+    "masked",
+    "write",
+]
 
 REQUEST_BYTES: Final = 1024
 """The space reserved in a request for everything other than keys and values."""
@@ -99,7 +114,8 @@ def fit_to_settings(
 def check_settings(peer: ControlClient, fields: BoundFields, items: dict[str, bytes]) -> None:
     """Raise EncodingError if a settings class rejects a value."""
     if bound := fields.json_values(items):
-        peer.call("check", values=bound)
+        with fields.explaining_releases(bound):
+            peer.call("check", values=bound)
 
 
 def masked(bindings: list[dict[str, Any]], key: str, value: Any) -> Any:
@@ -111,6 +127,15 @@ def masked(bindings: list[dict[str, Any]], key: str, value: Any) -> Any:
     return value
 
 
+def entries_of(peer: ControlClient, keys: Collection[str]) -> Iterator[dict[str, Any]]:
+    """Yield the latest entry of each of these keys that exists."""
+    # A range includes internal keys only if it starts among them.
+    for _, group in itertools.groupby(sorted(keys), lambda key: key.startswith(RESERVED_PREFIX)):
+        span = list(group)
+        pages = peer.items("list", start=span[0], stop=span[-1] + "\0")
+        yield from (entry for entry in itertools.chain.from_iterable(pages) if entry["key"] in keys)
+
+
 def compare(peer: ControlClient, items: dict[str, bytes], ttls_ms: Mapping[str, int]) -> Difference:
     """Compare the items with the latest state of the map.
 
@@ -118,32 +143,26 @@ def compare(peer: ControlClient, items: dict[str, bytes], ttls_ms: Mapping[str, 
     not extend it.
     """
     found = Difference()
-    # A range includes internal keys only if it starts among them.
-    for _, group in itertools.groupby(sorted(items), lambda key: key.startswith(RESERVED_PREFIX)):
-        keys = list(group)
-        for entry in itertools.chain.from_iterable(peer.items("list", start=keys[0], stop=keys[-1] + "\0")):
-            key = entry["key"]
-            if key not in items:
-                continue
-            value = from_json(entry["value"])
-            if entry["lease"]:
-                found.leased.add(key)
-            if bool(entry["lease"]) == (key in ttls_ms) and _identical(value, decode_value(items[key])):
-                found.same.add(key)
-            else:
-                found.changed[key] = value
+    for entry in entries_of(peer, items):
+        key, value = entry["key"], from_json(entry["value"])
+        if entry["lease"]:
+            found.leased.add(key)
+        if bool(entry["lease"]) == (key in ttls_ms) and _identical(value, decode_value(items[key])):
+            found.same.add(key)
+        else:
+            found.changed[key] = value
     found.new = [key for key in items if key not in found.same and key not in found.changed]
     return found
 
 
 def _identical(left: Any, right: Any) -> bool:
-    """Return whether two values are equal, treating 1, 1.0 and True as different."""
+    """Return whether two values are equal, including the order of dicts, and treating 1, 1.0 and True as different."""
     if type(left) is not type(right):
         return False
     if type(left) is list:
         return len(left) == len(right) and all(map(_identical, left, right))
     if type(left) is dict:
-        return left.keys() == right.keys() and all(_identical(value, right[key]) for key, value in left.items())
+        return _identical([*left], [*right]) and _identical([*left.values()], [*right.values()])
     if type(left) in (float, Decimal) and str(left) == str(right):  # NaN is unequal to itself
         return True
     return bool(left == right)
@@ -155,39 +174,111 @@ def write(
     """Write the items in batches. If writing is interrupted, the error reports how many keys were written.
 
     Each batch is atomic and as large as the limits allow. All batches are built before the first one is written, so an
-    oversized item raises ReplikvError before anything changes. Keys with a TTL follow, each in one write with its TTL.
+    oversized item raises ReplikvError before anything changes. Each key with a TTL takes a write of its own.
     """
     # Jobs go early, before they can run, but not before the settings that their schedules follow: a job would take the
     # default for a change of its schedule, and drop the runs that it owes.
     names = sorted(items, key=lambda key: (key not in live.settings, not key.startswith(RESERVED_PREFIX)))
-    permanent = {key: items[key] for key in names if key not in ttls_ms and key not in live.counters}
-    expiring = {key: value for key, value in items.items() if key in ttls_ms}
-    written = 0
+    settings = {key: items[key] for key in names if key in live.settings}
+    if settings.keys().isdisjoint(ttls_ms):
+        settings = {}  # they need no special order, so they are written atomically with the other keys
+    others = {key: items[key] for key in names if key not in settings and key not in live.counters}
+    writer = _Writer(peer, items, ttls_ms, limits)
     try:
-        batches, expiring_batches = list(_batches(permanent, limits)), list(_batches(expiring, limits))
+        steps, (batches, expiring) = writer.split(settings), writer.split(others)
         with live.reserving_numbers():
+            writer.write_settings(*steps)
             for batch in batches:
-                peer.call("update", values={key: to_json(decode_value(items[key])) for key in batch})
-                written += len(batch)
-        written += len(live.counters.intersection(items))
-        for key in itertools.chain.from_iterable(expiring_batches):
-            _put_with_ttl(peer, key, items[key], ttls_ms[key] / 1000)
-            written += 1
+                writer.update(batch)
+        writer.written |= live.counters.intersection(items)
+        for key in expiring:
+            writer.put_with_ttl(key)
     except (ReplikvError, KeyboardInterrupt) as exc:
-        reason = "interrupted" if isinstance(exc, KeyboardInterrupt) else exc
+        reason = "interrupted" if isinstance(exc, KeyboardInterrupt) else str(exc)
+        if writer.lacking_ttl:
+            reason += f"; these settings may be stored without their TTL: {', '.join(sorted(writer.lacking_ttl))}"
         raise ReplikvError(
-            f"{reason}; at least {written} of {len(items)} keys were written: import the file again to write the rest"
+            f"{reason}; at least {len(writer.written)} of {len(items)} keys were written: import the file again to"
+            " write the rest"
         ) from exc
 
 
-def _put_with_ttl(peer: ControlClient, key: str, value: bytes, ttl_s: float) -> None:
-    put = functools.partial(peer.call, "put", key=key, value=to_json(decode_value(value)))
-    *shorter, longest = sorted({max(ttl_s, floor_s) for floor_s in _TTL_FLOORS_S})
-    for attempt_s in shorter:
-        with contextlib.suppress(ConfigurationError):
-            put(ttl_s=attempt_s)
-            return
-    put(ttl_s=longest)
+class _Writer:
+    """Writes a file's items, and keeps track of how far it got."""
+
+    def __init__(
+        self, peer: ControlClient, items: dict[str, bytes], ttls_ms: Mapping[str, int], limits: dict[str, int]
+    ) -> None:
+        self._peer, self._items, self._ttls_ms, self._limits = peer, items, ttls_ms, limits
+        self._leases: dict[int, int] = {}  # the lease of the settings with each TTL
+        self.written: set[str] = set()
+        self.lacking_ttl: set[str] = set()
+        """The settings that are stored as permanent, and have yet to get their TTL."""
+
+    def split(self, items: dict[str, bytes]) -> tuple[list[list[str]], list[str]]:
+        """Return the permanent keys in batches, and the keys with a TTL. Raise ValueTooLargeError."""
+        permanent = {key: value for key, value in items.items() if key not in self._ttls_ms}
+        expiring = {key: value for key, value in items.items() if key in self._ttls_ms}
+        return list(_batches(permanent, self._limits)), list(itertools.chain(*_batches(expiring, self._limits)))
+
+    def write_settings(self, batches: list[list[str]], expiring: list[str]) -> None:
+        """Write settings that are valid together, in an order in which their classes accept every step.
+
+        No call writes several keys with a TTL. If there is no such order, the remaining settings are therefore written
+        together as permanent keys, and then get their TTLs.
+        """
+        steps = [*batches, *([key] for key in expiring)]
+        while len(rejected := [keys for keys in steps if not self._try_step(keys)]) < len(steps):
+            steps = rejected
+        for batch in _batches({key: self._items[key] for keys in steps for key in keys}, self._limits):
+            temporary = [key for key in batch if key in self._ttls_ms]
+            self.lacking_ttl.update(temporary)
+            try:
+                self.update(batch)
+            except SchemaError:
+                self.lacking_ttl.clear()
+                raise
+            for key in temporary:
+                self._put_setting(key)
+                self.lacking_ttl.remove(key)
+
+    def _try_step(self, keys: list[str]) -> bool:
+        try:
+            if keys[0] in self._ttls_ms:
+                self._put_setting(keys[0])
+            else:
+                self.update(keys)
+        except SchemaError:
+            return False
+        return True
+
+    def _put_setting(self, key: str) -> None:
+        """Write a setting with a TTL. Those with the same TTL share a lease, so that they expire together."""
+        if lease := self._leases.get(self._ttls_ms[key]):
+            with contextlib.suppress(LeaseExpiredError):
+                self._put(key, lease=lease)
+                return
+        revision = self.put_with_ttl(key)
+        if (entry := self._peer.call("get", key=key)) and entry["mod_revision"] == revision:
+            self._leases[self._ttls_ms[key]] = entry["lease"]
+
+    def update(self, keys: list[str]) -> None:
+        """Write these keys atomically, without a TTL."""
+        self._peer.call("update", values={key: to_json(decode_value(self._items[key])) for key in keys})
+        self.written.update(keys)
+
+    def put_with_ttl(self, key: str) -> int:
+        """Write a key with a lease of its own, and return the revision."""
+        *shorter, longest = sorted({max(self._ttls_ms[key] / 1000, floor_s) for floor_s in _TTL_FLOORS_S})
+        for attempt_s in shorter:
+            with contextlib.suppress(ConfigurationError):
+                return self._put(key, ttl_s=attempt_s)
+        return self._put(key, ttl_s=longest)
+
+    def _put(self, key: str, **lifetime: float) -> int:
+        revision: int = self._peer.call("put", key=key, value=to_json(decode_value(self._items[key])), **lifetime)
+        self.written.add(key)
+        return revision
 
 
 def _batches(items: dict[str, bytes], limits: dict[str, int]) -> Iterator[list[str]]:

@@ -6,7 +6,7 @@ import re
 import tomllib
 from typing import Any, Final
 
-from replikv.cli.importing.document import Document, IsOneValue, flattened, unparsable
+from replikv.cli.importing.document import Document, StaysWhole, flattened, unparsable
 from replikv.errors import EncodingError
 
 __all__ = ["parse_toml", "read_toml"]
@@ -14,12 +14,12 @@ __all__ = ["parse_toml", "read_toml"]
 _LOCATION: Final = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)$")
 
 
-def read_toml(text: str, *, is_one_value: IsOneValue) -> Document:
+def read_toml(text: str, *, stays_whole: StaysWhole) -> Document:
     """Read the keys of a TOML file. Raise EncodingError, with the line number, if it is invalid."""
     return Document(
-        flattened(parse_toml(text), is_one_value=is_one_value),
+        flattened(parse_toml(text), stays_whole=stays_whole),
         lambda path: _line_of(text, path[-1]),
-        literals=lambda: flattened(tomllib.loads(text, parse_float=str), is_one_value=is_one_value),
+        literals=lambda: flattened(tomllib.loads(text, parse_float=str), stays_whole=stays_whole),
     )
 
 

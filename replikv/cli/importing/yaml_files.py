@@ -9,8 +9,9 @@ from typing import Any, Final
 from yaml import MappingNode, MarkedYAMLError, Node, ScalarNode, SequenceNode
 from yaml.reader import ReaderError
 
-from replikv.cli.importing.document import DEPTH_MAX, SEPARATOR, Document, DocumentEntry, IsOneValue, unparsable
+from replikv.cli.importing.document import DEPTH_MAX, SEPARATOR, Document, DocumentEntry, StaysWhole, unparsable
 from replikv.errors import EncodingError
+from replikv.store.typed.schema import VERSION_ENTRY
 
 try:
     from yaml import CSafeLoader as SafeLoader
@@ -19,6 +20,7 @@ except ImportError:  # PyYAML was built without libyaml
 
 __all__ = ["read_yaml"]
 
+_INT: Final = "tag:yaml.org,2002:int"
 _MAP: Final = "tag:yaml.org,2002:map"
 _MERGE: Final = "tag:yaml.org,2002:merge"
 
@@ -35,12 +37,12 @@ Without a limit, YAML aliases could expand a few lines into billions of keys.
 """
 
 
-def read_yaml(text: str, *, flatten: bool, is_one_value: IsOneValue) -> Document:
+def read_yaml(text: str, *, flatten: bool, stays_whole: StaysWhole) -> Document:
     """Parse YAML. PyYAML converts values according to YAML 1.1, while keys are kept exactly as written."""
     return Document(
-        _entries(SafeLoader, text, flatten, is_one_value),
+        _entries(SafeLoader, text, flatten, stays_whole),
         lambda line: line,
-        literals=lambda: _entries(_LiteralLoader, text, flatten, is_one_value),
+        literals=lambda: _entries(_LiteralLoader, text, flatten, stays_whole),
         has_mapping=any(re.search("[{:]", line.partition("#")[0]) for line in text.splitlines()),
     )
 
@@ -53,7 +55,7 @@ for _tag in ("bool", "int", "float", "timestamp"):
     _LiteralLoader.add_constructor(f"tag:yaml.org,2002:{_tag}", lambda _, node: node.value)
 
 
-def _entries(kind: type[SafeLoader], text: str, flatten: bool, is_one_value: IsOneValue) -> Iterator[DocumentEntry]:
+def _entries(kind: type[SafeLoader], text: str, flatten: bool, stays_whole: StaysWhole) -> Iterator[DocumentEntry]:
     line: int | None = None
     try:
         loader = kind(text)
@@ -74,9 +76,11 @@ def _entries(kind: type[SafeLoader], text: str, flatten: bool, is_one_value: IsO
                 if flatten and value.tag == _MAP and value.value:
                     if len(here) > DEPTH_MAX:
                         raise EncodingError(f"line {line}: the data is nested too deeply")
-                    if not is_one_value(SEPARATOR.join(here), (each.value for each, _ in _pairs(loader, value))):
+                    tags = {each.value: item.tag for each, item in _pairs(loader, value)}
+                    if not stays_whole(SEPARATOR.join(here), tags, tags.get(VERSION_ENTRY) == _INT):
                         pending.append((here, _pairs(loader, value)))
                         break
+                if not isinstance(value, ScalarNode):
                     _check_distinct(loader, value)
                 count += 1
                 if count > _KEYS_MAX + len(text):
