@@ -205,7 +205,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
             ClusterClosedError: the cluster is not open.
         """
         while True:
-            with LeadershipRound(name, function) as term:
+            with LeadershipRound(name, function, self._wrapped.job_host.redact) as term:
                 async with cast("Cluster", self).leading(name, ttl_s=ttl_s) as leadership:
                     with term.running(leadership) as call:
                         return await call()

@@ -320,7 +320,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
             raise ConfigurationError(f"in replikv.blocking, lead needs a plain function, not {function!r:.100}")
         while True:
             with (
-                LeadershipRound(name, function) as term,
+                LeadershipRound(name, function, self._wrapped.job_host.redact) as term,
                 cast("Cluster", self).leading(name, ttl_s=ttl_s) as leadership,
                 term.running(leadership) as call,
             ):

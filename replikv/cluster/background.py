@@ -17,11 +17,11 @@ __all__ = ["BackgroundTasks"]
 class BackgroundTasks:
     """The registered functions. They are started again each time the cluster restarts."""
 
-    def __init__(self) -> None:
+    def __init__(self, redact: Callable[[str], str]) -> None:
         self._functions: dict[str, Callable[[], Awaitable[object]]] = {}
         # Tells the running cluster that a function has been added. Safe to call from any thread.
         self._wake: Callable[[], None] = lambda: None
-        self._log = get_logger("cluster")
+        self._log = get_logger("cluster", redact=redact)
 
     def add(self, name: str, function: Callable[[], Awaitable[object]]) -> None:
         """Implement :meth:`Cluster.accompany`."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import inspect
 import math
-import traceback
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
@@ -20,7 +19,6 @@ from replikv.jobs.host import JobHost
 from replikv.process.exception_groups import is_cancellation, sole_error
 from replikv.process.logs import Logger, get_logger
 from replikv.store.bound.binding import Binding
-from replikv.store.bound.secrets import without_passwords
 from replikv.store.change import Change
 from replikv.store.store import Store
 from replikv.store.watches.subscriptions import log_exit
@@ -54,7 +52,7 @@ class Callbacks:
         self._all: dict[_Callback, None] = {}
         # A binding is added here only after ``bind`` has populated its object.
         self._bindings: dict[Binding, None] = {}
-        self._log = get_logger("subscriptions")
+        self._log = get_logger("subscriptions", redact=jobs.redact)
 
     def __len__(self) -> int:
         return len(self._all)
@@ -98,6 +96,11 @@ class Callbacks:
     def problems(self) -> list[str]:
         """Return a message for each callback that can never be called. Thread-safe."""
         return [problem for callback in self._all.copy() if (problem := callback.problem)]
+
+    def unmatched(self) -> list[str]:
+        """Return what :meth:`problems` will say once the cluster is running."""
+        targets = (Target(callback.key, list(self._bindings)) for callback in self._all.copy())
+        return [problem for target in targets if (problem := target.problem())]
 
     def notices(self) -> list[str]:
         """Return a message for each callback that has failed to apply a current value. Thread-safe."""
@@ -147,6 +150,8 @@ class _Callback:
 
     async def listen(self, store: Store, is_ready: trio.Event) -> None:
         """Call the function for the current values, and then for each change, until cancelled."""
+        if not self._lifecycle.runner.runs_callbacks:
+            return
         # The initial calls take the place of the previous run's retries.
         self._reported.update(self.failures.pending_deletions())
         self.failures = Failures()
@@ -244,7 +249,7 @@ class _Callback:
                     self._log_failure(failed, change)
                     raise cancelled from None
             if not is_cancellation(exc):
-                log_exit(exc)
+                log_exit(exc, self._jobs.redact)
             raise
         finally:
             is_active = False
@@ -252,16 +257,11 @@ class _Callback:
 
     def _describe(self, error: Exception) -> str:
         cause = sole_error(error) if isinstance(error, ExceptionGroup) else error
-        text = self._jobs.redact("".join(traceback.format_exception_only(cause)))  # before truncation splits a secret
-        return " ".join(without_passwords(text)[:ERROR_CHARACTERS_MAX].split()).encode(errors="replace").decode()
+        return " ".join(self._jobs.redact(cause)[:ERROR_CHARACTERS_MAX].split())
 
     def _log_failure(self, error: Exception, change: Change) -> None:
         log = self._log.bind(key=change.key, revision=change.revision)
-        text = "".join(traceback.format_exception(error))
-        if (redacted := self._jobs.redact(text)) == text:
-            log.exception("a subscription's callback failed", exc_info=error, callback=self.name)
-        else:
-            log.error("a subscription's callback failed", callback=self.name, reason=redacted)
+        log.exception("a subscription's callback failed", exc_info=error, callback=self.name)
 
 
 def _takes_change(function: object) -> bool:

@@ -14,7 +14,7 @@ from replikv.cluster.base import ClusterBase
 from replikv.cluster.callbacks import CallbackFunction, Invoker, invoke_in_task
 from replikv.cluster.config import ClusterConfig, check_address, check_node_id
 from replikv.cluster.environment import arguments_from_env, can_create, has_data_dir, is_sandboxed
-from replikv.cluster.instances import created_from_env, instances
+from replikv.cluster.instances import created, created_from_env
 from replikv.cluster.lifecycle import Lifecycle
 from replikv.cluster.runner import Runner
 from replikv.cluster.states import State
@@ -171,7 +171,7 @@ class Cluster(ClusterBase):
             secret=secret,
         )
         super().__init__(Runner(config, self, _new_host))
-        instances.add(self)
+        created(self)
 
     @classmethod
     def from_env(
@@ -602,7 +602,7 @@ class Cluster(ClusterBase):
         function itself returns or raises, and passes on its result or exception. An exception is also logged.
         """
         while True:
-            with LeadershipRound(name, function) as term:
+            with LeadershipRound(name, function, self.job_host.redact) as term:
                 async with self.leading(name, ttl_s=ttl_s) as leadership:
                     with term.running(leadership) as call:
                         return await call()

@@ -29,7 +29,8 @@ class Listeners:
     Unlike a background task, a listener can be cancelled, delays startup, and runs for as long as the map is readable.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, redact: Callable[[str], str]) -> None:
+        self._redact = redact
         self._listeners: dict[Listener, str] = {}
         self._delays_startup = True
         # -- state of the current run --
@@ -88,18 +89,21 @@ class Listeners:
             for listener in listeners:
                 if listener not in self._tasks:
                     scope, is_ready = trio.CancelScope(), trio.Event()
-                    replicator.start_soon(partial(_run, listener, store, scope, is_ready), "listener")
+                    replicator.start_soon(partial(_run, listener, store, scope, is_ready, self._redact), "listener")
                     self._tasks[listener] = scope, is_ready
 
 
 @trio.lowlevel.enable_ki_protection
-async def _run(listener: Listener, store: Store, scope: trio.CancelScope, is_ready: trio.Event) -> None:
+async def _run(
+    listener: Listener, store: Store, scope: trio.CancelScope, is_ready: trio.Event, redact: Callable[[str], str]
+) -> None:
     try:
         with scope:
             await listener(store, is_ready)
     except ClusterClosedError:
         pass
     except Exception as exc:
-        get_logger("cluster").exception("a task beside the cluster has failed", exc_info=exc, task="listener")
+        log = get_logger("cluster", redact=redact)
+        log.exception("a task beside the cluster has failed", exc_info=exc, task="listener")
     finally:
         is_ready.set()

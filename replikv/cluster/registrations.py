@@ -14,6 +14,7 @@ from replikv.jobs.host import JobHost
 from replikv.jobs.idle import IdleJobs
 from replikv.settings import Settings
 from replikv.store.bound.bindings import Bindings
+from replikv.store.bound.secrets import error_text
 
 __all__ = ["Registrations"]
 
@@ -26,13 +27,12 @@ class Registrations:
 
     def __init__(self, settings: Settings, data_dir: Path | None, worker: Registrations | None = None) -> None:
         self.bindings: Bindings = Bindings(of=None if worker is None else worker.bindings)
-        self.tasks = BackgroundTasks()
-        self.listeners = Listeners()
+        redact = partial(error_text, bindings=self.bindings)
+        self.tasks = BackgroundTasks(redact)
+        self.listeners = Listeners(redact)
         self.unstarted_warning = UnstartedWarning(data_dir)
         on_add = partial(self.unstarted_warning.arm, for_jobs=True)
-        self.jobs = JobHost(
-            self.tasks, on_add, self.bindings.redact, settings.shutdown_timeout_s, self.bindings.next_change
-        )
+        self.jobs = JobHost(self.tasks, on_add, redact, settings.shutdown_timeout_s, self.bindings.next_change)
         self.idle_jobs: IdleJobs = IdleJobs(self.jobs) if worker is None else worker.idle_jobs
         self.callbacks: Callbacks = Callbacks(self.listeners, self.jobs) if worker is None else worker.callbacks
 
@@ -47,4 +47,4 @@ class Registrations:
 
     def notices(self) -> list[str]:
         """Return the findings that are shown, but affect no exit status, metric or alert. Thread-safe."""
-        return list(dict.fromkeys(self.callbacks.notices() + self.bindings.assignments()))
+        return list(dict.fromkeys(self.callbacks.notices() + self.bindings.notices()))

@@ -91,6 +91,8 @@ class Runner:
         )
         # The first worker slot to try at the next start. It moves past a slot whose port another program has taken.
         self._first_slot = 1
+        self.runs_callbacks = True
+        """Whether the runs that begin from now on call any of the application's callbacks or background tasks."""
         self.link = Link(config.settings, self.registrations.bindings)
         self.forget_run()
         if config.workers:
@@ -327,7 +329,7 @@ class Runner:
                 else:
                     peer = await start_worker(nursery, peer, socket)
                 self.peer = peer
-                self.hub = WatchHub(peer)
+                self.hub = WatchHub(peer, runs_callbacks=self.runs_callbacks)
                 bindings = self.registrations.bindings
                 run = Run(peer, self.hub, bindings.attach(peer), bindings)
                 self.store = Store._linked(Link.pinned_to(run))
@@ -338,7 +340,8 @@ class Runner:
                         peer.start_soon(revoke, "former leases")
                 if self.socket is not None:
                     await nursery.start(serve_control, self.served, peer.node_id, self.socket)
-                nursery.start_soon(self.registrations.tasks.run)
+                if self.runs_callbacks:
+                    nursery.start_soon(self.registrations.tasks.run)
                 nursery.start_soon(log_stuck_jobs, self.store, peer.node_id, lambda: peer.monitor.is_leader)
                 if self._worker is None:
                     nursery.start_soon(self.registrations.idle_jobs.watch, self.store, lambda: self.is_current)

@@ -9,6 +9,7 @@ from replikv.machine.json_values import to_json
 from replikv.store.bound.annotations import alternatives
 from replikv.store.bound.conversion import structured
 from replikv.store.bound.fields import fields_of, is_secret, library_of
+from replikv.store.bound.unknown_entries import unknown_entries
 
 if TYPE_CHECKING:
     from replikv.store.bound.binding import Binding
@@ -16,10 +17,11 @@ if TYPE_CHECKING:
 __all__ = ["find_secrets"]
 
 
-def find_secrets(binding: Binding, key: str, value: Any) -> Iterator[list[str]]:
+def find_secrets(binding: Binding, key: str, value: Any, was_secret: bool = False) -> Iterator[list[str]]:
     """Yield the path to each field with a secret or credential in a field's plain value. Thread-safe.
 
-    An entry that matches no field may be a secret of another class or release, so it counts if the object has any.
+    An entry that matches no field may be a secret of another class or release, so it counts if the object has any,
+    or if the history says that it had (``was_secret``).
     """
     if value is None:
         return
@@ -27,9 +29,13 @@ def find_secrets(binding: Binding, key: str, value: Any) -> Iterator[list[str]]:
     if one is not None and one.may_hold_object and isinstance(entries := structured(value), dict):
         aliases = {each.field.argument: at for at, each in binding.fields.items() if each.path[:-1] == one.path}
         for name, item in entries.items():
-            for path in find_secrets(binding, aliases.get(name, f"{key}/{name}"), item):
+            for path in find_secrets(binding, aliases.get(name, f"{key}/{name}"), item, was_secret):
                 yield [str(name), *path]
-    elif _is_declared_secret(binding, key) or to_json(binding.credentials.masked(key, value)) != to_json(value):
+    elif (
+        _is_declared_secret(binding, key)
+        or (was_secret and (one is None or next(unknown_entries(one.types, value), None) is not None))
+        or to_json(binding.credentials.masked(key, value)) != to_json(value)
+    ):
         yield []
 
 

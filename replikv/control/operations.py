@@ -17,7 +17,7 @@ import inspect
 import math
 import os
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -48,6 +48,7 @@ from replikv.process.threads import run_in_thread
 from replikv.storage.backups import Backup
 from replikv.storage.filesystem import TEMPORARY_SUFFIX
 from replikv.storage.volumes import may_be_ephemeral
+from replikv.store.bound.secrecy import IsSecret, always
 from replikv.store.bound.secrets import HIDDEN
 from replikv.store.change import Change, Kind
 from replikv.store.contenders import Contenders
@@ -103,12 +104,13 @@ class Operations:
         found = store.entries(key, stop=key + "\0", limit=1, revision=revision)
         if (entry := next(iter(found), None)) is None:
             return None
-        mask = self._for_display if masked else self._masked
-        result = await render(lambda: mask(_entry(entry)), in_thread=masked and is_large(entry.value))
+        mask, is_secret = self._for_display if masked else self._masked, self._bindings.secrecy(key)
+        result = await render(lambda: mask(_entry(entry), is_secret), in_thread=masked and is_large(entry.value))
         if secret_paths:
             bindings = [each for each in self._bindings.above(key) if key in each.fields]
+            was_secret = is_secret is not None and is_secret is not always and is_secret(entry.value)
             result["secret_paths"] = await render(
-                lambda: [path for each in bindings for path in find_secrets(each, key, entry.value)],
+                lambda: [path for each in bindings for path in find_secrets(each, key, entry.value, was_secret)],
                 in_thread=is_large(entry.value),
             )
         return result
@@ -178,11 +180,12 @@ class Operations:
         revision: int | None = None,
         values: bool = True,
         local: bool = False,
+        reveal: bool = False,
     ) -> int:
         """Stream the entries in a range as ordered pages, after a read barrier, and return the map's revision.
 
         Each page is a list of entries, which contain only ``key`` if ``values`` is false. With ``local``, the barrier
-        is skipped, so the call works even without a leader.
+        is skipped, so the call works even without a leader. With ``reveal``, secrets are included, as in a backup.
         """
         store = self._cluster.store
         if not local:
@@ -192,7 +195,8 @@ class Operations:
         page: list[dict[str, Any]] = []
         until = time.perf_counter() + PAGE_S
         for entry in entries:
-            page.append(self._masked(_entry(entry)) if values else {"key": entry.key})
+            is_secret = self._bindings.secrecy(entry.key) if values and not reveal else None
+            page.append(self._masked(_entry(entry), is_secret) if values else {"key": entry.key})
             if time.perf_counter() >= until:
                 await self._send(page)
                 page = []
@@ -218,7 +222,7 @@ class Operations:
         async with watching as changes:
             await self._send(None)  # signals that the watch has started, so no later change is missed
             async for change in changes:
-                await self._send(self._masked(_change(change)))
+                await self._send(self._masked(_change(change), self._bindings.secrecy(change.key)))
 
     # -- browsing the map ----------------------------------------------------------------------------------------------
 
@@ -232,17 +236,17 @@ class Operations:
         Like ``changes``, ``history`` and ``holders``, this omits values larger than 1,000 bytes; use ``get`` for those.
         """
         result = await search(self._cluster.store, text, start, limit, internal=internal)
-        return result | {"found": [self._for_display(each) for each in result["found"]]}
+        return result | {"found": self._all_for_display(result["found"])}
 
     async def changes(self, limit: int = 50, internal: bool = True) -> Sequence[dict[str, Any]]:
         """Return the most recent changes that this peer retains, newest first, optionally without replikv's own."""
         found = newest_changes(self._cluster.store, limit, "" if internal else RESERVED_PREFIX)
-        return [self._for_display(describe_record(key, record)) for key, record in found]
+        return self._all_for_display(describe_record(key, record) for key, record in found)
 
     async def history(self, key: str, limit: int = 50) -> Sequence[dict[str, Any]]:
         """Return the most recent changes to one key that this peer retains, newest first."""
         found = versions(self._cluster.store, key, limit)
-        return [self._for_display(describe_record(key, record)) for record in found]
+        return self._all_for_display(describe_record(key, record) for record in found)
 
     async def holders(self) -> Sequence[dict[str, Any]]:
         """List the locks, semaphores, elections and leader roles that are currently held, and who holds them.
@@ -270,7 +274,8 @@ class Operations:
         ``spellings`` of the keys as environment variables. ``credentials`` maps each field's key to whether its name
         marks it as a credential, or to None if that depends on its value. ``not_secret`` lists the keys marked with
         ``NOT_SECRET``, and ``overwritten`` lists the keys whose stored values the class replaces. ``unions`` lists
-        the nested objects that can be replaced by another type, whose fields have no keys.
+        the nested objects that can be replaced by another type, whose fields have no keys. ``optional`` lists the
+        nested objects that are None unless they, or one of their fields, are set.
         """
         return self._bindings.describe()
 
@@ -338,9 +343,10 @@ class Operations:
     def _settings(self) -> LiveSettings:
         return LiveSettings(self._cluster.store._pinned(), self._bindings)
 
-    def _masked(self, found: dict[str, Any]) -> dict[str, Any]:
-        """If a secret is stored under the key of this entry or change, redact its values and its size."""
-        if not self._bindings.hides(found["key"]):
+    def _masked(self, found: dict[str, Any], is_secret: IsSecret | None) -> dict[str, Any]:
+        """If this entry or change has a secret, redact its values and its size. Thread-safe."""
+        values = (from_json(found.get(name)) for name in ("value", "previous"))
+        if is_secret is None or not (is_secret is always or any(map(is_secret, values))):
             return found
         if found.get("kind", "put") == "put":
             found["value"] = HIDDEN
@@ -349,16 +355,19 @@ class Operations:
         found.pop("bytes", None)
         return found | {"secret": True}
 
-    def _for_display(self, found: dict[str, Any]) -> dict[str, Any]:
+    def _for_display(self, found: dict[str, Any], is_secret: IsSecret | None) -> dict[str, Any]:
         """Like ``_masked``, but also mask credentials."""
-        bindings = self._bindings
-        if "value" not in found or not bindings.may_concern(found["key"].encode()) or bindings.hides(found["key"]):
-            return self._masked(found)
+        bindings, found = self._bindings, self._masked(found, is_secret)
+        if "value" not in found or "secret" in found or not bindings.may_concern(found["key"].encode()):
+            return found
         found["value"] = to_json(bindings.masked(found["key"], from_json(found["value"])))
         if found["value"] != HIDDEN:
             return found
         found.pop("bytes", None)
         return found | {"secret": True}
+
+    def _all_for_display(self, found: Iterable[dict[str, Any]]) -> Sequence[dict[str, Any]]:
+        return [self._for_display(each, self._bindings.secrecy(each["key"])) for each in found]
 
     # -- jobs ----------------------------------------------------------------------------------------------------------
 

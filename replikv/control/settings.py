@@ -46,7 +46,7 @@ from replikv.store.bound.bindings import Bindings
 from replikv.store.bound.conversion import structured
 from replikv.store.bound.effective import EffectiveValues
 from replikv.store.bound.fields import MISSING, library_of
-from replikv.store.bound.history import RECORDS_MAX, SECRET, entries_of, undo_key, with_values
+from replikv.store.bound.history import RECORDS_MAX, entries_of, undo_key, with_values, without_secrets
 from replikv.store.bound.listing import describe_field, displayed, is_in_environment
 from replikv.store.bound.objects import same
 from replikv.store.bound.secrets import HIDDEN
@@ -148,14 +148,19 @@ class LiveSettings:
         row |= to_json(describe_field(one))
         row |= dict.fromkeys(("value", "default", "initial", "texts"))
         takes_text = row["kind"] == "text" or isinstance(one.field.default, str)
-        inputs = {"value": value, "initial": one.initial} if takes_text and not is_secret else {}
+        stored, secrecy = effective.stored(key), self._bindings.secrecy(key)
+        # The stored value may have a secret of another release, although the field's value cannot.
+        is_stored_secret = stored is not None and secrecy is not None and secrecy(stored.plain)
+        inputs = {"value": value, "initial": one.initial} if takes_text and not (is_secret or is_stored_secret) else {}
         texts = {name: effective.text_of(key, each) for name, each in inputs.items() if isinstance(each, _SPLIT)}
         row |= {"source": source, "source_key": source_key, "stored": key in self._keyspace, "rejected": rejected}
         row["lease"] = self._setting_lease(effective, key)
         row["revision"] = sum(self._revisions(key).values())
         row["last_change"] = next(iter(self._records(self._changed_through(key, supplier) or key, 1)), None)
-        stored = effective.stored(key) if rejected else None
-        return row, _Values(value, default, one.initial, stored.plain if stored else MISSING, texts)
+        refused = stored.plain if stored and rejected else MISSING
+        if is_stored_secret and refused not in (MISSING, None):
+            refused = HIDDEN
+        return row, _Values(value, default, one.initial, refused, texts)
 
     def _completed(self, row: dict[str, Any], values: _Values, redact: Callable[[str], str] | None) -> dict[str, Any]:
         """Add the masked values to a row. ``redact`` is given if the field is derived. Thread-safe."""
@@ -195,16 +200,14 @@ class LiveSettings:
         return with_values(record, lambda value: to_json(self._bindings.masked(record["key"], value)))
 
     def _records(self, key: str, limit: int = RECORDS_MAX) -> list[dict[str, Any]]:
-        records = self._bindings.recorder.records(key, limit)
+        # A release in which the field was not a secret may have recorded its value.
+        is_secret = self._bindings.secrecy(key)
+        records = [without_secrets(record, is_secret) for record in self._bindings.recorder.records(key, limit)]
         for record in records:
             for name in ("old", "new"):
-                if (state := record[name]) is None:
-                    continue
-                if "value" not in state:
-                    record[name] = {"omitted": state["omitted"]}
-                else:  # a release in which the field was not a secret may have recorded it
-                    record[name] = SECRET if self._bindings.hides(key) else {"value": state["value"]}
-                record[name] = record[name] | ({"leased": True} if state.get("leased") else {})
+                if (state := record[name]) is not None:
+                    part = "value" if "value" in state else "omitted"
+                    record[name] = {part: state[part]} | ({"leased": True} if state.get("leased") else {})
         return records
 
     def _binding_of(self, key: object) -> Binding:

@@ -32,14 +32,14 @@ class JobHost:
         self,
         tasks: Tasks,
         on_add: Callable[[], None],
-        redact: Callable[[str], str],
+        redact: Callable[[BaseException | str], str],
         shutdown_timeout_s: float,
         next_settings_change: Callable[[], trio.Event],
     ) -> None:
         self._tasks = tasks
         self._on_add = on_add
         self.redact = redact
-        """Removes the values of secret settings from a text."""
+        """``error_text`` with this cluster's bindings: returns an error as text without secrets."""
         self.shutdown_timeout_s = shutdown_timeout_s
         self.next_settings_change = next_settings_change
         """Returns an event that is set once any bound settings object may have new values."""

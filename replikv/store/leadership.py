@@ -76,8 +76,9 @@ class LeadershipRound(Generic[T]):
     Other errors end the loop. They are logged too, because ``lead`` often runs in a task that nobody awaits.
     """
 
-    def __init__(self, name: str, function: Callable[..., T]) -> None:
+    def __init__(self, name: str, function: Callable[..., T], redact: Callable[[str], str]) -> None:
         self._name = name
+        self._redact = redact
         self._function = function
         self._function_error: BaseException | None = None
 
@@ -107,7 +108,7 @@ class LeadershipRound(Generic[T]):
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
-        log = get_logger("leadership")
+        log = get_logger("leadership", redact=self._redact)
         if isinstance(error, LeaseExpiredError) and error is not self._function_error:
             log.warning("leadership lost", leadership=self._name, reason=str(error))
             return True

@@ -7,7 +7,6 @@ import contextlib
 import dataclasses
 import inspect
 import os
-import traceback
 import uuid
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final, TypeAlias
@@ -36,8 +35,7 @@ POLL_INTERVALS_S: Final = (0.02, 1.0)
 
 def describe_error(job: Job, error: BaseException) -> str:
     """Return an exception as text that can be stored and shown."""
-    text = job.redact("".join(traceback.format_exception_only(error)).strip())  # before truncation splits a secret
-    return text[:ERROR_CHARACTERS_MAX].encode(errors="replace").decode()
+    return job.redact(error)[:ERROR_CHARACTERS_MAX]
 
 
 class Attempt:

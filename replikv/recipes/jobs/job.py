@@ -60,8 +60,8 @@ class Job:
     grace_s: float
     origin: Origin | None
     """What distinguishes the function from others with the same name. None if the application chose the name."""
-    redact: Callable[[str], str]
-    """Removes the values of bound secrets from a text."""
+    redact: Callable[[BaseException | str], str]
+    """Returns an error as text without secrets."""
     calling: Callable[[Callable[[], bool]], AbstractContextManager[None]]
     """Marks the function's context, so that the function can enter the cluster even during a shutdown."""
     evaluate: Callable[[], Trigger] | None = None

@@ -33,7 +33,7 @@ from replikv.store.bound.libraries import template_of
 from replikv.store.bound.literals import as_written
 from replikv.store.bound.misreadings import misreadings
 from replikv.store.bound.objects import attributes_of, same, update_in_place
-from replikv.store.bound.secrets import HIDDEN, holds_secret, parts_of, quotes, redact, texts_of, without_passwords
+from replikv.store.bound.secrets import HIDDEN, error_text, holds_secret, parts_of, quotes, redact, texts_of
 from replikv.store.bound.stored import Stored, StoredValues
 from replikv.store.bound.templates import Version
 
@@ -57,6 +57,11 @@ class BoundField(NamedTuple):
     """The field's value at ``bind``."""
     is_nested: bool
     """Whether the field holds an object whose own fields have keys, too."""
+
+    @property
+    def types(self) -> list[Any]:
+        """The field's annotation, and the class of its initial object, which may be a subclass with more fields."""
+        return [self.field.annotation, *([class_of(self.initial)] if library_of(type(self.initial)) else [])]
 
     @property
     def may_hold_object(self) -> bool:
@@ -247,7 +252,7 @@ class Binding:
         one = self.fields[key]
         with contextlib.suppress(RecursionError):
             for path in unknown_fields(one.field.annotation, value, one.initial)[:1]:
-                if self._is_hidden(key):
+                if self.is_hidden(key):
                     return "the value has an entry that is not a field", ""
                 field = ".".join((*one.path, *path))
                 return f"{field:.100}: there is no such field", field
@@ -300,14 +305,15 @@ class Binding:
             branch[name] = value
         return tree
 
-    def _is_hidden(self, key: str) -> bool:
+    def is_hidden(self, key: str) -> bool:
+        """Return whether a field is a secret or may be a credential, so that no message may quote a part of it."""
         return key in self.secrets or self.credentials.fields[key] is not False
 
     def _public_part(self, path: tuple[str, ...]) -> tuple[str, ...]:
         """Cut the location of an error off where it enters a secret value, because it consists of that value's keys."""
         for length in range(len(path), 0, -1):
             if (key := self.key_of(path[:length])) in self.fields:
-                return path[:length] if self._is_hidden(key) else path
+                return path[:length] if self.is_hidden(key) else path
         return path
 
     def _without_secrets(self, reason: str, revealed: Iterable[bool]) -> str:
@@ -317,7 +323,7 @@ class Binding:
         """
         with contextlib.suppress(RecursionError):
             if not self._quotes(reason, self._first_secrets, self._first_secrets) and not any(revealed):
-                return without_passwords(reason)[:REASON_CHARACTERS_MAX]
+                return error_text(reason)[:REASON_CHARACTERS_MAX]
         return f"{self.name} rejected the value; the reason is hidden because it may contain a secret"
 
     def _reveals(self, reason: str, key: str, value: Any) -> bool:
@@ -424,7 +430,7 @@ class Binding:
             # The fields of some members of a union have no keys of their own.
             keys = (self.key_of(path[:length]) for length in range(len(path), 0, -1))
             if key := next((each for each in keys if each in self.paths), None):
-                literal = literal_of(value if self.paths[key] == path and not self._is_hidden(key) else MISSING)
+                literal = literal_of(value if self.paths[key] == path and not self.is_hidden(key) else MISSING)
                 found[key] = (
                     f"{key}: {self.name}.{'.'.join(path)} was assigned in process {os.getpid()}, which changes no other"
                     f" process: use cluster.store.put({key!r}, {literal}) instead, or restart the process to undo it"

@@ -8,7 +8,6 @@ validators run inside that iteration.
 from __future__ import annotations
 
 import contextlib
-import difflib
 import itertools
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
@@ -27,9 +26,11 @@ from replikv.store.bound.attribution import current_attribution
 from replikv.store.bound.binding import Binding, Values
 from replikv.store.bound.copies import LastValidCopies
 from replikv.store.bound.effective import LAST_VALID_PREFIX, EffectiveValues
+from replikv.store.bound.findings import Finding, unknown_key, value_findings
 from replikv.store.bound.history import setting_of, with_values
 from replikv.store.bound.index import BindingIndex
 from replikv.store.bound.recorder import Recorder
+from replikv.store.bound.secrecy import IsSecret, secrecy_of, subject_of
 from replikv.store.bound.secrets import redact, redactor
 from replikv.store.bound.writes import branches_of, writes_of
 from replikv.store.replicator import Propose, Replicator
@@ -39,8 +40,7 @@ __all__ = ["Bindings"]
 UNKNOWN_MAX: Final = 10
 """The maximum number of unknown keys to report per prefix. A key is unknown if it does not match any field."""
 
-GATEWAY_TEXTS: Final = RESERVED_PREFIX + "json/"
-"""The prefix under which the etcd gateway may store a second copy of a key's value (see ``etcd/values.py``)."""
+_IGNORED: Final = "It is ignored, and the rest of the value is in effect: put the value without it"
 
 _DELETING_RANGES: Final = frozenset(map(int, (Operation.DELETE_PREFIX, Operation.TRANSACT, Operation.REVOKE)))
 """The operations that can change a setting without naming its prefix."""
@@ -60,6 +60,7 @@ class Bindings:
         self._effective_values: dict[Binding, EffectiveValues] = {}
         self._log = get_logger("settings")
         self._problems: dict[Binding, list[str]] = {} if of is None else of._problems
+        self._notices: dict[Binding, list[str]] = {} if of is None else of._notices
         # -- state of the current run --
         self._replicator: Replicator | None = None
         self._thread: LoopThread | None = None
@@ -114,6 +115,7 @@ class Bindings:
         self._replicator = self._thread = self._keyspace = None
         self._effective_values.clear()
         self._problems.clear()
+        self._notices.clear()
         for binding in self._all:
             binding.reset()
 
@@ -125,7 +127,7 @@ class Bindings:
         self._copies = LastValidCopies(replicator)
         self._thread, self._replicator, self._keyspace = LoopThread(), replicator, None
         self._changed = trio.Event()  # after a fork, the old one has the parent's waiters
-        self.recorder = recorder = Recorder(replicator, self.hides)
+        self.recorder = recorder = Recorder(replicator, self.hides, self.secrecy)
         replicator.add_listener(self._follow)
         self._follow()
         bindings, propose, origin = self._all, replicator.propose, current_attribution.get
@@ -159,7 +161,7 @@ class Bindings:
                 effective.check(changes)
 
     def _check_is_known(self, key: str) -> None:
-        if reason := self._unknown(key):
+        if reason := self.unknown(key):
             raise SchemaError(reason, key, "", None)
 
     def above(self, key: str) -> list[Binding]:
@@ -190,15 +192,21 @@ class Bindings:
         return [self._effective_values[each] for each in self._index.with_field(key) if each in self._effective_values]
 
     def hides(self, key: str) -> bool:
-        """Return whether a key's value is a secret that must not be displayed."""
-        subject = _subject_of(key)
+        """Return whether a bound class declares a key's value to be a secret. This method is thread-safe."""
+        subject = subject_of(key)
         return any(binding.hides(subject) for binding in self._index.above(subject))
+
+    def secrecy(self, key: str) -> IsSecret | None:
+        """Implement :func:`secrecy_of` for this replica. Call this in the peer's event loop."""
+        if not self._all or self._replicator is None:
+            return None
+        return secrecy_of(self._index, self._replicator.replica.keyspace, key)
 
     def masked(self, key: str, value: Any) -> Any:
         """Return the plain value of any key, with placeholders for the credentials of the bound settings."""
         if setting := setting_of(key):
             return with_values(value, partial(self.masked, setting)) if type(value) is dict else value
-        subject = _subject_of(key)
+        subject = subject_of(key)
         for binding in self._index.above(subject):
             value = binding.credentials.masked(subject, value)
         return value
@@ -232,6 +240,7 @@ class Bindings:
             | {"credentials": one.credentials.fields, "not_secret": one.credentials.not_secret}
             | {"overwritten": [*one.overwritten(made.get(one, one.first))]}
             | {"unions": [key for key in one.paths if one.fields[key].is_union]}
+            | {"optional": [key for key, each in one.fields.items() if each.may_hold_object and each.initial is None]}
             for one in self._all
         ]
 
@@ -239,6 +248,10 @@ class Bindings:
         """Return a message for each key or part of an object that is not in effect. This method is thread-safe."""
         found = [problem for problems in list(self._problems.values()) for problem in problems]
         return [*found, *filter(None, (binding.limitations() for binding in self))]
+
+    def notices(self) -> list[str]:
+        """Return a message for each finding that may be harmless. This method is thread-safe."""
+        return [notice for notices in list(self._notices.values()) for notice in notices] + self.assignments()
 
     def assignments(self) -> list[str]:
         """Return a message for each live field that the application has assigned to. This method is thread-safe."""
@@ -305,7 +318,11 @@ class Bindings:
             effective.read(keyspace)
             if self._owner is None:
                 binding.show(effective.made)
-                self._report(binding, list(self._problems_of(effective, keyspace)))
+                findings = list(value_findings(effective))
+                self._report(binding, list(self._problems_of(findings, effective, keyspace)))
+                self._notices[binding] = [
+                    f"{one.reason}. {_IGNORED}" for one in findings if one.kind == "dropped entry"
+                ]
                 self._copies.track(effective)
         if self._owner is None:
             self._copies.update()
@@ -322,36 +339,21 @@ class Bindings:
                 self._log.error("a setting is not in effect", reason=problem)
         self._problems[binding] = problems
 
-    def _problems_of(self, effective: EffectiveValues, keyspace: Keyspace) -> Iterator[str]:
-        for key, reason in effective.refused.items():
-            what = "The stored value" if key in keyspace else "The deletion"
-            stays = "the last valid value" if effective.used(key) else "this process's initial value"
-            yield f"{reason}. {what} is not in effect, and {stays} is kept: put a valid value"
-        for key in effective.binding.overwritten(effective.made):
-            yield f"{key}: {effective.binding.name} computes this field, so the stored value has no effect: delete it"
-        for key in effective.binding.paths:
-            if (value := effective.used(key)) and (unknown := value.result_of(effective.binding.unknown_in, key)):
-                error = f"{key}: {unknown[0]}"
-                yield f"{error}. It is ignored, and the rest of the value is in effect: put the value without it"
+    def _problems_of(self, findings: list[Finding], effective: EffectiveValues, keyspace: Keyspace) -> Iterator[str]:
+        for kind, key, reason in findings:
+            if kind == "rejected":
+                what = "The stored value" if key in keyspace else "The deletion"
+                stays = "the last valid value" if effective.used(key) else "this process's initial value"
+                yield f"{reason}. {what} is not in effect, and {stays} is kept: put a valid value"
+            elif kind == "computed":
+                yield f"{reason}: delete it"
+            elif kind == "unknown entry":
+                yield f"{reason}. {_IGNORED}"
         if (binding := effective.binding) not in self._unknown_keys:
             keys = itertools.islice(keyspace.iterate_keys(binding.range), len(self._index.fields) + UNKNOWN_MAX)
-            self._unknown_keys[binding] = list(itertools.islice(filter(None, map(self._unknown, keys)), UNKNOWN_MAX))
+            self._unknown_keys[binding] = list(itertools.islice(filter(None, map(self.unknown, keys)), UNKNOWN_MAX))
         yield from self._unknown_keys[binding]
 
-    def _unknown(self, key: str) -> str | None:
+    def unknown(self, key: str) -> str | None:
         """Return an error message if the key is under a bound prefix but matches no live field, or None."""
-        if key in self._index.fields or RESERVED_PREFIX in key or not (bindings := self._index.above(key)):
-            return None
-        binding = max(bindings, key=lambda each: len(each.prefix))
-        if binding.spellings.get(key.lower(), key) in binding.fields.keys() - binding.paths.keys():
-            return f"{key}: this field of {binding.name} is not live; to change it at run time, add it to bind's fields"
-        names = [each.removeprefix(binding.prefix) for each in binding.paths]
-        name = binding.spellings.get(key.lower(), key).removeprefix(binding.prefix)
-        nearest = difflib.get_close_matches(name[:100], names, n=1, cutoff=0)
-        hint = f"; the closest match is {binding.prefix}{nearest[0]}" if nearest else ""
-        return f"{key:.200}: {binding.name} has no such field{hint}"
-
-
-def _subject_of(key: str) -> str:
-    """Return the key whose value an internal key holds a copy of, or else the key itself."""
-    return setting_of(key) or key.replace(GATEWAY_TEXTS, "", 1).removeprefix(LAST_VALID_PREFIX)
+        return unknown_key(self._index, key)

@@ -34,7 +34,9 @@ __all__ = [
     "state_of",
     "undo_key",
     "undone_by",
+    "was_secret",
     "with_values",
+    "without_secrets",
 ]
 
 FORMAT: Final = 1
@@ -118,6 +120,22 @@ def with_values(record: dict[str, Any], convert: Callable[[Any], Any]) -> dict[s
         for name in ("old", "new")
         if type(state := record.get(name)) is dict and "value" in state
     }
+
+
+def without_secrets(record: dict[str, Any], is_secret: Callable[[Any], bool] | None) -> dict[str, Any]:
+    """Return a copy of a record that omits the values which have turned out to be secrets."""
+    return record | {
+        name: SECRET | ({"leased": True} if state.get("leased") else {})
+        for name in ("old", "new")
+        if is_secret and (state := record[name]) and "value" in state and is_secret(state["value"])
+    }
+
+
+def was_secret(keyspace: Keyspace, key: str) -> bool:
+    """Return whether any record in a setting's history omits a value as a secret."""
+    names = [entry.key for entry in entries_of(keyspace, key) if b"omitted" in (keyspace.get_value(entry.key) or b"")]
+    states = (read_record(keyspace, name)[side] or {} for name in names for side in ("new", "old"))
+    return any(state.get("omitted") == "secret" for state in states)
 
 
 def entries_of(keyspace: Keyspace, key: str) -> list[Entry]:

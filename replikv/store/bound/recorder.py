@@ -38,6 +38,7 @@ from replikv.store.bound import history
 from replikv.store.bound.attribution import Attribution
 from replikv.store.bound.history import RECORDS_MAX, UNKNOWN, entries_of, read_record, record_key
 from replikv.store.bound.objects import same
+from replikv.store.bound.secrecy import IsSecret
 from replikv.store.bound.writes import revision_made_by
 from replikv.store.replicator import Replicator
 
@@ -69,11 +70,17 @@ class _Seen(NamedTuple):
 
 
 class Recorder:
-    """Records the changes to bound settings on one replica, for one run of the cluster."""
+    """Records the changes to bound settings on one replica, for one run of the cluster.
 
-    def __init__(self, replicator: Replicator, is_secret: Callable[[str], bool]) -> None:
+    ``is_secret`` says whether a key is a declared secret. ``secrecy`` also knows the secrets of other releases, whose
+    records may arrive after the change itself.
+    """
+
+    def __init__(
+        self, replicator: Replicator, is_secret: Callable[[str], bool], secrecy: Callable[[str], IsSecret | None]
+    ) -> None:
         self._replicator = replicator
-        self._is_secret = is_secret
+        self._is_secret, self._secrecy = is_secret, secrecy
         self._seen: dict[str, _Seen] = {}
         # Maps each setting to its records that may be missing, by revision. There are at most RECORDS_MAX of each.
         self._pending: dict[str, dict[int, dict[str, Any]]] = {}
@@ -225,7 +232,7 @@ class Recorder:
         return [{"key": key, "revision": place[1]} | found[place] for place in newest]
 
     def _record(self, key: str, revision: int) -> dict[str, Any]:
-        record = {"format": history.FORMAT} | self._pending[key][revision]
+        record = {"format": history.FORMAT} | history.without_secrets(self._pending[key][revision], self._secrecy(key))
         if revision in self._authors:
             origin, at = self._authors[revision]
             record |= {"time": at, "author": origin.author, "via": origin.via, "comment": origin.comment}

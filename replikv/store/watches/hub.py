@@ -33,8 +33,10 @@ class WatchHub:
     ``store/watches/index.py``). Watches on the same keys share one list of changes.
     """
 
-    def __init__(self, replicator: Replicator) -> None:
+    def __init__(self, replicator: Replicator, *, runs_callbacks: bool = True) -> None:
         self._replicator = replicator
+        self.runs_callbacks = runs_callbacks
+        """False if a subscription must end without ever calling its callback."""
         self._watches_max = replicator.settings.watches_max
         self.progress_interval_s = replicator.settings.watch_progress_interval_s
         self.check_thread = replicator.check_thread

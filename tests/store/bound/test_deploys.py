@@ -1,0 +1,242 @@
+"""What a process reports and hides when its class differs from the one that stored the values."""
+
+import dataclasses
+import json
+import uuid
+from typing import Annotated, Any, Literal
+
+import msgspec
+import pytest
+import trio
+from pydantic import (
+    AfterValidator,
+    AliasChoices,
+    AliasPath,
+    BaseModel,
+    Field,
+    RootModel,
+    SecretStr,
+    computed_field,
+    create_model,
+    model_validator,
+)
+from support.clusters import running
+
+from replikv import SchemaError
+from replikv.control.operations import Operations
+
+
+class Rule(BaseModel):
+    share: int = 100
+
+
+class StructRule(msgspec.Struct, tag=True):
+    share: int = 100
+
+
+class Group(BaseModel):
+    rules: list[Rule] = []
+
+
+class Stamped(Rule):
+    id: uuid.UUID = Field(default_factory=uuid.uuid4)
+
+
+class AliasOnly(BaseModel):
+    percent: int = Field(100, alias="Percent")
+
+
+class Rollout(BaseModel):
+    kind: Literal["rollout"]
+    percent: int = 0
+
+
+class Switch(BaseModel):
+    kind: Literal["switch"]
+
+
+class BothNames(BaseModel):
+    share: int = Field(100, validation_alias=AliasChoices("share", "percent"))
+
+
+class ByPath(BaseModel):
+    share: int = Field(100, validation_alias=AliasPath("percent"))
+
+
+class Migrating(Rule):
+    @model_validator(mode="before")
+    @classmethod
+    def rename(cls, data):
+        return data | {"share": data["percent"]} if "percent" in data else data
+
+
+class Open(Rule, extra="allow"):
+    pass
+
+
+class Computed(Rule):
+    @computed_field
+    def percent(self) -> int:
+        return self.share
+
+
+def holder(annotation):
+    if annotation == list[StructRule]:
+        return msgspec.defstruct("Shop", [("x", annotation, [])])()
+    return create_model("Shop", x=(annotation, None), other=(int, 0))()
+
+
+ROW = {"percent": 5}
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "name"),
+    [
+        (list[Rule], [{"share": 1}, ROW], "percent"),
+        (list[Rule], json.dumps([ROW]), "percent"),
+        (list[StructRule], [{"type": "StructRule"} | ROW], "percent"),
+        (list[Stamped], [ROW], "percent"),
+        (list[AliasOnly], [ROW], "percent"),
+        (list[Migrating], [ROW | {"weight": 1}], "weight"),
+        (list[Rollout | Switch], [{"kind": "rollout"} | ROW, {"kind": "switch"} | ROW], "percent"),
+        (list[Rule | None] | None, [None, ROW], "percent"),
+        (tuple[int, Rule], [1, ROW], "percent"),
+        (dict[str, list[tuple[Rule, ...]]], {"eu": [[ROW]]}, "percent"),
+        (list[Group], [{"rules": [ROW]}], "rules.percent"),
+        (RootModel[list[Rule]], [ROW], "percent"),
+    ],
+    ids=str,
+)
+async def test_an_ignored_field_in_an_item_gets_a_notice(autojump_clock, annotation, value, name):
+    async with running("a") as peers:
+        cluster = await peers.leader()
+        cluster.bind("s/", holder(annotation))
+        await cluster.store.put("s/x", value)
+
+        (notice,) = cluster.doctor()
+        assert f"s/x: the items have no field '{name}'. It is ignored" in notice
+        assert [] == cluster.doctor(notices=False)
+
+        await cluster.store.delete("s/x")
+        assert [] == cluster.doctor()
+
+
+@pytest.mark.parametrize("item", [BothNames, ByPath, Migrating, Open, Computed, dict, Any, Rule | dict[str, int]])
+async def test_an_entry_that_the_class_reads_or_writes_gets_no_notice(autojump_clock, item):
+    async with running("a") as peers:
+        cluster = await peers.leader()
+        cluster.bind("s/", holder(list[item]))
+        await cluster.store.put("s/x", [{"percent": 100}])
+        assert [] == cluster.doctor()
+
+
+async def test_an_ignored_field_is_examined_only_when_its_value_changes(autojump_clock):
+    calls = []
+    async with running("a") as peers:
+        cluster = await peers.leader()
+        cluster.bind("s/", holder(Annotated[list[Rule], AfterValidator(lambda rules: calls.append(1) or rules)]))
+        await cluster.store.put("s/x", [ROW])
+        calls.clear()
+        await cluster.store.put("s/other", 1)
+        assert (1, []) == (len(cluster.doctor()), calls)
+
+
+# -- secrets after a rollback ------------------------------------------------------------------------------------------
+
+
+class Alerts(BaseModel):
+    channel: str = "ops"
+
+
+class AlertsWithHook(Alerts):
+    hook: SecretStr | None = None
+
+
+class Old(BaseModel):
+    alerts: Alerts = Alerts()
+    targets: list[Alerts] = Field([], max_length=1)
+    greeting: str = ""
+
+
+class New(BaseModel):
+    hook: SecretStr | None = None
+    alerts: AlertsWithHook = AlertsWithHook()
+    targets: list[AlertsWithHook] = []
+    greeting: SecretStr = SecretStr("")
+
+
+SECRETS = {"s/hook": "hunter2", "s/alerts": {"hook": "hunter2"}, "s/targets": [{"hook": "hunter2"}, {}]}
+
+
+async def everything_shown(cluster):
+    """Return what the CLI and the dashboard can get from a peer about the keys in ``SECRETS``."""
+    shown = []
+
+    async def send(item):
+        shown.append(item)
+
+    calls = Operations(cluster, send)
+    for prefix in ("s/", "_replikv/"):
+        await calls.list(prefix)
+    with trio.move_on_after(1):
+        await calls.watch("s/", since=0)
+    shown += [await calls.search(), await calls.changes(), await calls.settings(), cluster.doctor()]
+    for key in SECRETS:
+        shown += [await calls.get(key), await calls.get(key, masked=True), await calls.history(key)]
+        shown.append(await calls.setting_history(key))
+    return json.dumps(shown)
+
+
+async def test_a_secret_stays_hidden_from_a_release_without_its_field(autojump_clock):
+    async with running("ab") as peers:
+        new, old = peers.all
+        await peers.leader()
+        new.bind("s/", New())
+        old.bind("s/", Old())
+        await new.store.update(SECRETS | {"s/greeting": "hello"})
+        await trio.sleep(5)
+
+        assert "hunter2" not in await everything_shown(old)
+        assert "hello" == (await Operations(old, None).get("s/greeting"))["value"]
+
+        await old.store.update({"s/alerts": {"channel": "sales"}, "s/targets": []})
+        await trio.sleep(5)
+
+        assert "hunter2" not in await everything_shown(old)
+        assert "hunter2" not in repr(list(old.store.items("_replikv/history/")))
+        assert {"channel": "sales"} == (await Operations(old, None).get("s/alerts"))["value"]
+
+
+async def test_a_key_without_a_field_is_shown_if_it_never_was_a_secret(autojump_clock):
+    async with running("ab") as peers:
+        new, old = peers.all
+        await peers.leader()
+        new.bind("s/", dataclasses.make_dataclass("Shop", [("motd", str, "")])())
+        old.bind("s/", Old())
+        await new.store.put("s/motd", "hello")
+        assert "hello" == (await Operations(old, None).get("s/motd"))["value"]
+
+
+# -- limits ------------------------------------------------------------------------------------------------------------
+
+
+async def test_after_a_tighter_bound_the_last_valid_value_can_be_an_expired_one(autojump_clock):
+    async with running("a") as peers:
+        cluster = await peers.leader()
+        await cluster.store.put("s/rate", 0, ttl_s=10)
+        await cluster.store.put("s/rate", 5000)
+        await trio.sleep(20)
+        assert 0 == cluster.bind("s/", create_model("Shop", rate=(int, Field(100, le=1000)))()).rate
+        assert "s/rate: at most 1000" in cluster.doctor()[0]
+
+
+async def test_a_saved_form_is_converted_twice_and_cannot_toggle_an_optional_model(autojump_clock):
+    milliseconds = Annotated[int, AfterValidator(lambda seconds: seconds * 1000)]
+    form = create_model("Shop", wait=(milliseconds, 0), alerts=(Alerts | None, None))
+    async with running("a") as peers:
+        cluster = await peers.leader()
+        settings = cluster.bind("s/", form())
+        await cluster.store.update({"s/wait": form(wait=5).wait, "s/alerts/channel": "sales"})
+        assert 5_000_000 == settings.wait
+        with pytest.raises(SchemaError, match="s/alerts/channel is also set"):
+            await cluster.store.put("s/alerts", None)
