@@ -3,6 +3,7 @@
 import contextlib
 import datetime
 import json
+import os
 from typing import Annotated, Any
 
 import pytest
@@ -74,16 +75,18 @@ def export_of(permanent, expiring):
 
 def test_the_records_of_a_typed_map_stay_whole_in_every_format(cluster, load):
     plans = cluster.store.typed("s/", Plan)
-    load("free: {schema-version: 1, price: 0}")
+    load("free: {schema-version: 1, price: 0}", "--prune")
     load('{"pro": {"schema-version": 1, "price": 9}}', kind="json")
     assert {"free": Plan(price=0), "pro": Plan(price=9)} == dict(plans.items())
     load("[pro]\nschema-version = 1\nprice = 12\n[team]\nschema-version = 1\nprice = 30", "--prune", kind="toml")
     assert {"pro": Plan(price=12), "team": Plan(price=30)} == dict(plans.items())
 
 
-def test_a_record_stays_whole_in_a_new_cluster(tmp_path, load):
-    options = "--node-id", "a", "--data-dir", tmp_path / "new", "--dry-run"
-    assert "new      s/pro: {" in load("pro: {schema-version: 1, price: 9}", *options)
+def test_a_plain_import_flattens_a_versioned_mapping_that_has_no_records_beside_it(cluster, tmp_path, load):
+    for options in ("--node-id", "a", "--data-dir", tmp_path / "new"), ():
+        assert "s/db: each entry gets its own key" in load("db: {schema-version: 3}", *options)
+    assert {"db/schema-version": 3} == stored(cluster)
+    assert "note" not in load("db: {schema-version: 4}")
 
 
 def test_a_stored_record_is_not_split_by_a_file_that_omits_its_version(cluster, load):
@@ -137,6 +140,22 @@ def test_a_key_that_is_kept_only_for_its_name_is_explained(cluster, load):
     assert "credential: s/api_tier; remove an ordinary key with 'replikv del'" in output
     assert 1 == output.count("NOT_SECRET")
     assert "1 deleted, 5 kept" in output
+
+
+def test_a_secret_of_a_release_that_was_rolled_back_is_kept_and_not_shown(cluster, load):
+    values = {"hook": "hunter2", "plan": {"price": 1, "code": "hunter2"}, "plans": [{"price": 1, "code": "hunter2"}]}
+    with_code = create_model("WithCode", __base__=Plan, code=(SecretStr | None, None))
+    cluster.bind("s/", model(hook=SecretStr(""), plan=with_code(price=0), plans=(list[with_code], [])))
+    cluster.store.scoped("s/").update(values)
+    cluster.close()
+    with Cluster("a", data_dir=os.environ["REPLIKV_DATA_DIR"]) as old:
+        old.bind("s/", model(plan=Plan(price=0), plans=(list[Plan], [])))
+        old.wait_leader()
+        for options in ("--prune", "--dry-run"), ("--prune",):
+            output = load("{}", *options)
+            assert ("3 kept" in output, "hunter2" in output) == (True, False)
+        assert "would delete the secret code" in load("plan: {price: 2}", "--prune", "--no-flatten", code=1)
+        assert values == stored(old)
 
 
 def test_a_kept_key_that_keeps_an_optional_section_switched_on_is_named(cluster, load):

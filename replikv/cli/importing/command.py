@@ -8,7 +8,7 @@ import dataclasses
 import functools
 import json
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from replikv.cli.arguments import hiding_passwords, read_address, read_path
@@ -55,8 +55,8 @@ that form a key are always text. TOML times without a date must be quoted. Value
 expanded. Values from etcd and Consul are text if they are valid UTF-8, and bytes otherwise. In a new cluster, all keys
 get the same revision, which is at least one billion.
 
-A nested object with an integer "schema-version" is a record of a typed map and stays whole, unless the cluster already
-stores it flattened. The command names each temporary override that the file ends.
+A nested object with an integer "schema-version" stays whole, as a record of a typed map, if the cluster has records
+beside it or with --prune. The command names each temporary override that the file ends.
 
 To make the settings match a file that you keep in Git:
 
@@ -165,7 +165,7 @@ def _import_new(options: argparse.Namespace) -> None:
         settings = dataclasses.replace(settings, value_bytes_max=options.value_bytes_max)
     address = checked_address(options.address and read_address("--address", options.address))
     listen = checked_address(options.listen and read_address("--listen", options.listen), listening=True) or None
-    with _items(options, settings.key_bytes_max, settings.value_bytes_max) as items:
+    with _items(options, settings.key_bytes_max, settings.value_bytes_max, StoredRecords(None, "")) as items:
         if options.dry_run:
             check_new(options.data_dir)
             found = dict(items.items())
@@ -196,8 +196,8 @@ def _import_running(options: argparse.Namespace) -> None:
         raise UnavailableError(f"{exc}. To create a new cluster there, add --node-id") from exc
     with peer:
         limits, fields = peer.call("limits"), BoundFields(peer)
-        records, sizes = StoredRecords(peer, options.prefix), (limits["key_bytes_max"], limits["value_bytes_max"])
-        with _items(options, *sizes, fields.is_one_value, records.is_record) as items:
+        records = StoredRecords(peer, options.prefix, is_pruning=options.prune)
+        with _items(options, limits["key_bytes_max"], limits["value_bytes_max"], records, fields.is_one_value) as items:
             read = dict(items.items())
             found, ttls_ms = fit_to_settings(peer, fields, read, ttls_of(items), lambda: literals_of(items))
             is_export = isinstance(items, ExportReader)
@@ -256,7 +256,7 @@ class _RunningImport:
                 for warning in pruning.warnings():
                     _warn(warning)
                 for note in pruning.notes():
-                    print(f"replikv import: note: {printable(note)}", file=sys.stderr)
+                    _note(note)
                 return difference
         raise ReplikvError("another client keeps changing the keys to prune, so nothing was imported; try again")
 
@@ -290,6 +290,10 @@ class _RunningImport:
             _warn(warning)
 
 
+def _note(message: str) -> None:
+    print(f"replikv import: note: {printable(message)}", file=sys.stderr)
+
+
 def _warn(message: str) -> None:
     print(f"replikv import: warning: {printable(message)}", file=sys.stderr)
 
@@ -299,8 +303,8 @@ def _items(
     options: argparse.Namespace,
     key_bytes_max: int,
     value_bytes_max: int,
+    records: StoredRecords,
     is_one_value: IsOneValue | None = None,
-    is_record: Callable[[str], bool] = lambda _: True,
 ) -> Iterator[MapItems]:
     """Yield the file's items. If the ``with`` body raises EncodingError, prefix its message with the file name."""
     read_options = ReadOptions(
@@ -309,7 +313,7 @@ def _items(
         prefix=options.prefix,
         flatten=options.flatten,
         is_one_value=is_one_value,
-        is_record=is_record,
+        is_record=records.is_record,
         key_bytes_max=key_bytes_max,
         value_bytes_max=value_bytes_max,
     )
@@ -321,6 +325,8 @@ def _items(
             raise EncodingError(f"{options.file}, {exc}; nothing was imported") from exc
     for note in notes:
         print(f"replikv import: {note}", file=sys.stderr)
+    for note in records.notes():
+        _note(note)
 
 
 def _print_pruned(difference: Difference, *, with_values: bool) -> None:

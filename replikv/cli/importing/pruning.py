@@ -111,7 +111,7 @@ class Pruning:
                 f"the file's keys already start with {self._prefix}, so --prune would replace {key} with"
                 f" {self._prefix}{key}; remove the prefix from the file's keys, or import without --prefix and --prune"
             )
-        elif self._is_secret(key):
+        elif self._is_secret(key, is_masked="secret" in entry):
             self.kept[key] = "it holds a secret or credential"
         elif self._is_credential(key, value):
             self.kept[key] = "it holds a secret or credential"
@@ -123,13 +123,15 @@ class Pruning:
         if key in self.kept and key in self._fields.keys:
             self._kept_values[key] = value
 
-    def _is_secret(self, key: str) -> bool:
+    def _is_secret(self, key: str, *, is_masked: bool) -> bool:
         fields = self._fields
+        if is_masked and key not in fields.secrets:  # the peer knows that it was a secret to another release
+            return True
         if key in fields.nested:
             return key in fields.secrets and bool(_secret_paths(self._peer, key))
         if key in fields.secrets:
             return True
-        if key not in fields.keys:  # it may be a secret to another release of the application
+        if key not in fields.keys:  # up to 0.5.0, a peer does not mask the secrets of another release
             if not fields.secrets.isdisjoint(parents_of(key)):
                 return True
             records = self._peer.call("setting_history", key=key)["records"] if key in self._recorded else []

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 
 from replikv.cli.importing.bound_fields import parents_of
 from replikv.cli.importing.document import SEPARATOR, is_versioned
 from replikv.cli.importing.running import entries_of
+from replikv.cli.importing.side_effects import examples
 from replikv.control.client import ControlClient
 from replikv.errors import EncodingError
 from replikv.store.typed.schema import VERSION_ENTRY
@@ -20,22 +21,56 @@ __all__ = ["StoredRecords"]
 
 
 class StoredRecords:
-    """The typed maps' records under a prefix of a running cluster."""
+    """The typed maps' records under a prefix of a running cluster, or of a new one if there is no peer."""
 
-    def __init__(self, peer: ControlClient, prefix: str) -> None:
-        self._peer, self._prefix = peer, prefix
+    def __init__(self, peer: ControlClient | None, prefix: str, *, is_pruning: bool = False) -> None:
+        self._peer, self._prefix, self._is_pruning = peer, prefix, is_pruning
+        self._verdicts: dict[str, bool] = {}
+        self._doubtful: set[str] = set()
 
     @functools.cached_property
     def _keys(self) -> set[str]:
-        pages = self._peer.items("list", prefix=self._prefix, values=False)
+        pages = self._peer.items("list", prefix=self._prefix, values=False) if self._peer else ()
         return {entry["key"] for entry in itertools.chain.from_iterable(pages)}
 
+    @functools.cached_property
+    def _siblings(self) -> dict[str, str]:
+        """Maps the parent of each stored key to the first key directly under it."""
+        return {self._parent_of(key): key for key in sorted(self._keys, reverse=True)}
+
+    def _parent_of(self, key: str) -> str:
+        return key.removeprefix(self._prefix).rpartition(SEPARATOR)[0]
+
     def is_record(self, key: str) -> bool:
-        """Return whether a file's versioned mapping is a record, rather than a section that is stored flattened."""
-        return key in self._keys or key + SEPARATOR + VERSION_ENTRY not in self._keys
+        """Return whether a file's versioned mapping is a record, rather than an ordinary section with that entry.
+
+        A plain import flattens ordinary sections, so it keeps a mapping whole only if the cluster has records there.
+        """
+        if key not in self._keys and key + SEPARATOR + VERSION_ENTRY in self._keys:
+            return False
+        if self._is_pruning or self._has_records(self._parent_of(key)):
+            return True
+        self._doubtful.add(key)
+        return False
+
+    def _has_records(self, parent: str) -> bool:
+        if parent not in self._verdicts:
+            sibling = self._siblings.get(parent)
+            entry = self._peer.call("get", key=sibling) if self._peer and sibling else None
+            self._verdicts[parent] = entry is not None and is_versioned(entry["value"])
+        return self._verdicts[parent]
+
+    def notes(self) -> Iterator[str]:
+        """Yield a note if the file has mappings that are flattened, although they may be records."""
+        if self._doubtful:
+            yield (
+                f"{examples(self._doubtful)}: each entry gets its own key; if these are records of a typed map, delete"
+                " those keys, and import with --no-flatten"
+            )
 
     def check_not_split(self, new: Collection[str], in_file: Collection[str]) -> None:
         """Raise EncodingError if a new key is a field of a stored record, whose mapping in the file has no version."""
+        assert self._peer is not None
         fields: dict[str, set[str]] = {}
         for key in new:
             for parent in parents_of(key):
