@@ -34,6 +34,7 @@ read and write keys:
 
 manage settings and jobs:
   settings         list the live settings, show their history, or undo a change
+  check            try new code's settings classes on the stored values
   jobs             list the scheduled jobs; show, run, pause or resume one
   page             serve the dashboard for settings, jobs and the cluster
 

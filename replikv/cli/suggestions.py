@@ -10,7 +10,7 @@ __all__ = ["CLIENT_COMMANDS", "option_suggestion", "suggestion"]
 
 CLIENT_COMMANDS: Final = (
     "get", "put", "del", "ls", "watch", "lock", "lead", "settings", "jobs", "status", "members", "doctor", "top",
-    "member", "transfer-leader", "snapshot", "backup",
+    "member", "transfer-leader", "snapshot", "backup", "check",
 )  # fmt: skip
 """The commands that talk to a running peer and require the ``cli`` extra."""
 
@@ -76,7 +76,7 @@ _FOREIGN_COMMANDS: Final = {
     "list": "ls",
     "dir": "ls",
     "health": "doctor",
-    "check": "doctor",
+    "validate": "check",
     "start": "run",
     "serve": "run",
     "server": "run",

@@ -38,6 +38,7 @@ class Commands(NamedTuple):
     setup: tuple[str, ...]
     serve: str
     inventory: str
+    check: str
 
 
 COMMANDS = {
@@ -46,12 +47,14 @@ COMMANDS = {
         setup=(),
         serve="uvicorn shop.app:app --host 127.0.0.1 --port 8000 --workers 2",
         inventory="python -m shop.inventory",
+        check="replikv check shop.app",
     ),
     "django": Commands(
         test="python manage.py test",
         setup=("python manage.py migrate", "python manage.py loaddata products"),
         serve="gunicorn config.wsgi --bind 127.0.0.1:8000 --workers 2",
         inventory="python manage.py inventory",
+        check="replikv check config.wsgi",
     ),
 }
 
@@ -193,6 +196,22 @@ def test_server_and_command_share_the_setting_and_the_job_runs_once(project: Pro
             check_dashboard(project, client)
 
     assert "tea: 300 cents, 50 in stock" in project.run(f"{inventory} tea --stock 50").stdout
+
+
+@pytest.mark.slow_cases("django")
+def test_a_deploy_is_checked_against_the_file_and_the_cluster(project: Project) -> None:
+    check, source = project.commands.check, project.directory / "shop/cluster.py"
+    files = set(project.directory.rglob("*"))
+    assert "checked 2 values" in project.run(f"{check} --file live.yaml --prefix settings/").stdout
+    assert files == set(project.directory.rglob("*"))
+
+    project.set_up()
+    with project.serving():
+        project.wait_for("/reports", bool)
+        project.run("replikv import live.yaml --prefix settings/ --prune")
+        project.run("replikv put settings/discount 25")
+        source.write_text(source.read_text("utf-8").replace("le=90", "le=20"), "utf-8")
+        assert "settings/discount: at most 20, but 25 is stored" in project.run(check, status=1).stdout
 
 
 def check_dashboard(project: Project, client: Any) -> None:

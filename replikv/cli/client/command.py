@@ -27,7 +27,7 @@ from replikv.errors import (
 )
 from replikv.project.directory import default_data_dir
 
-__all__ = ["Exit", "Handler", "command", "comment_option", "run", "seconds"]
+__all__ = ["Exit", "Handler", "command", "comment_option", "data_dir_option", "json_option", "run", "seconds"]
 
 
 class Exit(enum.IntEnum):
@@ -102,20 +102,26 @@ def command(
         epilog = "\b\nExamples:\n" + "\n".join(f"  replikv {example}" for example in examples)
         kind = _CommandWithNegativeArguments if negative_arguments else click.Command
         cmd = click.command(name, kind, epilog=epilog)(connected)
-        if json:
-            cmd.params.append(click.Option(["--json", "as_json"], is_flag=True, help="Print machine-readable JSON."))
-        cmd.params.append(
-            click.Option(
-                ["--data-dir"],
-                type=click.Path(path_type=Path, readable=False),
-                callback=_or_default,
-                metavar="DIR",
-                help="The running peer's data_dir or socket. Defaults to REPLIKV_DATA_DIR, then a peer in .replikv.",
-            )
-        )
+        cmd.params += [*([json_option()] if json else []), data_dir_option(_or_default)]
         return cmd
 
     return decorate
+
+
+def json_option() -> click.Option:
+    """Return the ``--json`` option."""
+    return click.Option(["--json", "as_json"], is_flag=True, help="Print machine-readable JSON.")
+
+
+def data_dir_option(callback: Callable[..., Path | None] | None) -> click.Option:
+    """Return the ``--data-dir`` option, whose value passes through the callback."""
+    return click.Option(
+        ["--data-dir"],
+        type=click.Path(path_type=Path, readable=False),
+        callback=callback,
+        metavar="DIR",
+        help="The running peer's data_dir or socket. Defaults to REPLIKV_DATA_DIR, then a peer in .replikv.",
+    )
 
 
 def _or_default(context: click.Context, option: click.Parameter, given: Path | None) -> Path | None:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from replikv.cli.client import keys, locks, members
 from replikv.cli.client.backup import backup
+from replikv.cli.client.check import check
 from replikv.cli.client.command import run
 from replikv.cli.client.jobs import jobs
 from replikv.cli.client.settings import settings
@@ -24,6 +25,7 @@ COMMANDS = {
         locks.lock,
         locks.lead,
         settings,
+        check,
         jobs,
         members.status,
         members.members,

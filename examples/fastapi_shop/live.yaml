@@ -1,0 +1,3 @@
+# The live settings that are kept in Git. See "Deploy a change" in README.md.
+discount: 10
+report_minutes: 30

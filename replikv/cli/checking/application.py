@@ -1,0 +1,62 @@
+"""Imports an application without letting it reach its cluster."""
+
+from __future__ import annotations
+
+import importlib
+import operator
+import os
+import sys
+import traceback
+
+from replikv.cluster.cluster import Cluster
+from replikv.cluster.instances import early_observers
+from replikv.errors import ConfigurationError
+from replikv.store.bound.fields import InvalidValueError
+from replikv.store.bound.secrets import error_text
+
+__all__ = ["import_application"]
+
+
+def import_application(target: str) -> list[Cluster]:
+    """Import ``module``, ``module:name`` or ``module:factory()``, and return the clusters that have bound objects.
+
+    Every Cluster that this process creates from now on is empty and in memory, and runs no jobs or callbacks. That is
+    never undone, because the application's threads and exit handlers outlive the import. Raises ConfigurationError.
+    """
+    clusters: list[Cluster] = []
+
+    def isolate(cluster: Cluster) -> None:
+        cluster._lifecycle.isolate(is_isolated=True)
+        cluster._runner.runs_callbacks = False
+        clusters.append(cluster)
+
+    module, _, name = target.partition(":")
+    early_observers.append(isolate)
+    sys.path.insert(0, os.getcwd())
+    sys.dont_write_bytecode = True
+    try:
+        imported = importlib.import_module(module)
+        found = operator.attrgetter(name.removesuffix("()"))(imported) if name else None
+        if found is not None and name.endswith("()"):
+            found()
+    except KeyboardInterrupt:
+        raise
+    except BaseException as exc:  # even sys.exit(0) must not pass for a successful check
+        raise ConfigurationError(f"cannot import {target}: {_describe(exc, module, clusters)}") from None
+    if bound := [cluster for cluster in clusters if cluster._runner.registrations.bindings]:
+        return bound
+    raise ConfigurationError(
+        f"importing {target} binds no settings object; name a module that calls cluster.bind() when it is imported, or"
+        " a function that does, as in 'shop.app:create_app()'"
+    )
+
+
+def _describe(error: BaseException, module: str, clusters: list[Cluster]) -> str:
+    """Say what went wrong and where, without the input that pydantic quotes, which may be the whole environment."""
+    if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
+        return f"there is no module {error.name!r} in {os.getcwd()} or on the module search path"
+    bindings = [binding for cluster in clusters for binding in cluster._runner.registrations.bindings]
+    cause = InvalidValueError.of(error)
+    text = error_text(f"{cause.path[0]}: {cause.reason}" if cause.path else error, bindings)
+    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.name == "<module>"]
+    return f"{text:.1000}" + (f" ({frames[-1].filename}, line {frames[-1].lineno})" if frames else "")

@@ -1,0 +1,93 @@
+"""Turns the findings of a process that starts with certain values into the problems that the check reports."""
+
+from __future__ import annotations
+
+import decimal
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
+
+from replikv.cli.checking.sources import Source
+from replikv.cluster.registrations import Registrations
+from replikv.machine.reserved_keys import RESERVED_PREFIX
+from replikv.store.bound.attribution import Attribution, attributed
+from replikv.store.bound.binding import Binding
+from replikv.store.bound.effective import EffectiveValues
+from replikv.store.bound.findings import value_findings
+from replikv.store.bound.history import was_secret
+from replikv.store.bound.secrets import redact
+
+__all__ = ["Problem", "checked_keys", "problems_of"]
+
+_REMEDIES: Final = {
+    "rejected": "Change the value to one that both releases accept, or make the class accept it.",
+    "misread": "Correct the value, because 'replikv import' refuses it.",
+    "computed": "Delete the key, or let the class use its value.",
+    "unknown_key": "If the field was renamed, keep it under its old name until the value has moved. If it was removed,"
+    " delete the key or pass --allow-unknown.",
+    "unknown_entry": "If the field was renamed, make the class accept its old name. If it was removed, store the value"
+    " without it or pass --allow-unknown.",
+    "application": "Correct the application, or 'replikv doctor' will report this after the deploy.",
+}
+
+
+class Problem(NamedTuple):
+    """Something that would not be in effect after a deploy."""
+
+    kind: str
+    key: str | None
+    """The key at fault, or None if the problem does not depend on the values."""
+    reason: str
+
+    @property
+    def remedy(self) -> str:
+        """What to do about it."""
+        return _REMEDIES[self.kind]
+
+    @property
+    def is_unknown(self) -> bool:
+        """Whether the problem is a stored name that matches no field, which a deliberate removal leaves behind."""
+        return self.kind in ("unknown_key", "unknown_entry")
+
+
+def checked_keys(binding: Binding, source: Source) -> Iterator[str]:
+    """Yield the stored keys under a binding's prefix, other than replikv's own."""
+    return (key for key in source.keyspace.iterate_keys(binding.range) if RESERVED_PREFIX not in key)
+
+
+def problems_of(application: Registrations, source: Source) -> Iterator[Problem]:
+    """Yield the problems of one cluster's bound objects. A problem may be repeated."""
+    for binding in application.bindings:
+        effective = EffectiveValues(binding)
+        effective.read(source.keyspace)
+        yield from _value_problems(effective, source)
+        for key in checked_keys(binding, source):
+            if reason := application.bindings.unknown(key):
+                yield Problem("unknown_key", key, reason)
+        if reason := binding.limitations():
+            yield Problem("application", None, reason)
+    yield from (Problem("application", None, reason) for reason in application.callbacks.unmatched())
+
+
+def _value_problems(effective: EffectiveValues, source: Source) -> Iterator[Problem]:
+    binding = effective.binding
+    stored = {key: one.plain for key in binding.paths if (one := effective.stored(key)) is not None}
+    # The new class may not know that a value is a secret, and its validators may quote it.
+    secrets = {key: value for key, value in stored.items() if key in source.secrets or was_secret(source.keyspace, key)}
+    for kind, key, reason in value_findings(effective):
+        if kind != "rejected":
+            yield Problem("computed" if kind == "computed" else "unknown_entry", key, reason)
+            continue
+        text = f"{key}: {redact(reason.removeprefix(f'{key}: '), secrets.values())}"
+        if key not in secrets and not binding.is_hidden(key) and _is_quotable(stored.get(key)):
+            text += f", but {stored[key]} is {'in the file' if source.is_handwritten else 'stored'}"
+        yield Problem(kind, key, text)
+    if source.is_handwritten:
+        with attributed(Attribution(None, "cli")):
+            for key in [key for key in stored if key not in effective.refused]:
+                if expected := binding.misreading(key, stored[key], effective.made, binding.first):
+                    yield Problem("misread", key, f"{key}: {expected}")
+
+
+def _is_quotable(value: Any) -> bool:
+    """Return whether a value is a number of ordinary length. Like an import's errors, the check quotes no text."""
+    return type(value) in (float, decimal.Decimal) or (type(value) is int and abs(value) < 2**64)

@@ -1,0 +1,129 @@
+"""Reads the values to check, from a running peer or a file. They include secrets, and are only ever held in memory."""
+
+from __future__ import annotations
+
+import base64
+import dataclasses
+import itertools
+import sys
+from collections.abc import Collection, Iterator
+from typing import Any, BinaryIO
+
+from replikv.cli.importing.bound_fields import BoundFields
+from replikv.cli.importing.files import ReadOptions, literals_of, read_file
+from replikv.cli.importing.running import fit_to_settings
+from replikv.cli.restore import leased_keys_note
+from replikv.control.client import ControlClient
+from replikv.control.lookalikes import ineffective_writes
+from replikv.errors import ConfigurationError, EncodingError
+from replikv.machine.json_values import from_json, to_json
+from replikv.machine.jsonlines import ExportReader
+from replikv.machine.keyspace import Keyspace
+from replikv.machine.opaque import OpaqueMachine
+from replikv.machine.ranges import KeyRange
+from replikv.machine.replica import Replica
+from replikv.machine.reserved_keys import HISTORY_PREFIX
+from replikv.machine.values import encode_value
+from replikv.store.bound.bindings import Bindings
+
+__all__ = ["Source", "from_file", "from_peer"]
+
+
+@dataclasses.dataclass
+class Source:
+    """The values under the bound prefixes, and their history if it is known."""
+
+    keyspace: Keyspace
+    secrets: Collection[str] = ()
+    """The keys that are secrets to the running release."""
+    is_handwritten: bool = False
+    """Whether the values have yet to be imported, which also refuses those that a class would misread."""
+    warnings: list[str] = dataclasses.field(default_factory=list)
+
+
+def from_peer(peer: ControlClient, prefixes: list[str]) -> Source:
+    """Read the latest values, as of one revision."""
+    secrets = BoundFields(peer).secrets
+    ranges = [*prefixes, *(HISTORY_PREFIX + prefix for prefix in prefixes)]
+    try:
+        entries = list(_entries(peer, ranges, reveal=True))
+    except ConfigurationError:  # up to 0.5.0, only a backup reveals secrets, but it has the whole map
+        entries = list(_entries(peer, ranges))
+    if any(entry.get("secret") for entry in entries):
+        replica = Replica(OpaqueMachine())
+        replica.restore(map(base64.b64decode, itertools.islice(peer.items("stream_backup"), 1, None)))
+        keys = [key for prefix in ranges for key in replica.keyspace.iterate_keys(KeyRange(prefix=prefix))]
+        values = {key: replica.keyspace.get_value(key) or b"" for key in keys}
+    else:
+        values = {entry["key"]: encode_value(from_json(entry["value"]), sys.maxsize) for entry in entries}
+    return Source(_keyspace_of(values), secrets)
+
+
+def _entries(peer: ControlClient, prefixes: list[str], **options: Any) -> Iterator[dict[str, Any]]:
+    for prefix in prefixes:
+        # HostClient would look for the worker that masks the most.
+        pages = ControlClient.items(peer, "list", prefix=prefix, **options)
+        while True:
+            try:
+                yield from next(pages)
+            except StopIteration as stop:
+                options |= {"revision": stop.value, "local": True}
+                break
+
+
+def from_file(file: BinaryIO, name: str, options: ReadOptions, bindings: list[Bindings]) -> Source:
+    """Read a file as ``replikv import`` would in an application with these bindings. Raises EncodingError."""
+    application = _Application(bindings)
+    fields = BoundFields(application)
+    items, notes = read_file(file, name, dataclasses.replace(options, is_one_value=fields.is_one_value))
+    found = dict(items.items())
+    # An export stands for a running cluster, in which a key that is spelled like a variable is not a setting.
+    if not (is_export := isinstance(items, ExportReader)):
+        found, _ = fit_to_settings(application, fields, found, {}, lambda: literals_of(items))
+    values = {key: data for key, data in found.items() if key.startswith(fields.prefixes)}
+    # Only {} says on purpose that every setting under --prefix has its default.
+    is_reset = not found and getattr(items, "has_mapping", False) and bool(options.prefix)
+    if not values and not (is_reset and _overlaps(options.prefix, fields.prefixes)):
+        raise EncodingError(
+            f"none of its {len(found)} keys is under a bound prefix ({', '.join(fields.prefixes):.200}), so there is"
+            " nothing to check; make sure that it is the right file, with the --prefix that you import it with"
+        )
+    if getattr(items, "is_partial", False):
+        raise EncodingError("the file lacks some keys; export them again without --limit")
+    warnings = [*notes]
+    if items.leased:
+        advice = "; to check the settings that have a TTL, export with --with-ttl" if is_export else ""
+        warnings.append(leased_keys_note(items.leased) + advice)
+    if not is_export and (others := [key for key in found if key not in values]):
+        warnings.append(f"{len(others)} of the keys, such as {others[0]:.200}, are not under a bound prefix")
+        warnings += ineffective_writes(application.call, others)
+    history = {key: data for key, data in found.items() if key.startswith(HISTORY_PREFIX)}
+    return Source(_keyspace_of(values | history), is_handwritten=not is_export, warnings=warnings)
+
+
+def _overlaps(prefix: str, others: tuple[str, ...]) -> bool:
+    return prefix.startswith(others) or any(other.startswith(prefix) for other in others)
+
+
+def _keyspace_of(values: dict[str, bytes]) -> Keyspace:
+    keyspace = Keyspace()
+    keyspace.commit((key, data, 0) for key, data in values.items())
+    return keyspace
+
+
+class _Application:
+    """Answers the control calls with which an import asks a running application about its settings."""
+
+    def __init__(self, bindings: list[Bindings]) -> None:
+        self._bindings = [Bindings(of=each) for each in bindings]  # detached from any running peer
+
+    def call(self, name: str, /, **arguments: Any) -> Any:
+        if name == "bindings":
+            return [description for each in self._bindings for description in each.describe()]
+        assert name == "as_written"
+        values = {key: from_json(value) for key, value in arguments["values"].items()}
+        for each in self._bindings:
+            values = {
+                key: each.as_written(key, one, from_json(arguments["literals"][key])) for key, one in values.items()
+            }
+        return {key: to_json(value) for key, value in values.items()}

@@ -1,0 +1,115 @@
+"""The check command."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import threading
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from replikv.cli.client.command import Exit, connect, data_dir_option, exit_code, json_option
+from replikv.cli.client.output import printable, write_json
+from replikv.errors import ReplikvError, cli_message
+from replikv.project.directory import default_data_dir
+
+if TYPE_CHECKING:
+    from replikv.cli.checking.examination import Result
+
+__all__ = ["check"]
+
+_EXAMPLES = """\b
+Examples:
+  replikv check shop.app
+  replikv check config.wsgi --file live.yaml --prefix settings/
+  replikv export monday.backup --with-ttl | replikv check 'shop:create_app()' --file -"""
+
+
+@click.command("check", epilog=_EXAMPLES, params=[json_option(), data_dir_option(None)])
+@click.argument("module")
+@click.option("--file", metavar="FILE", help="Check this file instead of a cluster, or standard input for -.")
+@click.option("--allow-unknown", is_flag=True, help="List keys and entries that match no field, but do not fail.")
+@click.option("--prefix", default="", metavar="TEXT", help="Prepend this to each of the file's keys.")
+@click.option("--format", metavar="NAME", help="The file's format, as for 'replikv import'.")
+@click.option("--encoding", metavar="NAME", help="The file's text encoding, as for 'replikv import'.")
+@click.option("--no-flatten", is_flag=True, help="Take each nested object in the file for one value.")
+@click.pass_context
+def check(
+    context: click.Context,
+    /,
+    module: str,
+    file: str | None,
+    data_dir: Path | None,
+    allow_unknown: bool,
+    as_json: bool,
+    **reading: Any,
+) -> Exit:
+    """Try the settings classes of new code on the stored values, before you deploy it.
+
+    MODULE is imported from the current directory, as a server would import it, and every object that it binds is
+    checked. If a function binds them, name it too, as in 'shop:create_app()'. The exit code is 1 if a class would
+    reject or ignore any value.
+
+    The values are those of the running cluster, or of any file that 'replikv import' reads. A file is checked as if it
+    were all that is stored.
+
+    The module's clusters are empty and in memory, and run no jobs or callbacks. The rest of its code runs as usual.
+    """
+    if not re.fullmatch(r"\w+(\.\w+)*(:\w+(\.\w+)*(\(\))?)?", module) or (
+        module.endswith(".py") and os.path.isfile(module)
+    ):
+        raise click.UsageError("MODULE must be the name of a module, such as shop.app, and not a path", context)
+    if file is None and any(reading.values()):
+        raise click.UsageError("--prefix, --format, --encoding and --no-flatten need --file", context)
+    if file is None and (data_dir := data_dir or default_data_dir()) is None:
+        raise click.UsageError(
+            "there is no peer to ask for the stored values; pass --data-dir or --file, or set REPLIKV_DATA_DIR", context
+        )
+    from replikv.cli.checking.examination import examine_file, examine_peer  # noqa: PLC0415 - imports most of replikv
+
+    threads = threading.enumerate()
+    try:
+        if file is not None:
+            result = examine_file(module, file, **reading)
+        else:
+            assert data_dir is not None
+            with connect(data_dir.absolute()) as peer:  # the module may change the working directory
+                result = examine_peer(module, peer)
+    except ReplikvError as exc:
+        print(f"replikv check: {printable(cli_message(exc))}", file=sys.stderr)
+        code = exit_code(exc)
+    else:
+        code = _report(result, allow_unknown=allow_unknown, as_json=as_json)
+    if any(not thread.daemon and thread not in threads for thread in threading.enumerate()):
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(code)  # Python would wait for the module's threads, which expect to run for as long as a server does
+    return code
+
+
+def _report(result: Result, *, allow_unknown: bool, as_json: bool) -> Exit:
+    allowed = [each for each in result.problems if allow_unknown and each.is_unknown]
+    problems = [each for each in result.problems if not (allow_unknown and each.is_unknown)]
+    for warning in result.warnings:
+        print(f"replikv check: warning: {printable(warning)}", file=sys.stderr)
+    if as_json:
+        rows = {"problems": problems, "allowed": allowed}
+        write_json(
+            {"checked": result.checked, "prefixes": result.prefixes}
+            | {name: [each._asdict() | {"remedy": each.remedy} for each in found] for name, found in rows.items()}
+        )
+    else:
+        for each in allowed:
+            print(f"allowed: {printable(each.reason)}")
+        for remedy in dict.fromkeys(each.remedy for each in problems):
+            print(*(printable(each.reason) for each in problems if each.remedy == remedy), f"    {remedy}", sep="\n")
+        values = f"{_count(result.checked, 'value')} under {printable(', '.join(result.prefixes)):.200}"
+        print(f"checked {values}: {_count(len(problems), 'problem') if problems else 'no problems'}")
+    return Exit.FAILED if problems else Exit.DONE
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}" + ("" if number == 1 else "s")

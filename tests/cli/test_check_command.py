@@ -1,0 +1,463 @@
+"""``replikv check`` tries new code's settings classes on the values in a cluster or a file."""
+
+import dataclasses
+import io
+import itertools
+import json
+import os
+import random
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+
+import pytest
+from pydantic import SecretStr, create_model
+from support.clusters import running
+from support.releases import check_out
+
+from replikv.cli import main
+from replikv.cli.client.command import Exit
+from replikv.cluster.instances import early_observers
+from replikv.offline.restore import export_map
+
+ROOT = Path(__file__).parents[2]
+
+HEAD = """
+from pydantic import *
+import dataclasses, datetime, sys, typing
+import attrs, msgspec
+from replikv.blocking import Cluster
+
+class Rule(BaseModel):
+    name: str = ""
+    share: int = 100
+
+cluster = Cluster.from_env(lazy=True)
+"""
+
+SHOP = """
+class Shop(BaseModel):
+    rate: int = Field(1, le=1000)
+    rules: list[Rule] = []
+    version: str = ""
+    limits: dict[str, int] = {}
+    opens: datetime.date | None = None
+    pin: SecretStr = Field(SecretStr("0" * 10), min_length=10)
+
+settings = cluster.bind("settings/", Shop())
+"""
+
+
+@dataclasses.dataclass
+class Outcome:
+    code: int
+    out: str
+    err: str
+
+
+@pytest.fixture
+def check(tmp_path, monkeypatch, capsys):
+    """Runs the command in this process, on a module with the given source and optionally a file with the given text."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", sys.path.copy())
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    numbers = itertools.count()
+
+    def check(source, *options, text=None, name="live.yaml", suffix=""):
+        module = f"checked_shop_{next(numbers)}"
+        Path(f"{module}.py").write_text(HEAD + textwrap.dedent(source), "utf-8")
+        sys.path_importer_cache.pop(os.getcwd(), None)
+        if text is not None:
+            Path(name).write_text(text, "utf-8")
+            options = ("--file", name, *options)
+        try:
+            code = main(["check", module + suffix, *options])
+        finally:
+            early_observers.clear()
+            check.module = sys.modules.pop(module, None)
+        outcome = Outcome(code, *capsys.readouterr())
+        assert "hunter2" not in outcome.out + outcome.err
+        return outcome
+
+    return check
+
+
+def in_file(check, text, *options, source=SHOP, **more):
+    return check(source, "--prefix", "settings/", *options, text=text, **more)
+
+
+def exported(values):
+    lines = [{"format": "replikv-export", "format-version": 1}, *({"key": k, "value": v} for k, v in values.items())]
+    return "".join(json.dumps(line) + "\n" for line in lines)
+
+
+# -- a running cluster -------------------------------------------------------------------------------------------------
+
+
+def test_the_output_is_that_in_the_manual(cluster, check):
+    revision = cluster.store.update({"settings/rate": 5000, "settings/rules": [{"percent": 5}], "other": 1})
+    outcome = check(SHOP)
+    assert 1 == outcome.code
+    assert f"$ replikv check shop\n{outcome.out}```" in (ROOT / "docs/live-settings.md").read_text("utf-8")
+    assert revision == cluster.store.revision
+
+
+def test_valid_values_are_counted(cluster, check):
+    assert Outcome(0, "checked 0 values under settings/: no problems\n", "") == check(SHOP)
+    cluster.store.put("settings/rate", 5, ttl_s=600)
+    assert Outcome(0, "checked 1 value under settings/: no problems\n", "") == check(SHOP)
+
+
+def test_every_key_without_a_field_is_named_and_none_is_quoted(cluster, check):
+    keys = [f"settings/old{number:02}" for number in range(30)]
+    cluster.store.update(dict.fromkeys(keys, "hunter2") | {"settings/old00": 987654})
+    outcome = check(SHOP, "--json")
+    assert (1, keys) == (outcome.code, [problem["key"] for problem in json.loads(outcome.out)["problems"]])
+    assert "987654" not in outcome.out
+
+
+def test_a_deliberate_removal_can_be_allowed_but_an_invalid_value_cannot(cluster, check):
+    cluster.store.update({"settings/old": 1, "settings/rules": [{"percent": 5}]})
+    outcome = check(SHOP, "--allow-unknown")
+    assert (0, 2) == (outcome.code, outcome.out.count("allowed: settings/"))
+
+    cluster.store.put("settings/rate", "many")
+    outcome = check(SHOP, "--allow-unknown", "--json")
+    report = json.loads(outcome.out)
+    assert (1, 3, ["settings/"]) == (outcome.code, report["checked"], report["prefixes"])
+    assert ["unknown_entry", "unknown_key"] == [each["kind"] for each in report["allowed"]]
+    assert [("rejected", "settings/rate")] == [(each["kind"], each["key"]) for each in report["problems"]]
+    assert report["problems"][0]["remedy"]
+
+
+def test_a_secret_is_checked_although_the_peer_masks_it(cluster, check):
+    cluster.bind("settings/", create_model("Old", pin=(SecretStr, SecretStr("")))())
+    cluster.store.put("settings/pin", "hunter2hunter2")
+    assert 0 == check(SHOP).code
+    cluster.store.put("settings/pin", "hunter2")
+    assert "settings/pin: Value should have at least 10" in check(SHOP).out
+
+
+QUOTING = """
+@attrs.define
+class Shop:
+    hook: str = attrs.field(default="a", validator=attrs.validators.in_(["a"]))
+    pin: int = attrs.field(default=0, validator=attrs.validators.le(9))
+    api_key: str = attrs.field(default="a", validator=attrs.validators.in_(["a"]))
+
+cluster.bind("settings/", Shop())
+"""
+
+
+@pytest.mark.parametrize("source", ["cluster", "export"])
+def test_a_value_that_only_the_running_release_calls_secret_is_not_quoted(cluster, check, tmp_path, source):
+    secret = (SecretStr, SecretStr(""))
+    cluster.bind("settings/", create_model("Old", hook=secret, pin=secret, api_key=(str, ""))())
+    cluster.store.update({"settings/hook": "hunter2", "settings/pin": 987654, "settings/api_key": "hunter2-key"})
+    cluster.backup(tmp_path / "backup")
+    outcome = check(QUOTING, text="".join(export_map(tmp_path / "backup")) if source == "export" else None)
+    assert "3 problems" in outcome.out
+    assert "987654" not in outcome.out
+
+
+def test_a_field_is_renamed_without_a_gap(cluster, check):
+    """The steps in the manual. Each release's check passes, and each finds its value when it starts."""
+
+    def release(*fields):
+        lines = "".join(f"\n    {name}: int = 100" for name in fields)
+        return f"class Shop(BaseModel):{lines}\ncluster.bind('settings/', Shop())"
+
+    cluster.store.put("settings/rate", 5)
+    assert 1 == check(release("per_minute")).code
+
+    assert 0 == check(release("rate", "per_minute")).code
+    cluster.store.put("settings/per_minute", 5)
+    assert 0 == check(release("per_minute"), "--allow-unknown").code
+    settings = cluster.bind("settings/", check.module.Shop())
+    assert 5 == settings.per_minute
+    cluster.store.delete("settings/rate")
+    assert [] == cluster.doctor()
+
+    assert "settings/per_minute: Shop has no such field" in check(release("rate")).out  # a rollback
+
+
+def test_each_service_checks_only_its_own_prefix(cluster, check):
+    cluster.store.update({"settings/web/rate": 5, "settings/worker/batch": 7})
+    assert 1 == check(SHOP).code
+    assert "checked 1 value under settings/web/: no" in check(SHOP.replace("settings/", "settings/web/")).out
+
+
+# -- files -------------------------------------------------------------------------------------------------------------
+
+
+def test_a_file_is_read_as_the_import_reads_it(check):
+    assert "checked 3 values" in in_file(check, "RATE: 5\nversion: 1.10\nlimits: {NO: 25, a/b: 1}").out
+    assert 0 == in_file(check, "RATE=5", name=".env").code
+    assert 0 == in_file(check, "rate = 5", "--format", "toml", name="live").code
+    assert "settings/rate: at most 1000, but 5000 is in the file" in in_file(check, "rate: 5000").out
+
+
+def test_a_value_that_the_import_would_refuse_fails(check):
+    outcome = in_file(check, "opens: 86400", "--json")
+    assert (1, "misread") == (outcome.code, json.loads(outcome.out)["problems"][0]["kind"])
+
+
+def test_an_export_can_be_piped(check, monkeypatch):
+    text = exported({"settings/RATE": 5, "other": 1})
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(text.encode())))
+    outcome = check(SHOP, "--file", "-")
+    assert (1, "") == (outcome.code, outcome.err)
+    assert "settings/RATE: Shop has no such field; the closest match is settings/rate" in outcome.out
+
+
+def test_keys_outside_the_bound_prefixes_get_a_warning(check):
+    outcome = check(SHOP, text="settings: {rate: 5}\nsetings: {version: a}")
+    assert 0 == outcome.code
+    assert "did you mean settings/version?" in outcome.err
+
+
+def test_a_file_may_reset_every_setting(check):
+    assert Outcome(0, "checked 0 values under settings/: no problems\n", "") == in_file(check, "{}")
+
+
+def test_a_factory_is_called_if_it_is_named(check):
+    source = "def create_app():" + textwrap.indent(SHOP, "    ")
+    assert "binds no settings object" in in_file(check, "rate: 5", source=source, suffix=":create_app").err
+    assert 0 == in_file(check, "rate: 5", source=source, suffix=":create_app()").code
+
+
+def test_what_doctor_would_report_about_the_code_fails_too(check):
+    outcome = in_file(check, "rate: 5", source=SHOP + "cluster.on_change('settings/speed')(lambda: None)")
+    assert 1 == outcome.code
+    assert "on_change('settings/speed') matches no live field" in outcome.out
+
+
+# -- it never passes by accident ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("source", "text", "prefix", "cause"),
+    [
+        ("", "rate: 5", "settings/", "binds no settings object"),
+        (SHOP + "sys.exit(0)", "rate: 5", "settings/", "SystemExit: 0"),
+        (SHOP + "import missing_package", "rate: 5", "settings/", "No module named 'missing_package'"),
+        (SHOP + "Shop(rate='hunter2')", "rate: 5", "settings/", "rate: Input should be a valid integer"),
+        (SHOP + "raise OSError('amqp://a:hunter2@b/')", "rate: 5", "settings/", ".py, line 22)"),
+        (SHOP, "rate: 5", "", "under a bound prefix (settings/)"),
+        (SHOP, "{}", "setings/", "under a bound prefix"),
+        (SHOP, "# rate: 5", "settings/", "under a bound prefix"),
+        (SHOP, "", "settings/", "the file is empty"),
+        (SHOP, "rate: [", "settings/", "invalid YAML"),
+        (SHOP, exported({"other": 1}), "", "under a bound prefix"),
+    ],
+    ids=itertools.count(),
+)
+def test_nothing_to_check_is_an_error(check, source, text, prefix, cause):
+    outcome = check(source, "--prefix", prefix, text=text)
+    assert (1, "") == (outcome.code, outcome.out)
+    assert cause in outcome.err
+
+
+def test_a_missing_peer_or_module_is_an_error(check, monkeypatch, capsys):
+    monkeypatch.delenv("REPLIKV_DATA_DIR", raising=False)
+    assert Exit.NO_PEER == check(SHOP, "--data-dir", "nowhere").code
+    assert "pass --data-dir or --file" in check(SHOP).err
+    assert "need --file" in check(SHOP, "--prefix", "settings/").err
+    assert "not a path" in check(SHOP, suffix=".py").err
+    assert "there is no module" in in_file(check, "rate: 5", suffix="_typo").err
+
+
+# -- the verdict is the application's ----------------------------------------------------------------------------------
+
+CLASSES = {
+    "pydantic": """
+        class Mail(BaseModel):
+            port: int = Field(25, le=100)
+        class Shop(BaseModel):
+            low: int = Field(1, ge=0)
+            high: int = 10
+            mode: typing.Literal["a", "b"] = "a"
+            mail: Mail | None = None
+            rules: list[Rule] = []
+            @model_validator(mode="after")
+            def ordered(self):
+                assert self.low < self.high
+                return self
+    """,
+    "dataclass": """
+        @dataclasses.dataclass
+        class Mail:
+            port: int = 25
+        @dataclasses.dataclass
+        class Shop:
+            low: int = 1
+            high: int = 10
+            mode: str = "a"
+            mail: Mail = dataclasses.field(default_factory=Mail)
+            rules: list[Rule] = dataclasses.field(default_factory=list)
+            def __post_init__(self):
+                assert self.low < self.high
+                self.mode = "computed"
+    """,
+    "attrs": """
+        @attrs.define
+        class Mail:
+            port: int = attrs.field(default=25, validator=attrs.validators.le(100))
+        @attrs.frozen
+        class Shop:
+            low: int = 1
+            high: int = attrs.field(default=10, validator=attrs.validators.ge(5))
+            mode: str = "a"
+            mail: Mail = attrs.Factory(Mail)
+            rules: list[Mail] = attrs.Factory(list)
+    """,
+    "msgspec": """
+        class Mail(msgspec.Struct):
+            port: typing.Annotated[int, msgspec.Meta(le=100)] = 25
+        class Shop(msgspec.Struct):
+            low: int = 1
+            high: int = 10
+            mode: typing.Literal["a", "b"] = "a"
+            mail: Mail | None = None
+            rules: list[Mail] = []
+    """,
+}
+
+CHOICES = {
+    "low": [0, 3, "4", 50, -1, "x"],
+    "high": [10, 60, "99", 2, None],
+    "mode": ["a", "b", "a", "c"],
+    "mail": [{}, {"port": 1}, '{"port": 2}', None, {"port": 500}, {"tls": True}],
+    "mail/port": [1, "2", 500],
+    "rules": [[], [{}], [{}, {"share": 5}], [{"port": 5}], [{"percent": 5}], [3]],
+    "LOW": [1],
+}
+
+
+@pytest.mark.parametrize("count", [20, pytest.param(1000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("kind", CLASSES)
+async def test_it_passes_exactly_when_a_starting_process_reports_nothing(autojump_clock, check, kind, count):
+    """The process sees the values arrive in any order, after earlier ones, and perhaps after a compaction."""
+    generator, verdicts = random.Random(f"{kind} {count}"), []
+    source = textwrap.dedent(CLASSES[kind]) + "import replikv\nreplikv.Cluster('a').bind('s/', Shop())"
+    for _ in range(count):
+        writes = [(f"s/{name}", generator.choice(CHOICES[name])) for name in generator.choices([*CHOICES], k=3)]
+        outcome = check(source, text=exported(dict(writes)), name="map.jsonl")
+        assert "" == outcome.err
+        passes = 0 == outcome.code
+        async with running("a") as peers:
+            cluster = await peers.leader()
+            for key, value in writes:
+                await cluster.store.put(key, value)
+            if generator.random() < 0.5:
+                await cluster.store.compact(cluster.store.revision)
+            cluster.bind("s/", check.module.Shop())
+            assert passes == (not cluster.doctor()), (writes, cluster.doctor())
+        verdicts.append(passes)
+    assert {True, False} == set(verdicts)
+
+
+# -- real processes ----------------------------------------------------------------------------------------------------
+
+EAGER = """
+import asyncio, atexit, dataclasses, os, threading, time
+import trio
+import replikv, replikv.aio, replikv.blocking, replikv.blocking.recipes
+
+@dataclasses.dataclass
+class Shop:
+    rate: int = 0
+
+def touch(*_):
+    open("called", "w").close()
+
+async def touch_later():
+    touch()
+
+def prepare(cluster, prefix):
+    cluster.bind(prefix, Shop())
+    cluster.on_change(prefix + "rate")(touch)
+    return cluster
+
+from_env = prepare(replikv.blocking.Cluster.from_env(), "threads/")
+replikv.blocking.recipes.Schedule(from_env).every(seconds=0.05)(touch)
+from_env.start()
+from_env.store.subscribe(touch, snapshot=True)
+with from_env.lock("migrations"):
+    from_env.store["threads/rate"] = 1
+from_env.close()
+atexit.register(from_env.start)
+
+async def use(cluster, prefix):
+    async with prepare(cluster, prefix):
+        await cluster.store.put(prefix + "rate", 1)
+
+asyncio.run(use(replikv.aio.Cluster("a", data_dir="asyncio-data", workers=False), "asyncio/"))
+(on_trio := replikv.Cluster("a", data_dir="trio-data", backup="backups")).accompany("task", touch_later)
+trio.run(use, on_trio, "trio/")
+
+print("imported")
+time.sleep(0.3)
+os.chdir("/")
+if os.environ.get("THREAD"):
+    threading.Thread(target=threading.Event().wait).start()
+"""
+
+
+def run(directory, *words, **variables):
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("REPLIKV_")} | variables
+    command = [sys.executable, "-m", "replikv", "check", *words]
+    return subprocess.run(
+        command, cwd=directory, env=environment, capture_output=True, text=True, timeout=60, check=False
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("thread", ["", "yes"])
+def test_a_module_that_starts_and_writes_at_import_changes_nothing(cluster, tmp_path, thread):
+    (project := tmp_path / "project").mkdir()
+    (project / "shop.py").write_text(EAGER, "utf-8")
+    revision = cluster.store.update({"threads/rate": "a", "asyncio/rate": "b", "trio/rate": "c"})
+
+    result = run(project, "shop", "--json", REPLIKV_DATA_DIR="../a", THREAD=thread)
+
+    assert (1, "imported\n") == (result.returncode, result.stderr)
+    assert {"threads/rate", "asyncio/rate", "trio/rate"} == {
+        each["key"] for each in json.loads(result.stdout)["problems"]
+    }
+    assert ["shop.py"] == os.listdir(project)
+    assert (revision, ["a"]) == (cluster.store.revision, list(cluster.status().members))
+
+
+RELEASED = """
+import sys
+from pydantic import BaseModel, SecretStr
+from replikv.blocking import Cluster
+
+class Shop(BaseModel):
+    rate: int = 0
+    pin: SecretStr = SecretStr("")
+
+with Cluster("a", data_dir="a") as cluster:
+    cluster.bind("settings/", Shop())
+    for line in sys.stdin:
+        print(cluster.store.put(*line.split()), flush=True)
+"""
+
+
+@pytest.mark.slow
+def test_the_peer_may_run_the_previous_release(check, tmp_path):
+    environment = os.environ | {"PYTHONPATH": str(check_out("2c7a37f", tmp_path / "released"))}
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", RELEASED], env=environment, text=True, **pipes) as peer:
+
+        def check_after(write):
+            print(write, file=peer.stdin, flush=True)
+            assert peer.stdout.readline()
+            return check(SHOP, "--data-dir", "a").out
+
+        assert "settings/rate: at most 1000" in check_after("settings/rate 5000")
+        assert "checked 1 value under settings/: no problems" in check_after("settings/rate 5")
+        assert "settings/pin: Value should have at least 10" in check_after("settings/pin hunter2")
+        assert "checked 2 values under settings/: no problems" in check_after("settings/pin hunter2hunter2")
