@@ -49,6 +49,7 @@ from replikv.store.bound.fields import MISSING, library_of
 from replikv.store.bound.history import RECORDS_MAX, entries_of, undo_key, with_values, without_secrets
 from replikv.store.bound.listing import describe_field, displayed, is_in_environment
 from replikv.store.bound.objects import same
+from replikv.store.bound.secrecy import always
 from replikv.store.bound.secrets import HIDDEN
 from replikv.store.store import Store
 from replikv.store.txn import Compare, Delete, Put
@@ -158,7 +159,7 @@ class LiveSettings:
         row["revision"] = sum(self._revisions(key).values())
         row["last_change"] = next(iter(self._records(self._changed_through(key, supplier) or key, 1)), None)
         refused = stored.plain if stored and rejected else MISSING
-        if is_stored_secret and refused not in (MISSING, None):
+        if is_stored_secret and refused is not MISSING and refused is not None:
             refused = HIDDEN
         return row, _Values(value, default, one.initial, refused, texts)
 
@@ -201,7 +202,7 @@ class LiveSettings:
 
     def _records(self, key: str, limit: int = RECORDS_MAX) -> list[dict[str, Any]]:
         # A release in which the field was not a secret may have recorded its value.
-        is_secret = self._bindings.secrecy(key)
+        is_secret = always if self._bindings.secrecy(key) is always else None
         records = [without_secrets(record, is_secret) for record in self._bindings.recorder.records(key, limit)]
         for record in records:
             for name in ("old", "new"):

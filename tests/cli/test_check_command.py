@@ -225,6 +225,7 @@ def test_a_factory_is_called_if_it_is_named(check):
     source = "def create_app():" + textwrap.indent(SHOP, "    ")
     assert "binds no settings object" in in_file(check, "rate: 5", source=source, suffix=":create_app").err
     assert 0 == in_file(check, "rate: 5", source=source, suffix=":create_app()").code
+    assert "is async" in in_file(check, "rate: 5", source=f"async {source}", suffix=":create_app()").err
 
 
 def test_what_doctor_would_report_about_the_code_fails_too(check):
@@ -361,7 +362,7 @@ async def test_it_passes_exactly_when_a_starting_process_reports_nothing(autojum
 # -- real processes ----------------------------------------------------------------------------------------------------
 
 EAGER = """
-import asyncio, atexit, dataclasses, os, threading, time
+import asyncio, atexit, dataclasses, multiprocessing, os, threading, time
 import trio
 import replikv, replikv.aio, replikv.blocking, replikv.blocking.recipes
 
@@ -402,6 +403,8 @@ time.sleep(0.3)
 os.chdir("/")
 if os.environ.get("THREAD"):
     threading.Thread(target=threading.Event().wait).start()
+else:
+    multiprocessing.get_context("spawn").Process(target=time.sleep, args=[600]).start()
 """
 
 

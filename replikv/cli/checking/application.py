@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import inspect
 import operator
 import os
 import sys
@@ -38,6 +39,8 @@ def import_application(target: str) -> list[Cluster]:
         imported = importlib.import_module(module)
         found = operator.attrgetter(name.removesuffix("()"))(imported) if name else None
         if found is not None and name.endswith("()"):
+            if inspect.iscoroutinefunction(found):
+                raise TypeError("the factory is async; name a plain function that binds the settings")
             found()
     except KeyboardInterrupt:
         raise

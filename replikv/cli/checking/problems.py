@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import decimal
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
 from replikv.cli.checking.sources import Source
@@ -75,9 +75,10 @@ def _value_problems(effective: EffectiveValues, source: Source) -> Iterator[Prob
     secrets = {key: value for key, value in stored.items() if key in source.secrets or was_secret(source.keyspace, key)}
     for kind, key, reason in value_findings(effective):
         if kind != "rejected":
-            yield Problem("computed" if kind == "computed" else "unknown_entry", key, reason)
+            own = [stored.get(key)] if key in source.secrets else []  # even the names in it may be secret
+            yield Problem("computed" if kind == "computed" else "unknown_entry", key, _redacted(key, reason, own))
             continue
-        text = f"{key}: {redact(reason.removeprefix(f'{key}: '), secrets.values())}"
+        text = _redacted(key, reason, secrets.values())
         if key not in secrets and not binding.is_hidden(key) and _is_quotable(stored.get(key)):
             text += f", but {stored[key]} is {'in the file' if source.is_handwritten else 'stored'}"
         yield Problem(kind, key, text)
@@ -88,6 +89,10 @@ def _value_problems(effective: EffectiveValues, source: Source) -> Iterator[Prob
                     yield Problem("misread", key, f"{key}: {expected}")
 
 
+def _redacted(key: str, reason: str, secrets: Iterable[object]) -> str:
+    return f"{key}: {redact(reason.removeprefix(f'{key}: '), secrets)}"
+
+
 def _is_quotable(value: Any) -> bool:
-    """Return whether a value is a number of ordinary length. Like an import's errors, the check quotes no text."""
+    """Return whether a value is a number of ordinary length. A text might be a credential under any name."""
     return type(value) in (float, decimal.Decimal) or (type(value) is int and abs(value) < 2**64)

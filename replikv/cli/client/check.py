@@ -68,9 +68,11 @@ def check(
         raise click.UsageError(
             "there is no peer to ask for the stored values; pass --data-dir or --file, or set REPLIKV_DATA_DIR", context
         )
+    import multiprocessing  # noqa: PLC0415 - other commands must start quickly
+
     from replikv.cli.checking.examination import examine_file, examine_peer  # noqa: PLC0415 - imports most of replikv
 
-    threads = threading.enumerate()
+    threads, children = threading.enumerate(), multiprocessing.active_children()
     try:
         if file is not None:
             result = examine_file(module, file, **reading)
@@ -83,10 +85,13 @@ def check(
         code = exit_code(exc)
     else:
         code = _report(result, allow_unknown=allow_unknown, as_json=as_json)
+    # Python would wait for the module's processes and threads, which expect to run for as long as a server does.
+    for child in set(multiprocessing.active_children()).difference(children):
+        child.kill()
     if any(not thread.daemon and thread not in threads for thread in threading.enumerate()):
         sys.stdout.flush()
         sys.stderr.flush()
-        os._exit(code)  # Python would wait for the module's threads, which expect to run for as long as a server does
+        os._exit(code)
     return code
 
 

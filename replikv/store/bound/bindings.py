@@ -200,7 +200,11 @@ class Bindings:
         """Implement :func:`secrecy_of` for this replica. Call this in the peer's event loop."""
         if not self._all or self._replicator is None:
             return None
-        return secrecy_of(self._index, self._replicator.replica.keyspace, key)
+        return secrecy_of(self._index, self._replicator.replica.keyspace, key, self._is_refused)
+
+    def _is_refused(self, key: str) -> bool:
+        values = (self._owner or self)._effective_values  # only the owner keeps them up to date
+        return any(key in values[each].refused for each in self._index.with_field(key) if each in values)
 
     def masked(self, key: str, value: Any) -> Any:
         """Return the plain value of any key, with placeholders for the credentials of the bound settings."""

@@ -8,24 +8,27 @@ from __future__ import annotations
 import contextlib
 import difflib
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any, Final, Literal, NamedTuple
 
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.machine.values import decode_value
 from replikv.store.bound.binding import Refusal
-from replikv.store.bound.conversion import structured
+from replikv.store.bound.conversion import convert, structured
 from replikv.store.bound.effective import EffectiveValues
-from replikv.store.bound.fields import MISSING
+from replikv.store.bound.fields import MISSING, InvalidValueError
 from replikv.store.bound.index import BindingIndex
-from replikv.store.bound.objects import same
+from replikv.store.bound.objects import FIELDS_SET, attributes_of, copied, same
 from replikv.store.bound.stored import Stored
 from replikv.store.bound.unknown_entries import UnknownEntry, unknown_entries
 
 __all__ = ["Finding", "unknown_key", "value_findings"]
 
-ENTRIES_MAX: Final = 10
-"""How many distinct unknown names are examined in a value. Each may take a validation of the whole value."""
+ENTRIES_MAX: Final = 32
+"""How many distinct unknown names are examined in a value."""
+
+SAMPLES_MAX: Final = 4
+"""How many rows, each with a different set of entries, are tried for one name."""
 
 _PROBE: Final = "replikv probe"
 
@@ -72,42 +75,52 @@ def unknown_key(index: BindingIndex, key: str) -> str | None:
 
 def _dropped_entries(effective: EffectiveValues, key: str, value: Any) -> list[str]:
     """Return a reason for each entry in the value in effect that the class does not read."""
-    with contextlib.suppress(RecursionError):
-        entries = _suspects(effective, key, value)
-        every = range(len(entries))
-        if entries and _are_read(effective, key, every):
-            entries = [entries[at] for at in every if len(entries) > 1 and not _are_read(effective, key, [at])]
-        return list(dict.fromkeys(_reason(entry, is_hidden=effective.binding.is_hidden(key)) for entry in entries))
-    return []
-
-
-def _suspects(effective: EffectiveValues, key: str, value: Any) -> list[UnknownEntry]:
-    entries = unknown_entries(effective.binding.fields[key].types, value)
-    return list(itertools.islice((entry for entry in entries if not entry.is_extra), ENTRIES_MAX))
-
-
-def _are_read(effective: EffectiveValues, key: str, positions: Sequence[int]) -> bool:
-    """Return whether the class reads any of these suspects, as an alias or a validator that renames a field does.
-
-    It does if other values in those entries are rejected, or give another result.
-    """
     binding, used = effective.binding, effective.used(key)
     assert used is not None
 
-    def probed() -> Any:
-        value = structured(decode_value(used.data))
-        entries = _suspects(effective, key, value)
-        for at in positions:
-            entries[at].row[entries[at].name] = _PROBE
-        made = effective.made_with({key: Stored(used.data, value)})
+    def dropped(plain: Any) -> list[UnknownEntry]:
+        entries = (entry for entry in unknown_entries(binding.fields[key].types, plain) if not entry.is_extra)
+        return list(itertools.filterfalse(_is_read, itertools.islice(entries, ENTRIES_MAX)))
+
+    def result_of(plain: Any) -> Any:
+        made = effective.made_with({key: Stored(used.data, plain)})
         return MISSING if isinstance(made, Refusal) else binding.value_at(binding.paths[key], made.settings)
 
-    if (result := probed()) is MISSING:
-        return True
-    if same(result, binding.value_at(binding.paths[key], effective.made.settings)):
-        return False
-    # A default such as a new ID differs in every result, and then the comparison shows nothing.
-    return same(result, probed()) or _PROBE in repr(result)
+    with contextlib.suppress(RecursionError):
+        if dropped(value):
+            # A validator of an enclosing field may read the entries too, so confirm that the value can do without them.
+            entries = dropped(value := structured(decode_value(used.data)))
+            for entry in entries:
+                for row in entry.rows:
+                    row.pop(entry.name, None)
+            without, current = result_of(value), binding.value_at(binding.paths[key], effective.made.settings)
+            # If a default such as a new ID differs in every result, the comparison shows nothing.
+            if same(without, current) or not same(without, result_of(value)):
+                return list(dict.fromkeys(_reason(entry, is_hidden=binding.is_hidden(key)) for entry in entries))
+    return []
+
+
+def _is_read(entry: UnknownEntry) -> bool:
+    """Return whether a class reads an entry that it does not declare, as a validator that renames a field does.
+
+    It does if a row gives another result without the entry, or with another value in it.
+    """
+
+    def fields(row: dict[Any, Any]) -> dict[str, Any] | None:
+        try:
+            made = convert(entry.kind, copied(row))
+        except InvalidValueError:
+            return None
+        return made if isinstance(made, dict) else attributes_of(made)
+
+    for row in itertools.islice({frozenset(row): row for row in entry.rows}.values(), SAMPLES_MAX):
+        if (result := fields(row)) is None or (again := fields(row)) is None:
+            continue
+        stable = [name for name in result.keys() - {FIELDS_SET} if same(result[name], again.get(name))]
+        for other in {name: item for name, item in row.items() if name != entry.name}, row | {entry.name: _PROBE}:
+            if (changed := fields(other)) is None or not all(same(result[n], changed.get(n)) for n in stable):
+                return True
+    return False
 
 
 def _reason(entry: UnknownEntry, *, is_hidden: bool) -> str:

@@ -9,7 +9,7 @@ A change made through a nested object's key appears in that key's history.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
 from replikv.errors import EncodingError
@@ -28,8 +28,10 @@ __all__ = [
     "Entry",
     "checked",
     "entries_of",
+    "has_password",
     "read_record",
     "record_key",
+    "recorded_values",
     "setting_of",
     "state_of",
     "undo_key",
@@ -108,9 +110,13 @@ def _content(data: bytes, *, is_secret: bool) -> dict[str, Any]:
         return {"omitted": "too large"}
     with contextlib.suppress(EncodingError):
         value = decode_value(data)
-        has_password = b"://" in data and any(without_passwords(text) != text for text in texts_of(value, keys=True))
-        return SECRET if has_password else {"value": value}
+        return SECRET if b"://" in data and has_password(value) else {"value": value}
     return UNKNOWN
+
+
+def has_password(value: Any) -> bool:
+    """Return whether a plain value has a URL with a password, which a record omits just like a secret."""
+    return any(without_passwords(text) != text for text in texts_of(value, keys=True))
 
 
 def with_values(record: dict[str, Any], convert: Callable[[Any], Any]) -> dict[str, Any]:
@@ -122,20 +128,27 @@ def with_values(record: dict[str, Any], convert: Callable[[Any], Any]) -> dict[s
     }
 
 
-def without_secrets(record: dict[str, Any], is_secret: Callable[[Any], bool] | None) -> dict[str, Any]:
+def without_secrets(
+    record: dict[str, Any], is_secret: Callable[[Any], bool] | None, sides: Iterable[str] = ("old", "new")
+) -> dict[str, Any]:
     """Return a copy of a record that omits the values which have turned out to be secrets."""
     return record | {
         name: SECRET | ({"leased": True} if state.get("leased") else {})
-        for name in ("old", "new")
+        for name in sides
         if is_secret and (state := record[name]) and "value" in state and is_secret(state["value"])
     }
 
 
 def was_secret(keyspace: Keyspace, key: str) -> bool:
-    """Return whether any record in a setting's history omits a value as a secret."""
+    """Return whether any record in a setting's history omits the new value as a secret."""
     names = [entry.key for entry in entries_of(keyspace, key) if b"omitted" in (keyspace.get_value(entry.key) or b"")]
-    states = (read_record(keyspace, name)[side] or {} for name in names for side in ("new", "old"))
-    return any(state.get("omitted") == "secret" for state in states)
+    return any((read_record(keyspace, name)["new"] or {}).get("omitted") == "secret" for name in names)
+
+
+def recorded_values(keyspace: Keyspace, key: str) -> list[Any]:
+    """Return the values of a setting that its history does not omit."""
+    states = (read_record(keyspace, entry.key)["new"] or {} for entry in entries_of(keyspace, key))
+    return [state["value"] for state in states if "value" in state]
 
 
 def entries_of(keyspace: Keyspace, key: str) -> list[Entry]:

@@ -232,7 +232,10 @@ class Recorder:
         return [{"key": key, "revision": place[1]} | found[place] for place in newest]
 
     def _record(self, key: str, revision: int) -> dict[str, Any]:
-        record = {"format": history.FORMAT} | history.without_secrets(self._pending[key][revision], self._secrecy(key))
+        # The new value of this process's own write is not in the history yet, but its class has accepted it.
+        sides = ["old"] if revision in self._authors else ["old", "new"]
+        pending = history.without_secrets(self._pending[key][revision], self._secrecy(key), sides)
+        record = {"format": history.FORMAT} | pending
         if revision in self._authors:
             origin, at = self._authors[revision]
             record |= {"time": at, "author": origin.author, "via": origin.via, "comment": origin.comment}

@@ -1,7 +1,8 @@
 """Decides which stored values must not be displayed.
 
 A value is a secret if a bound class says so. It stays one after a rollback to a class without that field, because the
-setting's history records that it was a secret. If the class still has the field, the class decides.
+setting's history records that it was a secret. If the class still has the field, the class decides, unless the value
+has parts that the class does not know.
 """
 
 from __future__ import annotations
@@ -14,8 +15,9 @@ from replikv.machine.keyspace import Keyspace
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.store.bound.binding import BoundField
 from replikv.store.bound.effective import LAST_VALID_PREFIX
-from replikv.store.bound.history import setting_of, was_secret
+from replikv.store.bound.history import has_password, recorded_values, setting_of, was_secret
 from replikv.store.bound.index import BindingIndex
+from replikv.store.bound.objects import same
 from replikv.store.bound.unknown_entries import may_have_fields, unknown_entries
 
 __all__ = ["IsSecret", "always", "secrecy_of", "subject_of"]
@@ -32,22 +34,38 @@ def always(_: Any) -> bool:
     return True
 
 
-def secrecy_of(index: BindingIndex, keyspace: Keyspace, key: str) -> IsSecret | None:
-    """Return the test for a key's values, or None if none of them is a secret."""
+def secrecy_of(index: BindingIndex, keyspace: Keyspace, key: str, is_refused: Callable[[str], bool]) -> IsSecret | None:
+    """Return the test for a key's values, or None if none of them is a secret.
+
+    ``is_refused`` says whether a class rejects the value that a key has now.
+    """
     subject = subject_of(key)
     if not (bindings := index.above(subject)):
         return None
     if any(binding.hides(subject) for binding in bindings):
         return always
-    fields = [binding.fields[subject] for binding in bindings if subject in binding.fields]
-    if not all(any(map(may_have_fields, one.types)) for one in fields) or not was_secret(keyspace, subject):
+    fields, refused = (
+        [binding.fields[subject] for binding in bindings if subject in binding.fields],
+        is_refused(subject),
+    )
+    if not (refused or all(any(map(may_have_fields, one.types)) for one in fields)) or not was_secret(
+        keyspace, subject
+    ):
         return None
-    return partial(_has_unknown_entry, fields) if fields and subject == key else always
+    if not fields or subject != key:
+        return always
+    return partial(_is_foreign_secret, fields, recorded_values(keyspace, key), is_refused=refused)
 
 
-def _has_unknown_entry(fields: list[BoundField], value: Any) -> bool:
+def _is_foreign_secret(fields: list[BoundField], recorded: list[Any], value: Any, *, is_refused: bool) -> bool:
+    """Return whether the history omits a value for a reason that these fields do not account for."""
     try:
-        return all(next(unknown_entries(one.types, value), None) is not None for one in fields)
+        if value is None or any(same(value, each) for each in recorded):
+            return False
+        entries = [list(unknown_entries(one.types, value)) for one in fields]
+        if all(any(not entry.is_extra for entry in each) for each in entries):
+            return True
+        return (is_refused or all(entries)) and not has_password(value)
     except RecursionError:
         return True
 

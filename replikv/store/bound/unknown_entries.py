@@ -16,7 +16,7 @@ from typing import Any, Literal, NamedTuple
 
 from replikv.store.bound.annotations import alternatives, evaluated
 from replikv.store.bound.conversion import entry_types, structured
-from replikv.store.bound.fields import fields_of, library_of, types_in
+from replikv.store.bound.fields import MISSING, fields_of, hints_of, is_secret_class, library_of, types_in
 
 __all__ = ["UnknownEntry", "may_have_fields", "unknown_entries"]
 
@@ -27,8 +27,10 @@ class UnknownEntry(NamedTuple):
     path: tuple[str, ...]
     """The fields that lead to the dicts, without the positions and keys of any items."""
     name: Any
-    row: dict[Any, Any]
-    """The first dict in the value that has the entry."""
+    kind: Any
+    """The class that the dicts stand for."""
+    rows: list[dict[Any, Any]]
+    """The dicts in the value that have the entry."""
     is_in_item: bool
     """Whether those dicts are items of a list or a dict, or are inside such items."""
     is_extra: bool
@@ -56,8 +58,9 @@ def _find(types: list[Any], values: list[Any], path: tuple[str, ...], *, is_in_i
     dicts = [value for value in values if type(value) is dict]
     item_types: list[Any] = []
     for member in itertools.filterfalse(_is_record, members):
-        arguments = typing.get_args(member)
-        if typing.get_origin(member) is tuple and Ellipsis not in arguments:
+        is_named_tuple = hasattr(member, "_fields")
+        arguments = tuple(hints_of(member).values()) if is_named_tuple else typing.get_args(member)
+        if is_named_tuple or (typing.get_origin(member) is tuple and Ellipsis not in arguments):
             for at, each in enumerate(arguments):
                 yield from _find([each], [row[at] for row in lists if at < len(row)], path, is_in_item=True)
         elif len(arguments) == 2 and Ellipsis not in arguments:
@@ -65,25 +68,29 @@ def _find(types: list[Any], values: list[Any], path: tuple[str, ...], *, is_in_i
         else:
             item_types += arguments[:1]
     yield from _find(item_types, [*itertools.chain.from_iterable(lists)], path, is_in_item=True)
-    for record, rows in _by_class([_Record(each) for each in members if _is_record(each)], dicts).items():
+    records = [_Record(each, is_in_item=is_in_item) for each in members if _is_record(each)]
+    for record, rows in _by_class(records, dicts).items():
         for name in sorted(set[Any]().union(*rows), key=str):
             if name not in record.entries:
-                first = next(row for row in rows if name in row)
-                yield UnknownEntry(path, name, first, is_in_item, record.keeps_extras)
+                having = [row for row in rows if name in row]
+                yield UnknownEntry(path, name, record.kind, having, is_in_item, record.keeps_extras)
             elif may_have_fields(inner := record.entries[name]):
                 items = [row[name] for row in rows if name in row]
                 yield from _find([inner], items, (*path, name), is_in_item=is_in_item)
 
 
 def _is_record(kind: Any) -> bool:
-    return bool(library_of(kind)) or typing.is_typeddict(typing.get_origin(kind) or kind)
+    # ``typing.is_typeddict`` does not recognize the TypedDict of typing_extensions, which pydantic asks for.
+    return bool(library_of(kind)) or hasattr(typing.get_origin(kind) or kind, "__required_keys__")
 
 
 def _members(annotation: Any) -> Iterator[Any]:
-    """Yield the members of a union, with each pydantic RootModel replaced by its contents."""
+    """Yield the members of a union, with each pydantic RootModel or Secret replaced by its contents."""
     for each in alternatives(annotation):
         if getattr(each, "__pydantic_root_model__", False):
             yield from _members(evaluated(each.model_fields["root"].annotation, each))
+        elif is_secret_class(each) and typing.get_args(each):
+            yield from _members(typing.get_args(each)[0])
         elif typing.get_origin(each) is not Literal:
             yield each
 
@@ -91,9 +98,13 @@ def _members(annotation: Any) -> Iterator[Any]:
 class _Record:
     """A class whose instances are stored as dicts."""
 
-    def __init__(self, kind: Any) -> None:
+    def __init__(self, kind: Any, *, is_in_item: bool) -> None:
+        self.kind = kind
         origin = typing.get_origin(kind) or kind
-        config = getattr(origin, "model_config", {})
+        config = getattr(origin, "model_config", None) or getattr(origin, "__pydantic_config__", {})
+        # Outside of items, a binding translates the names of fields to their aliases.
+        takes_names = not is_in_item or config.get("populate_by_name") or config.get("validate_by_name")
+        self._required = [{name} for name in getattr(origin, "__required_keys__", ())]
         self.keeps_extras = config.get("extra") == "allow"
         self.entries: dict[Any, Any] = entry_types(kind)
         """Maps each name that a dict may have to its type."""
@@ -101,8 +112,10 @@ class _Record:
             for name, field in fields_of(kind, settable_only=False).items():
                 if not field.settable:
                     self.entries[name] = Any  # a dump of the object includes it
-                elif name != field.argument and not (config.get("populate_by_name") or config.get("validate_by_name")):
+                elif name != field.argument and not takes_names:
                     self.entries.pop(name, None)
+                if field.settable and field.default is MISSING and field.factory is None:
+                    self._required.append({name, field.argument})
                 choices = getattr(getattr(field.declaration, "validation_alias", None), "choices", ())
                 self.entries |= {choice: field.annotation for choice in choices if isinstance(choice, str)}
             for name, computed in getattr(origin, "model_computed_fields", {}).items():
@@ -115,10 +128,14 @@ class _Record:
         if (struct := getattr(origin, "__struct_config__", None)) and struct.tag_field:
             self.entries[struct.tag_field], self._tags[struct.tag_field] = Any, [struct.tag]
 
-    def misfit(self, row: dict[Any, Any]) -> tuple[bool, int]:
+    def misfit(self, row: dict[Any, Any]) -> tuple[bool, bool, int]:
         """Return a measure of how badly a dict fits this class."""
         has_other_tag = any(name in row and row[name] not in tags for name, tags in self._tags.items())
-        return has_other_tag, len(row.keys() - self.entries.keys())
+        return (
+            has_other_tag,
+            any(names.isdisjoint(row) for names in self._required),
+            len(row.keys() - self.entries.keys()),
+        )
 
 
 def _by_class(records: list[_Record], rows: list[dict[Any, Any]]) -> dict[_Record, list[dict[Any, Any]]]:

@@ -3,7 +3,7 @@
 import dataclasses
 import json
 import uuid
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 import pytest
@@ -13,6 +13,7 @@ from pydantic import (
     AliasChoices,
     AliasPath,
     BaseModel,
+    BeforeValidator,
     Field,
     RootModel,
     SecretStr,
@@ -21,6 +22,7 @@ from pydantic import (
     model_validator,
 )
 from support.clusters import running
+from typing_extensions import TypedDict
 
 from replikv import SchemaError
 from replikv.control.operations import Operations
@@ -32,6 +34,20 @@ class Rule(BaseModel):
 
 class StructRule(msgspec.Struct, tag=True):
     share: int = 100
+
+
+class DictRule(TypedDict, total=False):
+    share: int
+
+
+class Regional(BaseModel):
+    country: str
+    percent: int = 0
+
+
+class Pair(NamedTuple):
+    name: str
+    rule: Rule
 
 
 class Group(BaseModel):
@@ -70,6 +86,26 @@ class Migrating(Rule):
         return data | {"share": data["percent"]} if "percent" in data else data
 
 
+class Fallback(Rule):
+    @model_validator(mode="before")
+    @classmethod
+    def rename(cls, data):
+        return {"share": data.get("percent", 100)} | data
+
+
+class Inverting(BaseModel):
+    enabled: bool = True
+
+    @model_validator(mode="before")
+    @classmethod
+    def rename(cls, data):
+        return {"enabled": not data.pop("disabled", False)}
+
+
+def rename_all(rows):
+    return [{"share": row["percent"]} if "percent" in row else row for row in rows]
+
+
 class Open(Rule, extra="allow"):
     pass
 
@@ -95,6 +131,9 @@ ROW = {"percent": 5}
         (list[Rule], [{"share": 1}, ROW], "percent"),
         (list[Rule], json.dumps([ROW]), "percent"),
         (list[StructRule], [{"type": "StructRule"} | ROW], "percent"),
+        (list[DictRule], [ROW], "percent"),
+        (list[Regional | Rule], [ROW], "percent"),
+        (list[Pair], [["a", ROW]], "percent"),
         (list[Stamped], [ROW], "percent"),
         (list[AliasOnly], [ROW], "percent"),
         (list[Migrating], [ROW | {"weight": 1}], "weight"),
@@ -130,6 +169,35 @@ async def test_an_entry_that_the_class_reads_or_writes_gets_no_notice(autojump_c
         assert [] == cluster.doctor()
 
 
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (list[Inverting], [{"disabled": True}]),
+        (list[Fallback], [{"share": 5} | ROW, {"percent": 7}]),
+        (Annotated[list[Rule], BeforeValidator(rename_all)], [ROW]),
+    ],
+    ids=["inverted", "in some rows", "by the list"],
+)
+async def test_an_entry_that_a_validator_needs_gets_no_notice(autojump_clock, annotation, value):
+    async with running("a") as peers:
+        cluster = await peers.leader()
+        cluster.bind("s/", holder(annotation))
+        await cluster.store.put("s/x", value)
+        assert [] == cluster.doctor()
+
+
+async def test_a_table_is_validated_once_more_however_many_columns_it_ignores(autojump_clock):
+    calls, counts = [], []
+    async with running("a") as peers:
+        cluster = await peers.leader()
+        cluster.bind("s/", holder(Annotated[list[Migrating], AfterValidator(lambda rules: calls.append(1) or rules)]))
+        for columns in "", "abcdefghi":
+            calls.clear()
+            await cluster.store.put("s/x", [{"percent": len(columns)} | dict.fromkeys(columns, 1)])
+            counts.append(len(calls))
+        assert (9, counts[0] + 1) == (len(cluster.doctor()), counts[1])
+
+
 async def test_an_ignored_field_is_examined_only_when_its_value_changes(autojump_clock):
     calls = []
     async with running("a") as peers:
@@ -156,6 +224,9 @@ class Old(BaseModel):
     alerts: Alerts = Alerts()
     targets: list[Alerts] = Field([], max_length=1)
     greeting: str = ""
+    names: list[str] = []
+    rows: list[DictRule] = []
+    extras: list[Open] = []
 
 
 class New(BaseModel):
@@ -163,9 +234,13 @@ class New(BaseModel):
     alerts: AlertsWithHook = AlertsWithHook()
     targets: list[AlertsWithHook] = []
     greeting: SecretStr = SecretStr("")
+    names: list[str | AlertsWithHook] = []
+    rows: list[AlertsWithHook] = []
+    extras: list[AlertsWithHook] = []
 
 
 SECRETS = {"s/hook": "hunter2", "s/alerts": {"hook": "hunter2"}, "s/targets": [{"hook": "hunter2"}, {}]}
+SECRETS |= {f"s/{name}": [{"hook": "hunter2"}] for name in ("names", "rows", "extras")}
 
 
 async def everything_shown(cluster):
@@ -215,6 +290,27 @@ async def test_a_key_without_a_field_is_shown_if_it_never_was_a_secret(autojump_
         old.bind("s/", Old())
         await new.store.put("s/motd", "hello")
         assert "hello" == (await Operations(old, None).get("s/motd"))["value"]
+
+
+@pytest.mark.parametrize("item", [Open, Migrating])
+async def test_a_value_is_not_a_secret_because_an_earlier_one_had_a_password(autojump_clock, item):
+    async with running("a") as peers:
+        cluster = await peers.leader()
+        cluster.bind("s/", holder(list[item]))
+        calls = Operations(cluster, None)
+        for number, url in enumerate(["redis://user:password@cache", "redis://cache", "redis://other"]):
+            await cluster.store.put("s/x", [{"percent": number, "url": url}])
+        assert [{"percent": 2, "url": "redis://other"}] == (await calls.get("s/x"))["value"]
+        await calls.undo_settings(["s/x"])
+        assert [{"percent": 1, "url": "redis://cache"}] == (await calls.get("s/x"))["value"]
+
+
+async def test_a_secret_that_no_process_has_recorded_is_shown(autojump_clock):
+    async with running("a") as peers:
+        cluster = await peers.leader()
+        await cluster.store.put("s/hook", "hunter2")
+        cluster.bind("s/", Old())
+        assert "hunter2" == (await Operations(cluster, None).get("s/hook"))["value"]
 
 
 # -- limits ------------------------------------------------------------------------------------------------------------
