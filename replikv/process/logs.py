@@ -40,7 +40,8 @@ FORK_WAIT_S: Final = 1.0
 
 _LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 
-_FRAME_LOCATION: Final = re.compile(r'\n[ |]+File "[^"\n]*", line \d+(?:, in \S+)?$', re.MULTILINE)
+_FRAME: Final = re.compile(r'\n([ |]+)File "[^"\n]*", line \d+(?:, in \S+)?$(?:\n\1  .*)*', re.MULTILINE)
+"""A frame in a traceback: its location, and its source code."""
 
 
 class _ForkGuard:
@@ -214,8 +215,8 @@ def get_logger(
 def _redacted_traceback(error: BaseException, redact: Callable[[str], str]) -> str | None:
     """Return the redacted traceback, or None if the exception can be logged as it is."""
     text = "".join(traceback.format_exception(error))
-    # A short secret can match a path or a line number by chance. Some of structlog's renderers write the ``repr``.
-    quoted = _FRAME_LOCATION.sub("", text), describe(error)
+    # Source code can look like a secret, as a URL's template does. Some of structlog's renderers write the ``repr``.
+    quoted = _FRAME.sub("", text), describe(error)
     return None if all(redact(each) == each.encode(errors="replace").decode() for each in quoted) else redact(text)
 
 

@@ -89,6 +89,21 @@ def test_a_plain_import_flattens_a_versioned_mapping_that_has_no_records_beside_
     assert "note" not in load("db: {schema-version: 4}")
 
 
+def test_a_flattened_section_that_gains_a_version_stays_flattened(cluster, load):
+    for options in (), ("--prune",):
+        cluster.store.delete_prefix("s/")
+        cluster.store.update({"s/a": {"schema-version": 1}, "s/db/host": "old"})
+        load("a: {schema-version: 1}\ndb: {schema-version: 2, host: new}", *options)
+        assert {"a": {"schema-version": 1}, "db/schema-version": 2, "db/host": "new"} == stored(cluster)
+
+
+def test_records_are_recognized_among_other_keys(cluster, load):
+    cluster.store.put("s/motd", "hello")
+    (plans := cluster.store.typed("s/plan:", Plan)).put("free", Plan(price=0))
+    load("plan:free: {schema-version: 1, price: 1}\nplan:pro: {schema-version: 1, price: 9}")
+    assert {"free": Plan(price=1), "pro": Plan(price=9)} == dict(plans.items())
+
+
 def test_a_stored_record_is_not_split_by_a_file_that_omits_its_version(cluster, load):
     cluster.store.typed("s/", Plan).put("pro", Plan(price=9))
     for options in (), ("--prune",), ("--dry-run",):
@@ -179,8 +194,8 @@ def test_outside_a_bound_prefix_any_mapping_is_accepted(cluster, load):
 
 def test_the_keys_of_an_untyped_dict_keep_their_spelling(cluster, load):
     live = cluster.bind("s/", model(bare={}, inner=(dict[str, Any], {}), rows=[], flags=(dict[bool, int], {})))
-    names = "{NO: no, 010: 1, 12:30: 1, true: 1, 404: 1, -2: 1, 0.50: 1, 2031-12-25: 1}"
-    expected = {"NO": False} | dict.fromkeys(["010", "12:30", True, 404, -2, 0.5, datetime.date(2031, 12, 25)], 1)
+    names = "{NO: no, 010: 1, 12:30: 1, true: 1, 404: 1, -2: 1, 1_000: 1, 0.50: 1, 2031-12-25: 1}"
+    expected = {"NO": False} | dict.fromkeys(["010", "12:30", True, 404, -2, 1000, 0.5, datetime.date(2031, 12, 25)], 1)
     text = f"bare: {names}\ninner: {{a: {names}}}\nrows: [{names}]\nflags: {{no: 1}}"
     load(text)
     assert repr([expected] * 3) == repr([live.bare, live.inner["a"], *live.rows])

@@ -172,5 +172,33 @@ async def test_truncating_a_stored_error_does_not_expose_a_password(cluster, aut
 
 
 def test_a_huge_error_is_cut_off_without_exposing_a_password():
-    padding = "x" * (ERROR_CHARACTERS_MAX - len("amqp://feed:tang"))
-    assert f"{padding}amqp://feed:{HIDDEN}" == error_text(padding + URL * 100_000)
+    padding = "x" * (ERROR_CHARACTERS_MAX - len("OSError: amqp://feed:tang"))
+    assert f"OSError: {padding}amqp://feed:{HIDDEN}" == error_text(OSError(padding + URL * 100_000))
+
+
+@pytest.mark.parametrize(
+    "text", ['{"origin":"http://localhost:3000","user":"ann@example.org"}', "http://[::1]:8080/users/ann@example.org"]
+)
+def test_a_port_is_not_a_password(text):
+    assert text == error_text(text)
+
+
+async def logged_failure(cluster, function):
+    with capture_logs() as logs:
+        Schedule(cluster).every(days=1, name="work")(function)
+        await trio.sleep(0.5)
+    return next(line for line in logs if line["log_level"] == "error")
+
+
+async def test_an_exception_without_a_secret_is_logged_as_it_is(cluster, autojump_clock):
+    async def work(password="unused"):
+        raise OSError(len(f"amqp://feed:{password}@mq/") * "long" * 1000)
+
+    assert isinstance((await logged_failure(cluster, work))["exc_info"], OSError)
+
+
+async def test_a_long_masked_traceback_keeps_its_end(cluster, autojump_clock):
+    async def work():
+        raise ConnectionError(MESSAGE) from OSError("x" * 2 * ERROR_CHARACTERS_MAX)
+
+    assert (await logged_failure(cluster, work))["reason"].endswith(f"ConnectionError: {MASKED}\n")

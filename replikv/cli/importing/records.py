@@ -5,9 +5,11 @@ The peer does not know which prefixes have a typed map, so a record is recognize
 
 from __future__ import annotations
 
+import bisect
 import functools
 import itertools
 from collections.abc import Collection, Iterator
+from typing import Final
 
 from replikv.cli.importing.bound_fields import parents_of
 from replikv.cli.importing.document import SEPARATOR, is_versioned
@@ -19,6 +21,9 @@ from replikv.store.typed.schema import VERSION_ENTRY
 
 __all__ = ["StoredRecords"]
 
+GETS_MAX: Final = 200
+"""How many keys are read one at a time, rather than as a range."""
+
 
 class StoredRecords:
     """The typed maps' records under a prefix of a running cluster, or of a new one if there is no peer."""
@@ -29,36 +34,33 @@ class StoredRecords:
         self._doubtful: set[str] = set()
 
     @functools.cached_property
-    def _keys(self) -> set[str]:
+    def _keys(self) -> list[str]:
+        """The stored keys under the prefix, in order."""
         pages = self._peer.items("list", prefix=self._prefix, values=False) if self._peer else ()
-        return {entry["key"] for entry in itertools.chain.from_iterable(pages)}
-
-    @functools.cached_property
-    def _siblings(self) -> dict[str, str]:
-        """Maps the parent of each stored key to the first key directly under it."""
-        return {self._parent_of(key): key for key in sorted(self._keys, reverse=True)}
-
-    def _parent_of(self, key: str) -> str:
-        return key.removeprefix(self._prefix).rpartition(SEPARATOR)[0]
+        return sorted(entry["key"] for entry in itertools.chain.from_iterable(pages))
 
     def is_record(self, key: str) -> bool:
         """Return whether a file's versioned mapping is a record, rather than an ordinary section with that entry.
 
-        A plain import flattens ordinary sections, so it keeps a mapping whole only if the cluster has records there.
+        A plain import flattens ordinary sections, so it keeps a mapping whole only next to a stored record.
         """
-        if key not in self._keys and key + SEPARATOR + VERSION_ENTRY in self._keys:
+        at, below = (bisect.bisect_left(self._keys, each) for each in (key, key + SEPARATOR))
+        if self._keys[at : at + 1] == [key] and self._holds_record(key):
+            return True
+        if any(each.startswith(key + SEPARATOR) for each in self._keys[below : below + 1]):
             return False
-        if self._is_pruning or self._has_records(self._parent_of(key)):
+        parent = key.rpartition(SEPARATOR)[0]
+        neighbours = [each for each in self._keys[max(at - 1, 0) : at + 2] if each.rpartition(SEPARATOR)[0] == parent]
+        if self._is_pruning or any(map(self._holds_record, neighbours)):
             return True
         self._doubtful.add(key)
         return False
 
-    def _has_records(self, parent: str) -> bool:
-        if parent not in self._verdicts:
-            sibling = self._siblings.get(parent)
-            entry = self._peer.call("get", key=sibling) if self._peer and sibling else None
-            self._verdicts[parent] = entry is not None and is_versioned(entry["value"])
-        return self._verdicts[parent]
+    def _holds_record(self, key: str) -> bool:
+        if key not in self._verdicts:
+            entry = self._peer.call("get", key=key) if self._peer else None
+            self._verdicts[key] = entry is not None and is_versioned(entry["value"])
+        return self._verdicts[key]
 
     def notes(self) -> Iterator[str]:
         """Yield a note if the file has mappings that are flattened, although they may be records."""
@@ -76,7 +78,9 @@ class StoredRecords:
             for parent in parents_of(key):
                 if len(parent) > len(self._prefix) and parent not in in_file:
                     fields.setdefault(parent, set()).add(key[len(parent) + 1 :].partition(SEPARATOR)[0])
-        for entry in entries_of(self._peer, fields):
+        # A range from one parent to another may span most of the map.
+        few = (self._peer.call("get", key=key) for key in fields)
+        for entry in filter(None, few) if len(fields) <= GETS_MAX else entries_of(self._peer, fields):
             key, record = entry["key"], entry["value"]
             if is_versioned(record) and not fields[key].isdisjoint(record):
                 raise EncodingError(

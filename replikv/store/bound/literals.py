@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import enum
+import re
 import types
 import typing
 from typing import Any, Final
@@ -15,6 +16,8 @@ from replikv.store.bound.fields import library_of
 __all__ = ["as_written"]
 
 _NOT_TEXT: Final = (int, float, datetime.date, datetime.timedelta, enum.Enum, types.NoneType)
+
+_OCTAL_OR_BASE_60: Final = re.compile(r"0\d+|.*:.*")
 
 
 def as_written(annotation: Any, value: Any, literal: Any) -> Any:
@@ -42,9 +45,9 @@ def _key_as_written(annotation: Any, name: Any, spelling: Any) -> Any:
     """Return a dict's key. Without a type to go by, ``NO``, ``010`` and ``12:30`` are names, as their author meant."""
     if not isinstance(spelling, str) or not any(each in (Any, object) for each in alternatives(annotation)):
         return as_written(annotation, name, spelling)
-    if isinstance(name, int):  # including bools
+    if isinstance(name, bool):
         return name if str(name).lower() == spelling.lower() else spelling
-    return spelling if isinstance(name, float) and ":" in spelling else name
+    return spelling if isinstance(name, int | float) and _OCTAL_OR_BASE_60.fullmatch(spelling) else name
 
 
 def _takes_text(member: Any, value: Any, literal: str) -> bool:

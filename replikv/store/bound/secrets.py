@@ -44,12 +44,13 @@ FRAGMENT_CHARACTERS_MIN: Final = 12
 """The length from which the start or the end of a secret is hidden too. Many error messages abbreviate long values."""
 
 ERROR_CHARACTERS_MAX: Final = 32_000
-"""How much of an error is kept. Masking runs in an event loop, and an error may quote a whole response body."""
+"""How much of an exception is kept. Masking runs in an event loop, and an error may quote a whole response body."""
 
 _LOOKAHEAD_CHARACTERS: Final = 1_001
 """How far to read past that limit to recognize a secret that crosses it: the longest URL password, and its ``@``."""
 
-_URL_PASSWORD: Final = re.compile(r"(://[^\s/:]{0,200}:)(?!\d+(?:[/,?]|$))\S{1,1000}@")  # digits alone are a port
+# A bracket starts an IPv6 address, and digits alone are a port.
+_URL_PASSWORD: Final = re.compile(r"""(://(?!\[)[^\s/:]{0,200}:)(?!\d+(?:[/,?]|["'][,)}\]]|$))\S{1,1000}@""")
 
 _TOKEN: Final = re.compile(r"[A-Za-z0-9_.~+/=-]*")
 """The usual form of a key, of which a table may have thousands. Only a URL escapes any of these characters."""
@@ -59,11 +60,12 @@ def error_text(error: BaseException | str, bindings: Iterable[Binding] = ()) -> 
     """Return an error as text that is safe to store, show or log. Thread-safe.
 
     The passwords in URLs and the secrets and credentials of the bindings are replaced with the placeholder. An
-    exception is described by its type, message and notes. Shorten the result, never the argument, because a secret that
-    is cut in two is no longer recognized.
+    exception is described by the start of its type, message and notes, while a text is kept whole. Shorten the result,
+    never the argument, because a secret that is cut in two is no longer recognized.
     """
     text = error if isinstance(error, str) else "".join(traceback.format_exception_only(error)).strip()
-    if not (text := text[: ERROR_CHARACTERS_MAX + _LOOKAHEAD_CHARACTERS]):
+    length = len(text) if isinstance(error, str) else ERROR_CHARACTERS_MAX  # a traceback ends with its main point
+    if not (text := text[: length + _LOOKAHEAD_CHARACTERS]):
         return ""
     secrets = [secret for binding in bindings for secret in binding.known_secrets()]
     try:
@@ -74,7 +76,7 @@ def error_text(error: BaseException | str, bindings: Iterable[Binding] = ()) -> 
     for url in _URL_PASSWORD.finditer(text) if "@" in text else ():
         start, end = url.end(1), url.end() - len("@")
         hidden[start:end] = b"\1" * (end - start)
-    return _replace(text, hidden[:ERROR_CHARACTERS_MAX]).encode(errors="replace").decode()
+    return _replace(text, hidden[:length]).encode(errors="replace").decode()
 
 
 def without_passwords(text: str) -> str:
