@@ -30,6 +30,9 @@ ENTRIES_MAX: Final = 32
 SAMPLES_MAX: Final = 4
 """How many rows, each with a different set of entries, are tried for one name."""
 
+SMALL_BYTES_MAX: Final = 32 * 1024
+"""The size up to which a whole value is validated again for each of its unknown names, if necessary."""
+
 _PROBE: Final = "replikv probe"
 
 
@@ -77,27 +80,39 @@ def _dropped_entries(effective: EffectiveValues, key: str, value: Any) -> list[s
     """Return a reason for each entry in the value in effect that the class does not read."""
     binding, used = effective.binding, effective.used(key)
     assert used is not None
+    with contextlib.suppress(RecursionError):
+        entries = (entry for entry in unknown_entries(binding.fields[key].types, value) if not entry.is_extra)
+        dropped = list(itertools.filterfalse(_is_read, itertools.islice(entries, ENTRIES_MAX)))
+        if dropped and _are_read_above(effective, key, dropped):
+            is_worth_it = len(dropped) > 1 and len(used.data) <= SMALL_BYTES_MAX
+            dropped = [entry for entry in dropped if is_worth_it and not _are_read_above(effective, key, [entry])]
+        return list(dict.fromkeys(_reason(entry, is_hidden=binding.is_hidden(key)) for entry in dropped))
+    return []
 
-    def dropped(plain: Any) -> list[UnknownEntry]:
-        entries = (entry for entry in unknown_entries(binding.fields[key].types, plain) if not entry.is_extra)
-        return list(itertools.filterfalse(_is_read, itertools.islice(entries, ENTRIES_MAX)))
 
-    def result_of(plain: Any) -> Any:
-        made = effective.made_with({key: Stored(used.data, plain)})
+def _are_read_above(effective: EffectiveValues, key: str, entries: list[UnknownEntry]) -> bool:
+    """Like :func:`_is_read`, but for the validators of the enclosing fields, so this validates the whole value."""
+    binding, used = effective.binding, effective.used(key)
+    assert used is not None
+    places = {(entry.path, entry.name) for entry in entries}
+
+    def result(*, is_removed: bool) -> Any:
+        value = structured(decode_value(used.data))
+        for entry in list(unknown_entries(binding.fields[key].types, value)):
+            if (entry.path, entry.name) in places:
+                for row in entry.rows if is_removed else entry.rows[:1]:
+                    del row[entry.name]
+                    row.update({} if is_removed else {entry.name: _PROBE})
+        made = effective.made_with({key: Stored(used.data, value)})
         return MISSING if isinstance(made, Refusal) else binding.value_at(binding.paths[key], made.settings)
 
-    with contextlib.suppress(RecursionError):
-        if dropped(value):
-            # A validator of an enclosing field may read the entries too, so confirm that the value can do without them.
-            entries = dropped(value := structured(decode_value(used.data)))
-            for entry in entries:
-                for row in entry.rows:
-                    row.pop(entry.name, None)
-            without, current = result_of(value), binding.value_at(binding.paths[key], effective.made.settings)
-            # If a default such as a new ID differs in every result, the comparison shows nothing.
-            if same(without, current) or not same(without, result_of(value)):
-                return list(dict.fromkeys(_reason(entry, is_hidden=binding.is_hidden(key)) for entry in entries))
-    return []
+    current = binding.value_at(binding.paths[key], effective.made.settings)
+    if (probed := result(is_removed=False)) is MISSING:
+        return True
+    if same(probed, current):
+        return not same(result(is_removed=True), current)
+    # If a default such as a new ID differs in every result, the comparison shows nothing.
+    return same(probed, result(is_removed=False)) or _PROBE in repr(probed)
 
 
 def _is_read(entry: UnknownEntry) -> bool:
@@ -109,7 +124,7 @@ def _is_read(entry: UnknownEntry) -> bool:
     def fields(row: dict[Any, Any]) -> dict[str, Any] | None:
         try:
             made = convert(entry.kind, copied(row))
-        except InvalidValueError:
+        except (InvalidValueError, SystemExit):  # a validator may call sys.exit for a value that it rejects
             return None
         return made if isinstance(made, dict) else attributes_of(made)
 

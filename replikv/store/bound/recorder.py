@@ -32,13 +32,13 @@ from replikv.machine.ranges import KeyRange
 from replikv.machine.record import is_live, mod_revision_of, unpack_record
 from replikv.machine.reserved_keys import HISTORY_PREFIX
 from replikv.machine.txn import Comparison, Delete, Put, RawTxn, Relation, Step, Target, encode_transact
-from replikv.machine.values import encode_value
+from replikv.machine.values import decode_value, encode_value
 from replikv.process.logs import get_logger
 from replikv.store.bound import history
 from replikv.store.bound.attribution import Attribution
 from replikv.store.bound.history import RECORDS_MAX, UNKNOWN, entries_of, read_record, record_key
 from replikv.store.bound.objects import same
-from replikv.store.bound.secrecy import IsSecret
+from replikv.store.bound.secrecy import IsSecret, always
 from replikv.store.bound.writes import revision_made_by
 from replikv.store.replicator import Replicator
 
@@ -147,6 +147,8 @@ class Recorder:
                 seen = self._seen[key] = seen._replace(data=data if seen.state else None)
                 continue
             old, new = seen.state, history.state_of(data, lease, is_secret=self._is_secret(key))
+            if seen.data is not None and (is_secret := self._secrecy(key)) and is_secret is not always:
+                old, new = _carrying_secret(seen.data, old, new, is_secret)
             if old is None and version != 1:  # the key existed, but the change that created it is out of reach
                 old = UNKNOWN
             is_unchanged = same(old, new) and (data == seen.data or "value" in (new or ()))
@@ -232,7 +234,7 @@ class Recorder:
         return [{"key": key, "revision": place[1]} | found[place] for place in newest]
 
     def _record(self, key: str, revision: int) -> dict[str, Any]:
-        # The new value of this process's own write is not in the history yet, but its class has accepted it.
+        # Another process may have recorded a secret since the change was seen, but not for this process's own write.
         sides = ["old"] if revision in self._authors else ["old", "new"]
         pending = history.without_secrets(self._pending[key][revision], self._secrecy(key), sides)
         record = {"format": history.FORMAT} | pending
@@ -316,6 +318,17 @@ class Recorder:
         if revision not in self._authors:  # never replace a record that has an author
             step = RawTxn([Comparison(Target.MOD_REVISION, name, Relation.LESS, revision + 1)], [step], ())
         return [step, *(Delete(entry.key) for entry in excess[:4])], len(data)
+
+
+def _carrying_secret(
+    previous: bytes, old: dict[str, Any] | None, new: dict[str, Any] | None, is_secret: IsSecret
+) -> tuple[dict[str, Any] | None, dict[str, Any] | None]:
+    """Return the states of a change to a value that may have another release's secret, which the new value may keep."""
+    with contextlib.suppress(EncodingError):
+        if is_secret(value := decode_value(previous)) and not history.has_password(value):
+            record = history.without_secrets({"old": old, "new": new}, is_secret)
+            return record["old"], record["new"]
+    return old, new
 
 
 def _this_process() -> Attribution:

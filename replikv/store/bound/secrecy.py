@@ -11,9 +11,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, TypeAlias
 
+from replikv.errors import EncodingError
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.reserved_keys import RESERVED_PREFIX
+from replikv.machine.values import decode_value
 from replikv.store.bound.binding import BoundField
+from replikv.store.bound.conversion import structured
 from replikv.store.bound.effective import LAST_VALID_PREFIX
 from replikv.store.bound.history import has_password, recorded_values, setting_of, was_secret
 from replikv.store.bound.index import BindingIndex
@@ -44,29 +47,30 @@ def secrecy_of(index: BindingIndex, keyspace: Keyspace, key: str, is_refused: Ca
         return None
     if any(binding.hides(subject) for binding in bindings):
         return always
-    fields, refused = (
-        [binding.fields[subject] for binding in bindings if subject in binding.fields],
-        is_refused(subject),
-    )
-    if not (refused or all(any(map(may_have_fields, one.types)) for one in fields)) or not was_secret(
-        keyspace, subject
-    ):
+    if not was_secret(keyspace, subject):
         return None
-    if not fields or subject != key:
+    if not (fields := [binding.fields[subject] for binding in bindings if subject in binding.fields]):
         return always
-    return partial(_is_foreign_secret, fields, recorded_values(keyspace, key), is_refused=refused)
+    if subject != key:  # a copy has a form of its own, so its value cannot be examined
+        return always if is_refused(subject) or any(may_have_fields(one.field.annotation) for one in fields) else None
+    current = None if is_refused(key) else keyspace.get_value(key)
+    return partial(_is_foreign_secret, fields, recorded_values(keyspace, key), current)
 
 
-def _is_foreign_secret(fields: list[BoundField], recorded: list[Any], value: Any, *, is_refused: bool) -> bool:
-    """Return whether the history omits a value for a reason that these fields do not account for."""
+def _is_foreign_secret(fields: list[BoundField], recorded: list[Any], current: bytes | None, value: Any) -> bool:
+    """Return whether the history omits a value for a reason that these fields do not account for.
+
+    ``current`` is the key's value if the classes accept it. Any other list or dict may have been made for another type.
+    """
     try:
-        if value is None or any(same(value, each) for each in recorded):
+        if not isinstance(structured(value), list | dict) or any(same(value, each) for each in recorded):
             return False
         entries = [list(unknown_entries(one.types, value)) for one in fields]
         if all(any(not entry.is_extra for entry in each) for each in entries):
             return True
-        return (is_refused or all(entries)) and not has_password(value)
-    except RecursionError:
+        is_accepted = current is not None and same(value, decode_value(current))
+        return (not is_accepted or all(entries)) and not has_password(value)
+    except (RecursionError, EncodingError):
         return True
 
 

@@ -1,7 +1,9 @@
 """What a process reports and hides when its class differs from the one that stored the values."""
 
 import dataclasses
+import itertools
 import json
+import sys
 import uuid
 from typing import Annotated, Any, Literal, NamedTuple
 
@@ -102,6 +104,13 @@ class Inverting(BaseModel):
         return {"enabled": not data.pop("disabled", False)}
 
 
+class Exiting(Rule):
+    @model_validator(mode="before")
+    @classmethod
+    def rename(cls, data):
+        return {"share": data["percent"]} if type(data.get("percent", 0)) is int else sys.exit("not a number")
+
+
 def rename_all(rows):
     return [{"share": row["percent"]} if "percent" in row else row for row in rows]
 
@@ -137,6 +146,7 @@ ROW = {"percent": 5}
         (list[Stamped], [ROW], "percent"),
         (list[AliasOnly], [ROW], "percent"),
         (list[Migrating], [ROW | {"weight": 1}], "weight"),
+        (Annotated[list[Rule], BeforeValidator(rename_all)], [ROW, {"shaer": 7}], "shaer"),
         (list[Rollout | Switch], [{"kind": "rollout"} | ROW, {"kind": "switch"} | ROW], "percent"),
         (list[Rule | None] | None, [None, ROW], "percent"),
         (tuple[int, Rule], [1, ROW], "percent"),
@@ -144,7 +154,7 @@ ROW = {"percent": 5}
         (list[Group], [{"rules": [ROW]}], "rules.percent"),
         (RootModel[list[Rule]], [ROW], "percent"),
     ],
-    ids=str,
+    ids=itertools.count(),
 )
 async def test_an_ignored_field_in_an_item_gets_a_notice(autojump_clock, annotation, value, name):
     async with running("a") as peers:
@@ -175,8 +185,11 @@ async def test_an_entry_that_the_class_reads_or_writes_gets_no_notice(autojump_c
         (list[Inverting], [{"disabled": True}]),
         (list[Fallback], [{"share": 5} | ROW, {"percent": 7}]),
         (Annotated[list[Rule], BeforeValidator(rename_all)], [ROW]),
+        (Annotated[list[Rule], BeforeValidator(rename_all)], [{"percent": 100}]),
+        (Annotated[list[Stamped], BeforeValidator(rename_all)], [ROW]),
+        (list[Exiting], [{"percent": 100}]),
     ],
-    ids=["inverted", "in some rows", "by the list"],
+    ids=["inverted", "in some rows", "by the list", "the default", "with an ID", "sys.exit"],
 )
 async def test_an_entry_that_a_validator_needs_gets_no_notice(autojump_clock, annotation, value):
     async with running("a") as peers:
@@ -186,7 +199,7 @@ async def test_an_entry_that_a_validator_needs_gets_no_notice(autojump_clock, an
         assert [] == cluster.doctor()
 
 
-async def test_a_table_is_validated_once_more_however_many_columns_it_ignores(autojump_clock):
+async def test_a_table_is_validated_twice_more_however_many_columns_it_ignores(autojump_clock):
     calls, counts = [], []
     async with running("a") as peers:
         cluster = await peers.leader()
@@ -195,7 +208,7 @@ async def test_a_table_is_validated_once_more_however_many_columns_it_ignores(au
             calls.clear()
             await cluster.store.put("s/x", [{"percent": len(columns)} | dict.fromkeys(columns, 1)])
             counts.append(len(calls))
-        assert (9, counts[0] + 1) == (len(cluster.doctor()), counts[1])
+        assert (9, counts[0] + 2) == (len(cluster.doctor()), counts[1])
 
 
 async def test_an_ignored_field_is_examined_only_when_its_value_changes(autojump_clock):
@@ -274,7 +287,8 @@ async def test_a_secret_stays_hidden_from_a_release_without_its_field(autojump_c
         assert "hunter2" not in await everything_shown(old)
         assert "hello" == (await Operations(old, None).get("s/greeting"))["value"]
 
-        await old.store.update({"s/alerts": {"channel": "sales"}, "s/targets": []})
+        await old.store.put("s/rows", [*old.store["s/rows"], {}])
+        await old.store.update({"s/alerts": {"channel": "sales"}, "s/targets": [], "s/names": ["ops"]})
         await trio.sleep(5)
 
         assert "hunter2" not in await everything_shown(old)
@@ -311,6 +325,16 @@ async def test_a_secret_that_no_process_has_recorded_is_shown(autojump_clock):
         await cluster.store.put("s/hook", "hunter2")
         cluster.bind("s/", Old())
         assert "hunter2" == (await Operations(cluster, None).get("s/hook"))["value"]
+
+
+async def test_a_dict_that_is_no_longer_a_secret_is_shown(autojump_clock):
+    async with running("ab") as peers:
+        before, after = peers.all
+        await peers.leader()
+        before.bind("s/", holder(dict[str, SecretStr]))
+        after.bind("s/", holder(dict[str, str]))
+        await before.store.put("s/x", {"a": "hello"})
+        assert {"a": "hello"} == (await Operations(after, None).get("s/x"))["value"]
 
 
 # -- limits ------------------------------------------------------------------------------------------------------------
