@@ -80,7 +80,8 @@ def _dropped_entries(effective: EffectiveValues, key: str, value: Any) -> list[s
     """Return a reason for each entry in the value in effect that the class does not read."""
     binding, used = effective.binding, effective.used(key)
     assert used is not None
-    with contextlib.suppress(RecursionError):
+    # This runs the application's code on values that nobody has stored, and a notice is not worth the peer's failure.
+    with contextlib.suppress(Exception):
         entries = (entry for entry in unknown_entries(binding.fields[key].types, value) if not entry.is_extra)
         dropped = list(itertools.filterfalse(_is_read, itertools.islice(entries, ENTRIES_MAX)))
         if dropped and _are_read_above(effective, key, dropped):
@@ -101,7 +102,7 @@ def _are_read_above(effective: EffectiveValues, key: str, entries: list[UnknownE
         for entry in list(unknown_entries(binding.fields[key].types, value)):
             if (entry.path, entry.name) in places:
                 for row in entry.rows if is_removed else entry.rows[:1]:
-                    del row[entry.name]
+                    row.pop(entry.name, None)  # several members of a union may yield the same row
                     row.update({} if is_removed else {entry.name: _PROBE})
         made = effective.made_with({key: Stored(used.data, value)})
         return MISSING if isinstance(made, Refusal) else binding.value_at(binding.paths[key], made.settings)

@@ -7,17 +7,17 @@ has parts that the class does not know.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import typing
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final, TypeAlias
 
-from replikv.errors import EncodingError
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.machine.values import decode_value
 from replikv.store.bound.binding import BoundField
-from replikv.store.bound.conversion import structured
 from replikv.store.bound.effective import LAST_VALID_PREFIX
+from replikv.store.bound.fields import types_in
 from replikv.store.bound.history import has_password, recorded_values, setting_of, was_secret
 from replikv.store.bound.index import BindingIndex
 from replikv.store.bound.objects import same
@@ -53,25 +53,41 @@ def secrecy_of(index: BindingIndex, keyspace: Keyspace, key: str, is_refused: Ca
         return always
     if subject != key:  # a copy has a form of its own, so its value cannot be examined
         return always if is_refused(subject) or any(may_have_fields(one.field.annotation) for one in fields) else None
-    current = None if is_refused(key) else keyspace.get_value(key)
-    return partial(_is_foreign_secret, fields, recorded_values(keyspace, key), current)
+    refused = keyspace.get_value(key) if is_refused(key) else None
+    return partial(_is_foreign_secret, fields, recorded_values(keyspace, key), refused)
 
 
-def _is_foreign_secret(fields: list[BoundField], recorded: list[Any], current: bytes | None, value: Any) -> bool:
+def _is_foreign_secret(fields: list[BoundField], recorded: list[Any], refused: bytes | None, value: Any) -> bool:
     """Return whether the history omits a value for a reason that these fields do not account for.
 
-    ``current`` is the key's value if the classes accept it. Any other list or dict may have been made for another type.
+    ``refused`` is the key's current value, if a class rejects it.
     """
     try:
-        if not isinstance(structured(value), list | dict) or any(same(value, each) for each in recorded):
+        if value is None or any(same(value, each) for each in recorded):
             return False
         entries = [list(unknown_entries(one.types, value)) for one in fields]
         if all(any(not entry.is_extra for entry in each) for each in entries):
             return True
-        is_accepted = current is not None and same(value, decode_value(current))
-        return (not is_accepted or all(entries)) and not has_password(value)
-    except (RecursionError, EncodingError):
+        is_for_other_type = (refused is not None and same(value, decode_value(refused))) or (
+            _has_dict(value) and not any(_takes_dict(one.field.annotation) for one in fields)
+        )
+        return (is_for_other_type or all(entries)) and not has_password(value)
+    except Exception:  # for example, the value is too deep to examine; this also runs as changes are applied
         return True
+
+
+def _has_dict(value: Any) -> bool:
+    return type(value) is dict or (type(value) is list and any(map(_has_dict, value)))
+
+
+def _takes_dict(annotation: Any) -> bool:
+    """Return False if a type consists of nothing but lists and single values."""
+    for each in types_in(annotation):
+        kind = typing.get_origin(each) or each
+        is_untyped = kind in (Any, object) or (kind in (list, tuple) and not typing.get_args(each))
+        if is_untyped or not isinstance(kind, type) or issubclass(kind, Mapping):
+            return True
+    return may_have_fields(annotation)
 
 
 def subject_of(key: str) -> str:

@@ -151,6 +151,7 @@ ROW = {"percent": 5}
         (list[Rule | None] | None, [None, ROW], "percent"),
         (tuple[int, Rule], [1, ROW], "percent"),
         (dict[str, list[tuple[Rule, ...]]], {"eu": [[ROW]]}, "percent"),
+        (dict[str, Rule] | dict[str, Stamped], {"eu": ROW}, "percent"),
         (list[Group], [{"rules": [ROW]}], "rules.percent"),
         (RootModel[list[Rule]], [ROW], "percent"),
     ],
@@ -197,6 +198,19 @@ async def test_an_entry_that_a_validator_needs_gets_no_notice(autojump_clock, an
         cluster.bind("s/", holder(annotation))
         await cluster.store.put("s/x", value)
         assert [] == cluster.doctor()
+
+
+async def test_a_class_that_fails_while_it_is_examined_does_not_stop_the_peer(autojump_clock):
+    class Unprintable(Stamped):
+        def __repr__(self):
+            raise IndexError
+
+    async with running("a") as peers:
+        cluster = await peers.leader()
+        settings = cluster.bind("s/", holder(list[Unprintable]))
+        await cluster.store.put("s/x", [ROW])
+        await cluster.store.put("s/other", 1)
+        assert (1, 1) == (len(settings.x), settings.other)
 
 
 async def test_a_table_is_validated_twice_more_however_many_columns_it_ignores(autojump_clock):
@@ -317,6 +331,30 @@ async def test_a_value_is_not_a_secret_because_an_earlier_one_had_a_password(aut
         assert [{"percent": 2, "url": "redis://other"}] == (await calls.get("s/x"))["value"]
         await calls.undo_settings(["s/x"])
         assert [{"percent": 1, "url": "redis://cache"}] == (await calls.get("s/x"))["value"]
+
+
+async def test_a_burst_of_changes_is_recorded_although_an_earlier_value_had_a_password(autojump_clock):
+    async with running("a") as peers:
+        cluster = await peers.leader()
+        cluster.bind("s/", holder(list[str]))
+        for url in "redis://user:password@cache", "a":
+            await cluster.store.put("s/x", [url])
+        async with trio.open_nursery() as nursery:
+            for url in "bcde":
+                nursery.start_soon(cluster.store.put, "s/x", [url])
+        records = (await Operations(cluster, None).setting_history("s/x"))["records"]
+        assert [*"abcde"] == sorted(record["new"]["value"][0] for record in records[:5])
+
+
+async def test_a_former_secret_that_the_class_rejects_is_hidden(autojump_clock):
+    async with running("ab") as peers:
+        before, after = peers.all
+        await peers.leader()
+        before.bind("s/", holder(SecretStr | bool))
+        after.bind("s/", holder(bool))
+        await before.store.put("s/x", "hunter2")
+        calls = Operations(after, None)
+        assert "hunter2" not in repr([await calls.get("s/x"), await calls.settings()])
 
 
 async def test_a_secret_that_no_process_has_recorded_is_shown(autojump_clock):
