@@ -16,9 +16,10 @@ from pydantic import SecretStr, create_model
 from support.clusters import running
 from support.releases import check_out
 
+from replikv.blocking import Cluster
 from replikv.cli import main
 from replikv.cli.client.command import Exit
-from replikv.cluster.instances import early_observers
+from replikv.cluster.instances import early_observers, instances
 from replikv.offline.restore import export_map
 
 ROOT = Path(__file__).parents[2]
@@ -71,10 +72,15 @@ def check(tmp_path, monkeypatch, capsys):
         if text is not None:
             Path(name).write_text(text, "utf-8")
             options = ("--file", name, *options)
+        existing = set(instances)
         try:
             code = main(["check", module + suffix, *options])
         finally:
+            # The command leaves these to the end of its process.
             early_observers.clear()
+            for created in set(instances) - existing:
+                if isinstance(created, Cluster):
+                    created.shutdown()
             check.module = sys.modules.pop(module, None)
         outcome = Outcome(code, *capsys.readouterr())
         assert "hunter2" not in outcome.out + outcome.err

@@ -101,7 +101,7 @@ class _Record:
     def __init__(self, kind: Any, *, is_in_item: bool) -> None:
         self.kind = kind
         origin = typing.get_origin(kind) or kind
-        config = getattr(origin, "model_config", None) or getattr(origin, "__pydantic_config__", {})
+        config = getattr(origin, "model_config", {})
         # Outside of items, a binding translates the names of fields to their aliases.
         takes_names = not is_in_item or config.get("populate_by_name") or config.get("validate_by_name")
         self._required = [{name} for name in getattr(origin, "__required_keys__", ())]
