@@ -46,7 +46,7 @@ from replikv.store.bound.bindings import Bindings
 from replikv.store.bound.conversion import structured
 from replikv.store.bound.effective import EffectiveValues
 from replikv.store.bound.fields import MISSING, library_of
-from replikv.store.bound.history import RECORDS_MAX, entries_of, undo_key, with_values, without_secrets
+from replikv.store.bound.history import RECORDS_MAX, SECRET, entries_of, undo_key, with_values
 from replikv.store.bound.listing import describe_field, displayed, is_in_environment
 from replikv.store.bound.objects import same
 from replikv.store.bound.secrecy import always
@@ -201,14 +201,16 @@ class LiveSettings:
         return with_values(record, lambda value: to_json(self._bindings.masked(record["key"], value)))
 
     def _records(self, key: str, limit: int = RECORDS_MAX) -> list[dict[str, Any]]:
-        # A release in which the field was not a secret may have recorded its value.
-        is_secret = always if self._bindings.secrecy(key) is always else None
-        records = [without_secrets(record, is_secret) for record in self._bindings.recorder.records(key, limit)]
+        records, is_secret = self._bindings.recorder.records(key, limit), self._bindings.secrecy(key) is always
         for record in records:
             for name in ("old", "new"):
-                if (state := record[name]) is not None:
-                    part = "value" if "value" in state else "omitted"
-                    record[name] = {part: state[part]} | ({"leased": True} if state.get("leased") else {})
+                if (state := record[name]) is None:
+                    continue
+                if "value" not in state:
+                    record[name] = {"omitted": state["omitted"]}
+                else:  # a release in which the field was not a secret may have recorded it
+                    record[name] = SECRET if is_secret else {"value": state["value"]}
+                record[name] = record[name] | ({"leased": True} if state.get("leased") else {})
         return records
 
     def _binding_of(self, key: object) -> Binding:

@@ -127,7 +127,7 @@ class Bindings:
         self._copies = LastValidCopies(replicator)
         self._thread, self._replicator, self._keyspace = LoopThread(), replicator, None
         self._changed = trio.Event()  # after a fork, the old one has the parent's waiters
-        self.recorder = recorder = Recorder(replicator, self.hides, self.secrecy)
+        self.recorder = recorder = Recorder(replicator, self.secrecy)
         replicator.add_listener(self._follow)
         self._follow()
         bindings, propose, origin = self._all, replicator.propose, current_attribution.get

@@ -70,17 +70,11 @@ class _Seen(NamedTuple):
 
 
 class Recorder:
-    """Records the changes to bound settings on one replica, for one run of the cluster.
+    """Records the changes to bound settings on one replica, for one run of the cluster."""
 
-    ``is_secret`` says whether a key is a declared secret. ``secrecy`` also knows the secrets of other releases, whose
-    records may arrive after the change itself.
-    """
-
-    def __init__(
-        self, replicator: Replicator, is_secret: Callable[[str], bool], secrecy: Callable[[str], IsSecret | None]
-    ) -> None:
+    def __init__(self, replicator: Replicator, secrecy: Callable[[str], IsSecret | None]) -> None:
         self._replicator = replicator
-        self._is_secret, self._secrecy = is_secret, secrecy
+        self._secrecy = secrecy
         self._seen: dict[str, _Seen] = {}
         # Maps each setting to its records that may be missing, by revision. There are at most RECORDS_MAX of each.
         self._pending: dict[str, dict[int, dict[str, Any]]] = {}
@@ -146,8 +140,9 @@ class Recorder:
             if revision <= seen.revision:
                 seen = self._seen[key] = seen._replace(data=data if seen.state else None)
                 continue
-            old, new = seen.state, history.state_of(data, lease, is_secret=self._is_secret(key))
-            if seen.data is not None and (is_secret := self._secrecy(key)) and is_secret is not always:
+            is_secret = self._secrecy(key)
+            old, new = seen.state, history.state_of(data, lease, is_secret=is_secret is always)
+            if seen.data is not None and is_secret is not None and is_secret is not always:
                 old, new = _carrying_secret(seen.data, old, new, is_secret)
             if old is None and version != 1:  # the key existed, but the change that created it is out of reach
                 old = UNKNOWN
