@@ -89,6 +89,11 @@ class Settings:
     """The time limit for a graceful shutdown, which revokes leases, transfers leadership and flushes to disk. Before
     that, a job that is running gets the same amount of time to finish, unless it has its own ``grace_s``. Raise it if
     code that holds a lease needs longer to clean up."""
+    cleanup_timeout_s: float = 30.0
+    """How long a job, a leader or the holder of a lock or semaphore may keep running after it was told to stop. After
+    that, the log and ``doctor()`` report it. On asyncio, a permanent task or a leader is then also cancelled repeatedly
+    until it ends. Raise it if your cleanup code needs longer. If you leave it at the default, a longer
+    ``shutdown_timeout_s`` takes its place."""
 
     lease_reads: bool = False
     """Whether the leader serves linearizable reads without a round trip while a majority has promised not to vote for

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar, cast, overload
+from typing import Any, Generic, Self, TypeAlias, TypeVar, cast, overload
 
 import trio
 
@@ -34,6 +34,8 @@ from replikv.store.watches.subscriptions import Relay, WhenNeeded, as_failure, l
 __all__ = ["AsyncioBlock", "Caller", "Cancellation", "Mailbox"]
 
 T = TypeVar("T")
+
+Cancel: TypeAlias = Callable[[asyncio.Task[Any]], object]
 
 
 def check_asyncio() -> asyncio.AbstractEventLoop:
@@ -250,9 +252,14 @@ class Caller(BaseCaller):
     @overload
     def relay(self, callback: None) -> None: ...
     @overload
-    def relay(self, callback: Callable[[Any], object]) -> Callable[[Any], Awaitable[None]]: ...
-    def relay(self, callback: Callable[[Any], object] | None) -> Callable[[Any], Awaitable[None]] | None:
-        """Return a function for the peer loop that runs the callback in the asyncio loop and waits for it to finish."""
+    def relay(self, callback: Callable[[Any], object], cancel: Cancel = ...) -> Callable[[Any], Awaitable[None]]: ...
+    def relay(
+        self, callback: Callable[[Any], object] | None, cancel: Cancel = lambda task: task.cancel()
+    ) -> Callable[[Any], Awaitable[None]] | None:
+        """Return a function for the peer loop that runs the callback in the asyncio loop and waits for it to finish.
+
+        If that function is cancelled, ``cancel`` is called in the asyncio loop with the callback's task.
+        """
         if callback is None:
             return None
         if not callable(callback):
@@ -261,7 +268,7 @@ class Caller(BaseCaller):
         context, loop = contextvars.copy_context(), running_loop()
 
         async def call_back(arguments: Iterator[object], when_needed: WhenNeeded) -> None:
-            await _Callback(self.callback_mailbox(loop), callback, arguments, context).run(when_needed)
+            await _Callback(self.callback_mailbox(loop), callback, arguments, context, cancel).run(when_needed)
 
         return Relay(call_back)
 
@@ -304,7 +311,9 @@ class _Callback:
         function: Callable[[Any], object],
         arguments: Iterator[object],
         context: contextvars.Context,
+        cancel: Cancel,
     ) -> None:
+        self._cancel_task = cancel
         self._mailbox = mailbox
         self._function = function
         self._arguments = arguments
@@ -354,7 +363,7 @@ class _Callback:
     def _cancel(self) -> None:
         self._cancelled = True
         if self._task is not None:
-            self._task.cancel()
+            self._cancel_task(self._task)
 
     async def _call(self) -> None:
         try:
@@ -494,6 +503,8 @@ class AsyncioBlock(MustEnter, AbstractAsyncContextManager[T], Generic[T]):
         self._lost = True
         if self._cancellation is not None:
             self._cancellation.cancel()
+            if self._block.holder is not None:
+                self._block.holder.keep_cancelling(self._cancellation._task)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
@@ -502,6 +513,8 @@ class AsyncioBlock(MustEnter, AbstractAsyncContextManager[T], Generic[T]):
         if block.peer_loop.forked:
             return False  # the block belongs to the parent process
         assert self._cancellation is not None
+        if block.holder is not None:
+            block.holder.end()  # first, so that its repeated cancellations are not mistaken for someone else's
         lost = self._cancellation.__exit__(kind, error, traceback)
         with block.leaving(error, traceback, lost=lost) as needs_result:
             self._entry.end()

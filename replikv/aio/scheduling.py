@@ -34,7 +34,7 @@ class ScheduleBase(Wrapper[recipes.Schedule]):
     def _awaiter(self) -> Awaiter | None:
         if not self._caller.has_users:  # only ``cluster.blocking`` has the cluster open, so there is no loop to use
             return None
-        return lambda function: self._caller.relay(lambda _: function())(None)
+        return lambda function, cancel: self._caller.relay(lambda _: function(), cancel)(None)
 
     async def stop(self) -> None:
         """Stop running jobs in this process until the next :meth:`start`. Other processes take them over.

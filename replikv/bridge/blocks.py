@@ -20,6 +20,7 @@ from replikv.cluster.tokens import LateResult, local_token
 from replikv.errors import ClusterClosedError, OutcomeUnknownError, ReplikvError, UnavailableError
 from replikv.peer.requests.outcomes import Outcome
 from replikv.process.callers import current_user, may_wait, repeatable, without_waiting
+from replikv.process.holders import Holder
 from replikv.store.leases import Lease, held_leases
 
 __all__ = ["Block", "BodyEnd", "in_context", "run_as"]
@@ -90,6 +91,8 @@ class Block:
         self._ended = trio.Event()  # set when the context manager exits
         self._value: Any = None
         self._leases: tuple[Lease, ...] = ()
+        self.holder: Holder | None = None
+        """Set if the body holds a lock, a leadership or a job's run."""
         self._error: BaseException | None = None
         self._end: BodyEnd | None = None
         self._body_error: BaseException | None = None
@@ -139,6 +142,8 @@ class Block:
 
         This cannot fail: the context manager exits even if nobody waits for it.
         """
+        if self.holder is not None:
+            self.holder.end()
         if self._end is None:
             self._end, self._body_error, self._leases = end, error, ()
         self.peer_loop.call_soon(self._left.set)
@@ -223,6 +228,7 @@ class Block:
                 async with self._manager() as self._value:
                     entering.close()
                     self._leases = tuple(held_leases().get(trio.lowlevel.current_task(), ()))
+                    self.holder = self._leases[-1]._holder if self._leases else None
                     self._started.set()
                     await self._run_body()
         except trio.Cancelled:  # the process is exiting

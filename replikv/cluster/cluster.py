@@ -29,7 +29,7 @@ from replikv.errors import (
     with_cli_message,
 )
 from replikv.jobs.host import JobHost
-from replikv.jobs.status import job_findings
+from replikv.jobs.status import job_findings, job_notices
 from replikv.machine.base import StateMachine
 from replikv.machine.envelope import CommandKind, ResultStatus
 from replikv.peer.membership.attributes import LEARNER
@@ -452,18 +452,20 @@ class Cluster(ClusterBase):
         findings say what the peer is waiting for.
 
         The list ends with any notices, which report something that may be harmless: a failed :meth:`on_change`
-        callback, or an assignment to a live setting. Pass ``notices=False`` to leave them out of a health check or an
-        alert.
+        callback, an assignment to a live setting, or a permanent task that keeps returning at once. Pass
+        ``notices=False`` to leave them out of a health check or an alert.
 
         Can be called from any thread as soon as startup has begun. Outside the peer's own thread, it also reports when
         the peer's event loop is blocked.
         """
-        findings = self._lifecycle.peer_findings()
+        findings, registrations = self._lifecycle.peer_findings(), self._runner.registrations
+        harmless = registrations.notices() if notices else []
         if self._runner.peer is not None:
             with contextlib.suppress(ClusterClosedError):
-                findings += job_findings(self.store._pinned(), is_current=self._runner.is_current)
-        registrations = self._runner.registrations
-        return findings + registrations.idle_jobs.findings + (registrations.notices() if notices else [])
+                store = self.store._pinned()
+                findings += job_findings(store, is_current=self._runner.is_current)
+                harmless += job_notices(store) if notices else []
+        return findings + registrations.idle_jobs.findings + harmless
 
     async def propose(self, command: bytes) -> bytes:
         """Apply a command to your own StateMachine exactly once, and return the result.

@@ -12,6 +12,7 @@ from replikv.cluster.listeners import Listeners
 from replikv.cluster.unstarted import UnstartedWarning
 from replikv.jobs.host import JobHost
 from replikv.jobs.idle import IdleJobs
+from replikv.process.holders import HolderWatchdog
 from replikv.settings import Settings
 from replikv.store.bound.bindings import Bindings
 from replikv.store.bound.secrets import error_text
@@ -35,6 +36,7 @@ class Registrations:
         self.jobs = JobHost(self.tasks, on_add, redact, settings.shutdown_timeout_s, self.bindings.next_change)
         self.idle_jobs: IdleJobs = IdleJobs(self.jobs) if worker is None else worker.idle_jobs
         self.callbacks: Callbacks = Callbacks(self.listeners, self.jobs) if worker is None else worker.callbacks
+        self.holders: HolderWatchdog = HolderWatchdog(_cleanup_s(settings)) if worker is None else worker.holders
 
     def bind(self, prefix: str, settings: object, fields: Iterable[str] | None) -> None:
         """Implement :meth:`Cluster.bind`."""
@@ -42,9 +44,15 @@ class Registrations:
         self.unstarted_warning.arm()
 
     def problems(self) -> list[str]:
-        """Return the problems with settings and callbacks, for ``doctor()``. Thread-safe."""
-        return self.bindings.problems() + self.callbacks.problems()
+        """Return the problems with settings, callbacks and holders, for ``doctor()``. Thread-safe."""
+        return self.bindings.problems() + self.callbacks.problems() + self.holders.problems()
 
     def notices(self) -> list[str]:
         """Return the findings that are shown, but affect no exit status, metric or alert. Thread-safe."""
         return list(dict.fromkeys(self.callbacks.notices() + self.bindings.notices()))
+
+
+def _cleanup_s(settings: Settings) -> float:
+    """Return the cleanup timeout. A program that asks only for a longer shutdown must not have it cut short."""
+    is_default = settings.cleanup_timeout_s == Settings().cleanup_timeout_s
+    return max(settings.cleanup_timeout_s, settings.shutdown_timeout_s if is_default else 0.0)

@@ -147,7 +147,7 @@ class Runner:
         return "" if (check := self._connectivity) is None else check.finding
 
     def findings(self) -> list[str]:
-        """Return what ``doctor()`` finds in the peers, the settings and the callbacks. Thread-safe."""
+        """Return what ``doctor()`` finds in the peers and in the application's registrations. Thread-safe."""
         if (peer := self.created_peer) is None:
             return []  # the data directory is being opened
         problems = [*filter(None, [self._connectivity_finding]), *peer.monitor.doctor()]
@@ -304,6 +304,9 @@ class Runner:
             storage.close()
             raise
         self.created_peer, peer.needs_check = peer, self.registrations.bindings.may_concern
+        if self._worker is None:  # the application's holders never use the host's peer
+            peer.lease_holders.watchdog = self.registrations.holders
+            self.registrations.holders.node_id = peer.node_id
         twin = self._worker if self.host is None else self.host.runner
         if twin is not None and twin.created_peer is not None:
             peer.replica.map.share_memory(twin.created_peer.replica.map)

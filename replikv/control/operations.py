@@ -38,7 +38,7 @@ from replikv.errors import (
     ReplikvError,
     UnavailableError,
 )
-from replikv.jobs.status import collect_job_findings
+from replikv.jobs.status import collect_job_findings, collect_job_notices
 from replikv.machine.json_values import from_json, to_json
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.peer.monitoring.full_disks import full_voters
@@ -483,7 +483,10 @@ class Operations:
 
     async def notices(self) -> Sequence[str]:
         """Return the findings of ``Cluster.doctor`` that are not problems, such as an assignment to a live setting."""
-        return self._lifecycle.registrations.notices()
+        found = self._lifecycle.registrations.notices()
+        with contextlib.suppress(ClusterClosedError):
+            found += await collect_job_notices(self._cluster.store)
+        return found
 
     async def add_member(self, node_id: str, address: str, learner: bool = False, force: bool = False) -> None:
         """See ``Cluster.add_member``."""

@@ -18,7 +18,7 @@ import functools
 import itertools
 import shlex
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Final, TypeVar
 
 import trio
 
@@ -33,11 +33,15 @@ __all__ = [
     "SLICE_JOBS",
     "JobStatus",
     "collect_job_findings",
+    "collect_job_notices",
     "job_findings",
     "job_names",
+    "job_notices",
     "job_statuses",
     "log_stuck_jobs",
 ]
+
+T = TypeVar("T")
 
 TOLERANCE_S: Final = (10.0, 60.0)
 """A job is overdue once it is two intervals late, limited to this range. The minimum covers a failover."""
@@ -50,6 +54,10 @@ SLICE_JOBS: Final = 32
 
 CHECK_INTERVAL_S: Final = 5.0
 """How often the leader looks for jobs that are behind schedule."""
+
+BRIEF_RUNS: Final = 5
+BRIEF_S: Final = 5.0
+"""A permanent task gets a notice once ``BRIEF_RUNS`` runs in a row have returned within this time."""
 
 _FAILURES: Final = {"failed": "failed", "timed out": "timed out", "cut off": "aborted"}
 """Maps each unsuccessful outcome to the kind of problem that it is."""
@@ -199,7 +207,7 @@ def job_findings(store: Store, *, is_current: bool) -> list[str]:
 
 async def collect_job_findings(store: Store, *, is_current: bool) -> list[str]:
     """Like :func:`job_findings`, but let other tasks run in the meantime."""
-    return _findings(await _suspects(store), is_current)
+    return _findings(await _scan(store, _suspect), is_current)
 
 
 def _suspect(store: Store, name: str) -> list[JobStatus]:
@@ -214,10 +222,10 @@ def _suspect(store: Store, name: str) -> list[JobStatus]:
     return [job] if (job := JobStatus(store, name)).exists else []
 
 
-async def _suspects(store: Store) -> list[JobStatus]:
+async def _scan(store: Store, examine: Callable[[Store, str], list[T]]) -> list[T]:
     found = []
     for number, name in enumerate(job_names(store), 1):
-        found += _suspect(store, name)
+        found += examine(store, name)
         if number % SLICE_JOBS == 0:
             await trio.lowlevel.checkpoint()
     return found
@@ -229,6 +237,35 @@ def _findings(jobs: list[JobStatus], is_current: bool) -> list[str]:
     if len(found) > FINDINGS_MAX:
         found[-1] = "there are more job problems; see: replikv jobs"
     return found
+
+
+def job_notices(store: Store) -> list[str]:
+    """Return the ``doctor()`` notices about jobs. Thread-safe."""
+    return [notice for name in job_names(store) for notice in _notice(store, name)][:FINDINGS_MAX]
+
+
+async def collect_job_notices(store: Store) -> list[str]:
+    """Like :func:`job_notices`, but let other tasks run in the meantime."""
+    return (await _scan(store, _notice))[:FINDINGS_MAX]
+
+
+def _notice(store: Store, name: str) -> list[str]:
+    """Return a list with a notice if the job is a permanent task that keeps returning at once. That may be intended."""
+    match store.local.get(f"{PREFIX}{name}/state"):
+        case {"when": when, "paused": False, "failures": int(count)} if when == FOREVER and count >= BRIEF_RUNS:
+            job = JobStatus(store, name)
+        case _:
+            return []
+    runs = job.history.runs[-BRIEF_RUNS:]
+    if job.is_running and job_state.time_of_day() >= job.state.started + BRIEF_S:
+        return []
+    if not runs or not all(run.outcome == "done" and run.duration_s < BRIEF_S for run in runs):
+        return []
+    notice = (
+        f"the permanent task {name!r} keeps returning at once, so it is idle for up to a minute between runs; raise an"
+        " exception when it cannot do its work, or declare it with every() if it is meant to run periodically"
+    )
+    return [notice]
 
 
 @trio.lowlevel.enable_ki_protection
@@ -243,7 +280,7 @@ async def log_stuck_jobs(store: Store, node_id: str, is_leader: Callable[[], boo
         while True:
             await trio.sleep(CHECK_INTERVAL_S)
             found = set()
-            for job in await _suspects(store) if is_leader() else ():
+            for job in await _scan(store, _suspect) if is_leader() else ():
                 for kind, text in job.delays(job_state.time_of_day()).items():
                     found.add((job.name, kind))
                     if (job.name, kind) not in logged:

@@ -24,13 +24,15 @@ T = TypeVar("T")
 class Holders:
     """Tracks which tasks hold or are waiting for one recipe object, such as a ``Lock``.
 
-    The order in which they acquire it is determined by a :class:`Contenders` queue.
+    The order in which they acquire it is determined by a :class:`Contenders` queue. With ``is_permanent``, a holder is
+    expected to run until it is stopped, as a leader is.
     """
 
-    def __init__(self, store: Store, prefix: str, ttl_s: float) -> None:
+    def __init__(self, store: Store, prefix: str, ttl_s: float, *, is_permanent: bool = False) -> None:
         check_seconds("ttl_s", ttl_s)
         self.contenders = Contenders(store, prefix, ttl_s, joined_only=True)
         self._store = store
+        self._is_permanent = is_permanent
         # The tasks that have acquired this object or are waiting to. They are tracked because a task that acquired it
         # twice would deadlock.
         self._tasks: set[object] = set()
@@ -100,7 +102,9 @@ class Holders:
                     with contenders._line(behind) as line:
                         _check_free(line.nearest(claim.token, limit, contenders._counts))
                 await contenders._wait_behind(claim, limit, behind)
-                yield claim
+                name = f"the holder of {self._store._prefix + contenders.prefix.rstrip('/')!r}"
+                with claim.lease._holding(name, claim.key, is_permanent=self._is_permanent):
+                    yield claim
 
 
 class Acquirable:

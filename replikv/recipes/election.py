@@ -69,6 +69,7 @@ class Elected:
         """
         self._store.check_thread()
         self._scope.cancel()
+        self.claim.lease._start_cleanup_timeout()
         if not self._ended.is_set():
             check_may_wait()
         await self._ended.wait()
@@ -129,7 +130,7 @@ class Election:
 
     def __init__(self, store: Store, name: str, *, ttl_s: float = 10.0) -> None:
         self._store = store
-        self._holders = Holders(store, recipe_prefix(store, "elections", name), ttl_s)
+        self._holders = Holders(store, recipe_prefix(store, "elections", name), ttl_s, is_permanent=True)
 
     @must_enter_if_tested
     @contextlib.asynccontextmanager

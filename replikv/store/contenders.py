@@ -221,18 +221,22 @@ class Contenders:
         body = trio.CancelScope()
         losses: list[Kind | None] = []
 
+        def lose(kind: Kind | None) -> None:
+            losses.append(kind)
+            body.cancel()
+            if isinstance(claim.lease, Lease):
+                claim.lease._start_cleanup_timeout(key)
+
         async def on_change(change: Change) -> None:
             if change.kind == "put":
                 await self._attach_again(claim)
             else:
-                losses.append(change.kind)
-                body.cancel()
+                lose(change.kind)
 
         def on_error(_: Exception) -> None:
             # Some changes were missed, during which the key may have been deleted and created again.
             if not self._exists(claim):
-                losses.append(None)
-                body.cancel()
+                lose(None)
 
         subscription = store.subscribe(on_change, key=key, previous=False, on_error=on_error)
         try:

@@ -145,7 +145,8 @@ async def lead(store: Store, name: str, node_id: str, ttl_s: float) -> AsyncGene
                 await contenders.wait_turn(claim)
                 leads = True
                 try:
-                    yield Leadership(name, claim.token, claim.key, claim.lease)
+                    with claim.lease._holding(f"the leader of {name!r}", claim.key, is_permanent=True):
+                        yield Leadership(name, claim.token, claim.key, claim.lease)
                 except BaseException as exc:
                     body_error = exc
                     raise

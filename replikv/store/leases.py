@@ -34,6 +34,7 @@ from replikv.peer.leases.checkpoints import FIRST_RENEWAL_S, SILENCE_S
 from replikv.peer.requests.detached import DetachedProposal
 from replikv.process.forked import forked_error
 from replikv.process.forks import ProcessLocal, register_at_fork
+from replikv.process.holders import Holder
 from replikv.process.stalls import current_stall_detector
 from replikv.store.grants import granted
 from replikv.store.replicator import Replicator
@@ -117,6 +118,7 @@ class Lease(ProcessLocal):
         "_gave_up",
         "_grant",
         "_held",
+        "_holder",
         "_keep_alive_scope",
         "_loss",
         "_now",
@@ -166,6 +168,8 @@ class Lease(ProcessLocal):
         self._ended = False
         # Whether the ``async with`` block has been entered.
         self._held = False
+        # The application's code that relies on this lease, if it is a lock's holder, a leader or a job.
+        self._holder: Holder | None = None
         # Whether a renewal deadline was missed. Missing one cancels the body of the ``async with`` block.
         self._overdue = False
         # Why the lease was lost, if known.
@@ -267,6 +271,27 @@ class Lease(ProcessLocal):
         except (trio.Cancelled, UnavailableError, OutcomeUnknownError):
             self._gave_up, self._undo = True, undo
             raise
+
+    def _new_holder(self, name: str, key: str, *, is_permanent: bool) -> Holder:
+        """Return a holder whose cleanup timeout starts when this lease is lost. Thread-safe."""
+        self._holder = Holder(self._replicator.lease_holders.watchdog, name, key, is_permanent=is_permanent)
+        return self._holder
+
+    @contextlib.contextmanager
+    def _holding(self, name: str, key: str, *, is_permanent: bool) -> Iterator[None]:
+        """Surround the application's code that holds a key with this lease. See :class:`Holder`."""
+        holder = self._new_holder(name, key, is_permanent=is_permanent)
+        try:
+            if self._scope.cancel_called:
+                holder.start_timeout()
+            yield
+        finally:
+            holder.end()
+
+    def _start_cleanup_timeout(self, key: str | None = None) -> None:
+        """Record that the holder has been told to stop. With ``key``, do so only if that is the key that it holds."""
+        if self._holder is not None and key in (None, self._holder.key):
+            self._holder.start_timeout()
 
     # -- used by the context manager -----------------------------------------------------------------------------------
 
@@ -375,7 +400,11 @@ class Lease(ProcessLocal):
                     with trio.move_on_at(self._sent + min(self._span_s / RENEWALS, interval_max_s)):
                         await new_leader.wait()
                     new_leader = holders.new_leader
-                    with contextlib.suppress(UnavailableError):  # the holder's deadline still applies while retrying
+                    if is_lost := self._lost:
+                        self._start_cleanup_timeout()
+                    # The holder's deadline still applies while retrying. Wake up for it, because a cancel scope does
+                    # not tell anyone else that it has expired.
+                    with trio.move_on_at(math.inf if is_lost else self._expires), contextlib.suppress(UnavailableError):
                         await self._renew()
                         interval_max_s = INTERVAL_MAX_S
             except ReplikvError as exc:
@@ -397,6 +426,7 @@ class Lease(ProcessLocal):
         if self._loss is None and not self._ended:  # a stale response may arrive after a revocation
             self._loss = loss
             self._scope.cancel()
+            self._start_cleanup_timeout()
 
     async def _release(self) -> None:
         """Revoke the lease after the body has finished. If revocation times out, the lease is left to expire."""

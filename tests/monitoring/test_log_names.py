@@ -93,6 +93,7 @@ EVENTS = [
     "files lost",
     "founding a cluster",
     "history not recorded",
+    "holder did not stop",
     "item set aside after too many deliveries",
     "job cannot be scheduled",
     "job has no attempts left",

@@ -190,11 +190,13 @@ class Schedule(ScheduleBase):
 
         If the function returns or raises an exception, or its process dies, it is started again. The delay starts at
         about a second and doubles up to about a minute. Once the function has run for a minute, the delay is reset, and
-        :meth:`Cluster.doctor` stops reporting the last error.
+        :meth:`Cluster.doctor` stops reporting the last error. After an exception, it starts in another process, and on
+        another host if there is one. If it keeps returning at once, :meth:`Cluster.doctor` shows a notice.
 
         A shutdown, a pause or the loss of the lease ends the run without a grace period: a coroutine is interrupted,
         and ``run.lost`` is set. A regular function should take a :class:`Run` and check ``run.lost``, because nothing
-        else can stop it. A run stopped by a shutdown or pause counts as done.
+        else can stop it. A run stopped by a shutdown or pause counts as done. See ``Settings.cleanup_timeout_s`` for a
+        function that does not stop.
 
         A shutdown and :meth:`stop` wait up to ``settings.shutdown_timeout_s`` for the function. If it is still running,
         the next run waits for it, but only until ``ttl_s`` after this process has shut down its cluster.

@@ -9,6 +9,8 @@ from typing import Final
 
 import trio
 
+from replikv.process.holders import HolderWatchdog
+
 __all__ = ["PEER_CHOSEN_IDS", "LeaseHolders"]
 
 PEER_CHOSEN_IDS: Final = range(1 << 52, 1 << 53)
@@ -40,6 +42,8 @@ class LeaseHolders:
         done. The function returns another one, which waits for the confirmation."""
         self.new_leader = trio.Event()
         """Set and replaced when there is a new leader. Holders then renew at once, to show that they are alive."""
+        self.watchdog = HolderWatchdog()
+        """Reports holders that do not stop. A Cluster replaces it with its own, which outlives this peer."""
         self._id_offsets = itertools.count(id_offset)
         # Maps each lease to the function that cancels its ``async with`` block.
         self._stops: dict[int, Callable[[], None]] = {}

@@ -6,10 +6,11 @@ import asyncio
 import contextlib
 import dataclasses
 import inspect
+import math
 import os
 import uuid
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import trio
 
@@ -23,8 +24,11 @@ from replikv.recipes.runs import Run
 
 __all__ = ["Attempt", "Awaiter", "describe_error"]
 
-Awaiter: TypeAlias = Callable[[Callable[[], Awaitable[None]]], Awaitable[None]]
-"""A function that runs an async function in the application's event loop on behalf of a trio task."""
+Awaiter: TypeAlias = Callable[[Callable[[], Awaitable[None]], Callable[[asyncio.Task[Any]], None]], Awaitable[None]]
+"""A function that runs an async function in the application's event loop on behalf of a trio task.
+
+On asyncio, it uses its second argument to cancel that function's task.
+"""
 
 ERROR_CHARACTERS_MAX: Final = 500
 """The maximum length of an error message stored in the map. The full error is logged."""
@@ -58,7 +62,7 @@ class Attempt:
             retry_at=0.0,
         )
         """The state that claims this run."""
-        self.validity = Validity(lease, job.timeout_s)
+        self.validity = Validity(lease, job)
         self.timed_out = False
         self.graceful = False
         """Whether the run was aborted by a graceful shutdown or, for a permanent task, by a pause."""
@@ -126,6 +130,7 @@ class Attempt:
         """Set ``run.lost`` and cancel an async function. If the function has not started yet, it never will."""
         self.validity.end()
         self._scope.cancel()
+        self.validity.lease._start_cleanup_timeout()
 
     async def wait_until_timeout(self) -> None:
         """Wait until the function has finished or timed out.
@@ -151,7 +156,8 @@ class Attempt:
     @contextlib.contextmanager
     def performed_by_caller(self) -> Iterator[None]:
         """Take the outcome from a ``with`` block that calls the job's function, instead of from :meth:`start`."""
-        if not self.validity.begin():
+        # On asyncio, the caller waits for a regular function's thread. Another cancellation would only end that wait.
+        if not self.validity.begin(is_cancellable=self.job.is_async):
             raise LeaseExpiredError(f"the job {self.job.name!r} lost its lease before it could start; try again")
         self._idle = trio.Event()
         try:
@@ -165,6 +171,7 @@ class Attempt:
         finally:
             self._finished()
             self._idle.set()
+            self._release_holder()
             self.validity.end()
 
     @trio.lowlevel.enable_ki_protection
@@ -172,7 +179,7 @@ class Attempt:
         try:
             with self._scope:
                 if awaiter is not None and self.job.is_async:
-                    await awaiter(lambda: self._finish(self._begin(run)))
+                    await awaiter(lambda: self._finish(self._begin(run)), self.validity.cancel)
                     return
                 await trio.to_thread.run_sync(
                     call_in_new_thread,
@@ -182,12 +189,18 @@ class Attempt:
                     limiter=trio.CapacityLimiter(1),  # the application may be using all of trio's worker threads
                 )
                 if self._awaitable is not None and awaiter is not None:
-                    await awaiter(lambda: self._finish(self._awaitable))
+                    await awaiter(lambda: self._finish(self._awaitable), self.validity.cancel)
         except Exception as exc:  # for example, the thread could not be started
             self._fail(exc)
         finally:
             self.validity.end()
             self._idle.set()
+            self._release_holder()
+
+    def _release_holder(self) -> None:
+        """Call this after each change to :attr:`is_active`, in the thread that made the change."""
+        if not self.is_active and (holder := self.validity.lease._holder) is not None:
+            holder.end()
 
     # -- where the function runs ---------------------------------------------------------------------------------------
 
@@ -198,11 +211,13 @@ class Attempt:
         try:
             awaitable = self._awaitable = self._begin(run)
             if awaitable is not None and with_loop:
-                asyncio.run(self._finish_until_lost(awaitable))
+                with contextlib.suppress(asyncio.CancelledError):
+                    asyncio.run(self._finish(awaitable, in_own_loop=True))
         except BaseException as exc:  # must come from the job, as this thread is never cancelled or interrupted
             self._fail(exc)
         finally:
             self._in_thread = False
+            self._release_holder()
 
     def _begin(self, run: Run) -> Awaitable[object] | None:
         """Call the job's function. Return its result if the result is awaitable, or None otherwise."""
@@ -221,11 +236,12 @@ class Attempt:
                 self._finished()
         return None
 
-    async def _finish(self, awaitable: Awaitable[object] | None) -> None:
+    async def _finish(self, awaitable: Awaitable[object] | None, *, in_own_loop: bool = False) -> None:
         if awaitable is None:
             return
+        cancel, poll_s = (self._cancel_loop, POLL_INTERVALS_S[0]) if in_own_loop else (self.validity.cancel, math.inf)
         try:
-            with self._observed(), cancelled_by_clock(self.validity.until_lost_s):
+            with self._observed(), cancelled_by_clock(self.validity.until_lost_s, cancel, poll_s):
                 await awaitable
                 self._returned()
         except asyncio.CancelledError as exc:
@@ -236,11 +252,17 @@ class Attempt:
             self._finished()
         await drop_broken_connections()
 
-    async def _finish_until_lost(self, awaitable: Awaitable[object]) -> None:
-        """Wait until the job finishes or its run is lost. If the job is still running, ``asyncio.run`` cancels it."""
-        task = asyncio.create_task(self._finish(awaitable))
-        while not task.done() and self.validity.until_lost_s():
-            await asyncio.wait([task], timeout=POLL_INTERVALS_S[0])
+    def _cancel_loop(self, task: asyncio.Task[Any]) -> None:
+        """Cancel the function, and a moment later the tasks in its loop that it has not cancelled itself."""
+        others = asyncio.all_tasks() - {task}
+
+        def cancel_others() -> None:
+            for other in others:
+                if not other.cancelling():
+                    other.cancel()
+
+        self.validity.cancel(task)
+        task.get_loop().call_later(POLL_INTERVALS_S[0], cancel_others)
 
     @contextlib.contextmanager
     def _observed(self) -> Iterator[None]:

@@ -8,6 +8,10 @@ The last part of a key is ``LEASE.ORIGIN``, or ``LEASE-standby.ORIGIN`` for a pr
 no other kind. The value is a dict with the node ID and the fields of the job's :class:`Origin`, and ``ORIGIN`` is a
 checksum of those fields. It is empty if the job has an explicit name.
 
+A permanent task moves away from where it has failed. The value of each of its standby keys therefore has a
+:class:`Rank` too, and a process becomes a standby once the task has failed on its host. If hashing chooses a key with a
+rank, the best rank wins instead. 0.5.0 ignores ranks and never writes one, so both releases agree on the owner.
+
 Earlier releases elect the owner with ``cluster.leading()`` under the same prefix, and their keys end with just
 ``LEASE``. While any such key exists, every process follows their rule, which is that the oldest key wins.
 """
@@ -15,7 +19,7 @@ Earlier releases elect the owner with ``cluster.leading()`` under the same prefi
 from __future__ import annotations
 
 import hashlib
-from typing import Final
+from typing import Final, NamedTuple
 
 from replikv import Compare, Delete, Lease, Put, Store
 from replikv.recipes.jobs.job import Job
@@ -26,27 +30,53 @@ __all__ = ["Candidates"]
 _STANDBY: Final = "-standby"
 
 
+class Rank(NamedTuple):
+    """What decides between the standbys of a permanent task."""
+
+    node: str
+    last_resort: bool
+    """Whether the process is a standby for all jobs, and not just because of a failure."""
+    failed: int
+    """The fencing token of the last run that failed in the process, or 0."""
+
+
 class Candidates:
     """The candidates for one job in the local replica, as seen by the holder of ``lease``. Valid until an ``await``."""
 
-    def __init__(self, store: Store, job: Job, lease: Lease, *, is_standby: bool) -> None:
+    def __init__(self, store: Store, job: Job, lease: Lease, rank: Rank) -> None:
         self._store = store
         self._job = job
         self._lease = lease
         self._prefix = prefix = job.keys.candidates
         self._labels = [key.removeprefix(prefix) for key in store.keys(prefix)]
+        self._held = {label for label in self._labels if label.startswith(f"{lease.id:016x}")}
+        self._ranks = {label: found for label in self._labels if (found := self._read_rank(label))}
+        others = [other for label, other in self._ranks.items() if label not in self._held]
+        has_rival = len(self._labels) > len(self._held)
+        yields = has_rival and any(each.failed and _host(each) == _host(rank) for each in (rank, *others))
+        is_standby = rank.last_resort or yields
         origin = "" if job.origin is None else f"{checksum(tuple(job.origin)):x}"
         self._own = f"{lease.id:016x}{_STANDBY if is_standby else ''}.{origin}"
+        self._node_id = rank.node
+        self._own_rank = (rank if has_rival else rank._replace(failed=0)) if is_standby and job.is_permanent else None
 
-    def corrections(self, node_id: str, *, is_available: bool) -> list[Put | Delete]:
-        """Return the writes that add or remove this process as a candidate, if any are needed."""
-        held = {label for label in self._labels if label.startswith(f"{self._lease.id:016x}")}
-        wanted = {self._own} if is_available else set()
-        value = {"node": node_id} | (self._job.origin._asdict() if self._job.origin else {})
-        return [
-            *(Delete(self._prefix + label) for label in sorted(held - wanted)),
-            *(Put(self._prefix + label, value, self._lease) for label in wanted - held),
+    def _read_rank(self, label: str) -> Rank | None:
+        if self._job.is_permanent and _STANDBY in label:
+            match self._store.local.get(self._prefix + label):
+                case {"node": str(node), "last_resort": bool(last_resort), "failed": int(failed)}:
+                    return Rank(node, last_resort, failed)
+        return None
+
+    def corrections(self, *, is_available: bool) -> list[Put | Delete]:
+        """Return the writes that add, update or remove this process as a candidate, if any are needed."""
+        writes: list[Put | Delete] = [
+            Delete(self._prefix + label) for label in sorted(self._held) if label != self._own or not is_available
         ]
+        if is_available and (self._own not in self._held or self._ranks.get(self._own) != self._own_rank):
+            origin, rank = self._job.origin, self._own_rank
+            value = {"node": self._node_id} | (origin._asdict() if origin else {}) | (rank._asdict() if rank else {})
+            writes.append(Put(self._prefix + self._own, value, self._lease))
+        return writes
 
     @property
     def is_owner(self) -> bool:
@@ -55,7 +85,18 @@ class Candidates:
             return False
         if any("." not in label for label in self._labels):
             return min(self._labels, key=self._created) == self._own
-        return max(self._labels, key=self._weight) == self._own
+        owner = max(self._labels, key=self._weight)
+        return (self._best_ranked() if owner in self._ranks else owner) == self._own
+
+    def _best_ranked(self) -> str:
+        """Choose the host that failed longest ago, and then the process, so that they all take turns."""
+        host_failed = {_host(rank): rank.failed for rank in sorted(self._ranks.values(), key=lambda rank: rank.failed)}
+
+        def merit(label: str) -> tuple[object, ...]:
+            rank = self._ranks[label]
+            return not rank.last_resort, -host_failed[_host(rank)], -rank.failed, self._weight(label)
+
+        return max(self._ranks, key=merit)
 
     @property
     def fence(self) -> Compare:
@@ -81,3 +122,9 @@ class Candidates:
                 found.append((Origin(*(value[field] for field in Origin._fields)), value.get("node")))
         most = max((differences(first, second) for first, _ in found for second, _ in found), default=0)
         return [f"{origin.function} on {node}" for origin, node in found if most], most > 1
+
+
+def _host(rank: Rank) -> str:
+    """Return a candidate's host. A worker's node ID consists of its host's and a number."""
+    host, _, slot = rank.node.rpartition(".")
+    return host if host and slot.isdecimal() else rank.node

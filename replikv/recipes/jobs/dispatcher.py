@@ -22,7 +22,6 @@ from replikv import (
 from replikv.jobs import state as job_state
 from replikv.jobs.state import JobKeys
 from replikv.process.logs import get_logger
-from replikv.recipes.jobs.candidates import Candidates
 from replikv.recipes.jobs.job import CLOCK_SLACK_S, Job
 from replikv.recipes.jobs.runner import RETRY_S, JobRunner, Process, Step
 
@@ -158,14 +157,12 @@ class Dispatcher:
         if runner is None:
             return []
         is_available = job is not None and runner.is_available
-        candidates = Candidates(self._store, runner.job, lease, is_standby=self._is_standby)
+        candidates = runner.candidates(lease, is_standby=self._is_standby)
         if job is None:
             del self._runners[name]
         elif not is_available:
             self._touch_after(name, RETRY_S)
-        if (
-            corrections := candidates.corrections(self._process.node_id, is_available=is_available)
-        ) or not is_available:
+        if (corrections := candidates.corrections(is_available=is_available)) or not is_available:
             return corrections
         try:
             step = runner.next_step(candidates, was_set_back=self._was_set_back)

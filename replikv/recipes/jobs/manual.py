@@ -53,7 +53,9 @@ def traced(job: Job, run: Run) -> Iterator[None]:
 
 async def finish_by_clock(run: Run, awaitable: Awaitable[object]) -> object:
     """Await a job's result in an asyncio task, which is cancelled if the run times out or its lease expires."""
-    with cancelled_by_clock(lambda: run.remaining_s):
+    if not isinstance(validity := run._lease, Validity):  # there is no cluster
+        return await awaitable
+    with cancelled_by_clock(lambda: run.remaining_s, validity.cancel):
         return await awaitable
 
 

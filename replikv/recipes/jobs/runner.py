@@ -12,14 +12,14 @@ from typing import Final, TypeAlias
 
 import trio
 
-from replikv import Cluster, ClusterClosedError, Compare, LeaseExpiredError, Put, ReplikvError
+from replikv import Cluster, ClusterClosedError, Compare, Lease, LeaseExpiredError, Put, ReplikvError
 from replikv.jobs import state as job_state
-from replikv.jobs.state import JobState
+from replikv.jobs.state import JobHistory, JobState
 from replikv.process.logs import get_logger
 from replikv.recipes.changes import wait_changed
 from replikv.recipes.jobs import records
 from replikv.recipes.jobs.attempts import Attempt, Awaiter
-from replikv.recipes.jobs.candidates import Candidates
+from replikv.recipes.jobs.candidates import Candidates, Rank
 from replikv.recipes.jobs.job import Job
 from replikv.recipes.jobs.live import LiveSchedule
 from replikv.recipes.runs import Run
@@ -40,6 +40,9 @@ ABANDONED_MAX: Final = 10
 
 DEPLOY_S: Final = 600.0
 """How long processes may disagree in one way about a job before they are assumed to be different services."""
+
+STUCK_RUNS: Final = 3
+"""After how many failures in a row in another process this one stops yielding a permanent task to it."""
 
 Step: TypeAlias = Callable[[Callable[[], None]], Awaitable[None]]
 """A job's next action. It calls its argument once it has claimed a run, because the rest may take any time."""
@@ -70,6 +73,7 @@ class JobRunner:
         # The latest revision of the job's state, and when this process first saw it.
         self._revision, self._unchanged_since = -1, 0.0
         self._has_logged_conflict = False
+        self._failed = 0  # see Rank.failed
         self._schedule = LiveSchedule(job, process.cluster.job_host.next_settings_change)
 
     @property
@@ -80,6 +84,18 @@ class JobRunner:
         return len(abandoned) < ABANDONED_MAX and all(attempt.validity.is_overdue for attempt in abandoned)
 
     # -- deciding ------------------------------------------------------------------------------------------------------
+
+    def candidates(self, lease: Lease, *, is_standby: bool) -> Candidates:
+        """Return the job's candidates, as seen by this process."""
+        if self._failed and self._is_stuck_elsewhere():
+            self._failed = 0
+        return Candidates(self._store, self.job, lease, Rank(self._process.node_id, is_standby, self._failed))
+
+    def _is_stuck_elsewhere(self) -> bool:
+        """Return whether the task keeps failing in another process that does not yield, as one that runs 0.5.0."""
+        runs = JobHistory.of(self._store.local.get(self.job.keys.history)).runs[-STUCK_RUNS:]
+        nodes = [run.node for run in runs if run.outcome == "failed" and run.node != self._process.node_id]
+        return len(nodes) == STUCK_RUNS and len(set(nodes)) == 1
 
     def next_step(self, candidates: Candidates, *, was_set_back: bool) -> Step | float:
         """Return what to do now, or else how many seconds to wait unless one of the job's keys changes."""
@@ -169,6 +185,8 @@ class JobRunner:
         if run is not None:
             await trio.lowlevel.checkpoint_if_cancelled()
             await self._supervise(attempt, run)
+            if self.job.is_permanent and attempt.outcome == "failed":
+                self._failed = run.token
             await self._record(attempt)
 
     async def _supervise(self, attempt: Attempt, run: Run) -> None:
@@ -240,7 +258,7 @@ class JobRunner:
         """Keep a permanent task's name conflict up to date, which the owner does only between runs."""
         keys, since = self.job.keys, self._store.revision
         state, revision = records.read_state(self._store, self.job)
-        candidates = Candidates(self._store, self.job, attempt.validity.lease, is_standby=False)
+        candidates = self.candidates(attempt.validity.lease, is_standby=False)
         conflict, conflict_at = self._check_name(candidates, job_state.time_of_day())
         planned = dataclasses.replace(state, conflict=conflict, conflict_at=conflict_at)
         unchanged = [Compare.mod_revision(keys.state, "==", revision)]

@@ -38,7 +38,7 @@ class Scheduler:
         self._ttl_s = ttl_s
         self.host = cluster.job_host
         self.switch = Switch(on=autostart)
-        self.awaiter: Callable[[], Awaiter | None] = lambda: lambda function: function()
+        self.awaiter: Callable[[], Awaiter | None] = lambda: lambda function, _: function()
         """Returns the means of running an async job. The asyncio and threads APIs override this."""
         self._task_name = ""
         self._jobs: dict[str, Job] = {}

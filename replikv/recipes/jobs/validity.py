@@ -31,15 +31,16 @@ FENCE_S: Final = 0.5
 
 
 class Validity:
-    """The validity of one run. Every method is thread-safe."""
+    """The validity of one run. Every method is thread-safe, except where noted."""
 
-    def __init__(self, lease: Lease, timeout_s: float) -> None:
+    def __init__(self, lease: Lease, job: Job) -> None:
         self.lease = lease
         self.now = trio.lowlevel.current_clock().current_time  # works in any thread
         self.deadline = math.inf
         """When the run times out. The timeout starts when the function does."""
         self.began: float | None = None
-        self._timeout_s = timeout_s
+        self._job = job
+        self._is_cancelled = False
         self._beginning = threading.Lock()
         self._lost = _LostEvent(self._until_lost_s, self._note_loss)
         self._knows_loss = False
@@ -52,12 +53,19 @@ class Validity:
         fence = Compare.mod_revision(job.keys.running, "==", revision)
         return _ObservedRun(job.name, due, revision, fence, self._lost, self, state.attempt)
 
-    def begin(self) -> bool:
-        """Start the timeout and return True, unless it is too late to call the function."""
+    def begin(self, *, is_cancellable: bool = True) -> bool:
+        """Start the timeout and return True, unless it is too late to call the function.
+
+        From now on, the function is the lease's holder, which is reported if it does not stop.
+        """
+        job = self._job
         with self._beginning:
             if self.until_lost_s():
                 self.began = self.now()
-                self.deadline = self.began + self._timeout_s
+                self.deadline = self.began + job.timeout_s
+                self.lease._new_holder(
+                    f"job {job.name!r}", job.keys.running, is_permanent=job.is_permanent and is_cancellable
+                )
         return self.began is not None
 
     def end(self, *, unless_begun: bool = False) -> bool:
@@ -66,6 +74,17 @@ class Validity:
             if ends := not unless_begun or self.began is None:
                 self._lost.set()
         return ends
+
+    def cancel(self, task: asyncio.Task[Any]) -> None:
+        """Cancel the function's asyncio task, from that task's loop.
+
+        Both the clock and the peer report a loss. Only the first report counts, or it would interrupt the cleanup.
+        """
+        if not self._is_cancelled:
+            self._is_cancelled = True
+            task.cancel()
+            if (holder := self.lease._holder) is not None:
+                holder.keep_cancelling(task)
 
     def _until_lost_s(self) -> float:
         return max(0.0, min(self.lease.remaining_s, self.deadline + FENCE_S - self.now()))
@@ -129,8 +148,13 @@ class _ObservedRun(Run):
 
 
 @contextlib.contextmanager
-def cancelled_by_clock(left_s: Callable[[], float]) -> Iterator[None]:
-    """Cancel the current asyncio task when ``left_s`` returns 0, even if the peer's thread cannot get the GIL."""
+def cancelled_by_clock(
+    left_s: Callable[[], float], cancel: Callable[[asyncio.Task[Any]], None], poll_s: float = math.inf
+) -> Iterator[None]:
+    """Cancel the current asyncio task when ``left_s`` returns 0, even if the peer's thread cannot get the GIL.
+
+    Pass ``poll_s`` if nothing else cancels the task when ``left_s`` drops to 0 ahead of time.
+    """
     task = asyncio.current_task() if running_loop() is not None else None
     if task is None:
         yield
@@ -141,11 +165,11 @@ def cancelled_by_clock(left_s: Callable[[], float]) -> Iterator[None]:
     def check() -> None:
         nonlocal timer
         if wait_s := left_s():
-            timer = task.get_loop().call_later(wait_s, check)
-        elif not task.cancelling():
-            task.cancel()
+            timer = task.get_loop().call_later(min(wait_s, poll_s), check)
+        else:
+            cancel(task)
 
-    timer = task.get_loop().call_later(left_s(), check)
+    timer = task.get_loop().call_later(min(left_s(), poll_s), check)
     try:
         yield
     finally:

@@ -3,6 +3,8 @@
 import contextlib
 import types
 
+import trio
+
 from replikv.recipes import Run, Schedule  # noqa: F401  # the page imports these in its asyncio fragment
 
 open_database_pool = contextlib.nullcontext
@@ -11,6 +13,10 @@ settings = types.SimpleNamespace(poll_s=60, report_cron="@daily")
 
 def import_next_batch():
     pass
+
+
+async def import_next_order():
+    await trio.sleep(1)
 
 
 def rebuild_shard(shard):
