@@ -27,7 +27,7 @@ from replikv.process.exits import is_multiprocessing_child
 from replikv.process.forked import forked_error
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import LoopThread, check_trio
-from replikv.process.servers import Role, stop_server
+from replikv.process.servers import Role, stop_server_when_ready
 from replikv.process.servers.frameworks import is_command
 from replikv.process.stalls import current_stall_detector
 
@@ -389,7 +389,10 @@ class Lifecycle:
 
     def continue_in_child(self) -> object:
         """Let a forked child start the cluster on first use. Returns the parent's state, which must be kept alive."""
-        inherited = self._run, self._users, self.runner.forget_run()
+        # If a callback forked, its call stays with the parent, and must not keep this child from starting the cluster.
+        outside_call = contextlib.ExitStack()
+        outside_call.enter_context(self.jobs.calling(lambda: False))
+        inherited = self._run, self._users, self.runner.forget_run(), outside_call
         # The children of a command must not create a cluster or run jobs either.
         self._users = [replace(user, is_inherited=True) for user in self._connections]
         self._state, self._run = State.NEW, None
@@ -470,7 +473,8 @@ class Lifecycle:
         except Exception as exc:
             if run.has_opened and self._count(Use.SERVICE, Use.COMMAND, Use.LIFESPAN):
                 get_logger("cluster").error("the peer has failed", reason=str(exc))
-                stop_server()  # so that it does not keep serving requests without the cluster
+                # The server must not keep serving requests without the cluster, unless that is started again.
+                stop_server_when_ready(lambda: run is self._run)
             raise
         finally:
             await self.runner.back_up_last()
@@ -531,7 +535,8 @@ class Lifecycle:
             return
         if self._mode is Mode.CONNECTION and not self._connections:
             self._mode = Mode.MEMBER
-        self.jobs.is_standby = (self._is_heir or is_multiprocessing_child()) and run.server.role is not Role.WORKER
+        is_child = self._is_heir or is_multiprocessing_child() or run.server.role is Role.WORKER_CHILD
+        self.jobs.is_standby = is_child and run.server.role is not Role.WORKER
         self.jobs.follow(self._reason_to_hold_jobs)
 
     def _reason_to_hold_jobs(self) -> Hold | None:

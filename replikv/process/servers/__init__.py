@@ -4,18 +4,24 @@ Servers do not announce whether a process is a worker or a supervisor, and the a
 both. The role is therefore read from the main thread's stack. An unrecognized process is treated like a worker, so a
 change in a server may let its supervisor run jobs. If a worker is mistaken for a supervisor instead, the log and
 ``doctor()`` report that no process runs its jobs.
+
+A child that a worker forks inherits the worker's stack, so the worker records the fork beforehand.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import sys
+import threading
+import time
+from collections.abc import Callable
 from typing import Final
 
 from replikv.process.main_thread import MainStack
 from replikv.process.servers import celery, frameworks, gunicorn, uvicorn, uwsgi
-from replikv.process.servers.adapter import Role
+from replikv.process.servers.adapter import Adapter, Role
 
 __all__ = [
     "Role",
@@ -25,6 +31,7 @@ __all__ = [
     "is_stopping",
     "may_become_supervisor",
     "stop_server",
+    "stop_server_when_ready",
 ]
 
 ADAPTERS: Final = (frameworks.ADAPTER, uvicorn.ADAPTER, celery.ADAPTER, gunicorn.ADAPTER, uwsgi.ADAPTER)
@@ -46,6 +53,12 @@ SERVERS: Final = (
 _final_roles: Final[dict[int, Role]] = {}
 """The role of this process once it can no longer change, keyed by pid so that a forked child does not inherit it."""
 
+_forking_workers: Final[dict[int, Callable[[], bool]]] = {}
+"""The result of ``Adapter.before_fork`` in each worker that has forked, keyed by pid. Its descendants inherit it."""
+
+HANDLER_POLL_S: Final = 0.05
+"""How often to check whether a server that is starting has installed its SIGTERM handler."""
+
 
 def is_server_loaded() -> bool:
     """Return whether a production server has been imported."""
@@ -66,12 +79,25 @@ def current_role() -> Role:
     return role
 
 
+def _recognize(stack: MainStack) -> tuple[Adapter, Role] | None:
+    return next(((adapter, role) for adapter in ADAPTERS if (role := adapter.role(stack)) is not None), None)
+
+
 def _read_role(stack: MainStack) -> Role:
-    for adapter in ADAPTERS:
-        if (role := adapter.role(stack)) is not None:
-            return role
+    if any(pid != os.getpid() and not is_worker() for pid, is_worker in _forking_workers.copy().items()):
+        return Role.WORKER_CHILD
+    if (recognized := _recognize(stack)) is not None:
+        return recognized[1]
     is_launching = any(stack.runs(*adapter.launchers) for adapter in ADAPTERS)
     return Role.LOADING if is_launching and stack.is_importing else Role.UNKNOWN
+
+
+def _before_fork() -> None:
+    # This must not cache the role: Celery's master looks like a worker while it is replacing its only child.
+    if may_become_supervisor() and (recognized := _recognize(MainStack())) is not None:
+        adapter, role = recognized
+        if role is Role.WORKER or os.getpid() in _forking_workers:
+            _forking_workers[os.getpid()] = adapter.before_fork()
 
 
 def is_stopping() -> bool:
@@ -95,3 +121,22 @@ def stop_server() -> bool:
         else:
             os.kill(os.getpid(), signal.SIGTERM)
     return handled
+
+
+def stop_server_when_ready(is_needed: Callable[[], bool]) -> None:
+    """Like :func:`stop_server`, but if a server is still starting, wait in a thread for it to install its handler.
+
+    Celery installs its handlers only after the hooks that start the cluster. The wait ends if ``is_needed`` is false.
+    """
+
+    def wait() -> None:
+        while is_needed() and not stop_server():
+            time.sleep(HANDLER_POLL_S)
+
+    if not stop_server() and current_role() in (Role.LOADING, Role.WORKER):
+        with contextlib.suppress(RuntimeError):  # the process is exiting, or out of threads
+            threading.Thread(target=wait, name="replikv stop", daemon=True).start()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_before_fork)

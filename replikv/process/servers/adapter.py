@@ -21,6 +21,8 @@ class Role(enum.Enum):
     LOADING = enum.auto()
     """A server or a framework's CLI is loading the application, and may go on to supervise other processes."""
     WORKER = enum.auto()
+    WORKER_CHILD = enum.auto()
+    """A worker, or one of its descendants, forked this process for the application, as a process pool does."""
     MASTER = enum.auto()
     """The process has started workers, and serves no requests itself."""
     RELOADER = enum.auto()
@@ -38,6 +40,8 @@ class Adapter:
     launchers: tuple[str, ...] = ()
     """The modules that import the application before they decide what to do with it."""
     is_stopping: Callable[[], bool] = lambda: False
+    before_fork: Callable[[], Callable[[], bool]] = lambda: lambda: False
+    """Called in a worker that is about to fork. In the child, the result says whether it is a worker too."""
 
 
 def sigterm_owner(package: str) -> Any:

@@ -10,22 +10,40 @@ from typing import Final
 from replikv.process.main_thread import MainStack
 from replikv.process.servers.adapter import Adapter, Role
 
-__all__ = ["ADAPTER", "call_at_child_exit"]
+__all__ = ["ADAPTER", "call_at_child_exit", "is_pool_child"]
 
 _connected_pids: Final[set[int]] = set()
+
+_forked_in_task: Final[set[int]] = set()
+"""The pids of the processes that have forked during a task. They run tasks themselves, even if they have children."""
 
 
 def _role(stack: MainStack) -> Role | None:
     if stack.runs("billiard.process:_bootstrap"):
         return Role.WORKER
     if stack.runs("celery.worker.consumer.consumer:start"):  # the pool has started; only the prefork pool has children
-        return Role.MASTER if getattr(sys.modules.get("billiard.process"), "_children", None) else Role.WORKER
+        has_children = getattr(sys.modules.get("billiard.process"), "_children", None)
+        return Role.MASTER if has_children and os.getpid() not in _forked_in_task else Role.WORKER
     if stack.runs("celery.apps.worker:__init__", "celery.worker.worker:__init__", "celery.worker.worker:start"):
         return Role.LOADING
     return None
 
 
-ADAPTER: Final = Adapter(("celery",), _role, launchers=("celery.bin",))
+def _before_fork() -> Callable[[], bool]:
+    """The main process looks like a worker while its prefork pool is empty. It never extends that pool from a task."""
+    if is_in_task := bool(getattr(sys.modules.get("celery"), "current_task", None)):
+        _forked_in_task.add(os.getpid())
+    may_fork_worker = not is_in_task and not is_pool_child()
+    return lambda: may_fork_worker and is_pool_child()
+
+
+ADAPTER: Final = Adapter(("celery",), _role, launchers=("celery.bin",), before_fork=_before_fork)
+
+
+def is_pool_child() -> bool:
+    """Return whether billiard, which implements the prefork pool, started this process or one that forked it."""
+    current_process = getattr(sys.modules.get("billiard"), "current_process", None)  # it may be half imported
+    return current_process is not None and current_process().name != "MainProcess"
 
 
 def call_at_child_exit(receiver: Callable[..., object]) -> None:

@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from replikv.process.servers import Role, current_role, gunicorn, uwsgi
+from replikv.process.servers import Role, celery, current_role, gunicorn, uwsgi
 
 __all__ = ["master_id"]
 
@@ -39,9 +39,8 @@ def _master_pid() -> int | None:
     # An application may import gunicorn without running under it. Only a running master sets the variable.
     if gunicorn.is_loaded() and os.environ.get("SERVER_SOFTWARE", "").startswith("gunicorn"):
         return os.getppid() if current_role() is Role.WORKER else os.getpid()
-    current_process = getattr(sys.modules.get("billiard"), "current_process", None)  # it may be half imported
-    if current_process and current_process().name != "MainProcess":
-        return os.getppid()  # a child in Celery's prefork pool
+    if celery.is_pool_child():
+        return os.getppid()
     parent_process = getattr(sys.modules.get("multiprocessing"), "parent_process", None)
     if parent_process and (parent := parent_process()) and any(name in sys.modules for name in MULTIPROCESSING_SERVERS):
         return int(parent.pid)

@@ -47,7 +47,13 @@ def _role(stack: MainStack) -> Role | None:
     return Role.WORKER if not _will_fork() else Role.LOADING if stack.runs("") else Role.MASTER  # a master runs only C
 
 
-ADAPTER: Final = Adapter(("uwsgi",), _role, is_stopping=lambda: bool(_received))
+def _before_fork() -> Callable[[], bool]:
+    """Without a master, the first worker forks the others, which then get their own IDs."""
+    parent_id = _server().worker_id()
+    return lambda: bool(_server().worker_id() != parent_id)
+
+
+ADAPTER: Final = Adapter(("uwsgi",), _role, is_stopping=lambda: bool(_received), before_fork=_before_fork)
 
 
 def _server() -> Any:
