@@ -164,19 +164,24 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
 
     def _continue_in_child(self) -> None:
         """Reset the cluster in a forked child, so that the child becomes a separate worker."""
-        lifecycle, caller = self._lifecycle, self._caller
+        lifecycle = self._lifecycle
         if not lifecycle.is_wanted:
             return
-        _inherited.append((lifecycle.continue_in_child(), self._starts, self._blocks))
-        caller.forget_parent()
-        if caller.twin is not None:
-            caller.twin.forget_parent()
-        self._reset()
+        self._forget_parent()
         # Bound settings, callbacks and a server's jobs need a running cluster, but nothing would start it for them.
         if lifecycle.registrations.bindings or lifecycle.registrations.callbacks:
             start_in_background(self._start_on_first_use)
         elif lifecycle.jobs.has_jobs:
             start_in_background(lambda: self._start_on_first_use() if current_role() is Role.WORKER else None)
+
+    def _forget_parent(self) -> None:
+        """Discard what a forked child has inherited of its parent's run, in both APIs."""
+        caller = self._caller
+        _inherited.append((self._lifecycle.continue_in_child(), self._starts, self._blocks))
+        caller.forget_parent()
+        if caller.twin is not None:
+            caller.twin.forget_parent()
+        self._reset()
 
     def _start_in_uwsgi_worker(self) -> None:
         """Perform the ``start()`` call that uWSGI's master had to postpone."""
@@ -393,6 +398,8 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         self._lifecycle.allow_jobs()
         if (use := self._lifecycle.use_for_start()) is Use.SERVICE:
             self._pass_on_to_children()
+            if self._lifecycle.runs_in_parent:  # through ``replikv.aio``, which a child does not restart automatically
+                self._forget_parent()
             if uwsgi.forks_without_hooks():
                 self._lifecycle.postpone_start()
                 uwsgi.call_after_fork(self._start_in_uwsgi_worker)
