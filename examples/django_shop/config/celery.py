@@ -18,4 +18,7 @@ app.conf.broker_transport_options = dict.fromkeys(["data_folder_in", "data_folde
 @signals.worker_process_init.connect
 def start_cluster(**kwargs):
     """A Celery worker never imports wsgi.py, so it starts the cluster here."""
-    cluster.start()
+    try:
+        cluster.start()
+    except Exception as exc:  # Celery would ignore it, and run tasks with the default settings
+        raise SystemExit(exc) from exc
