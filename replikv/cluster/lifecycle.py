@@ -389,10 +389,7 @@ class Lifecycle:
 
     def continue_in_child(self) -> object:
         """Let a forked child start the cluster on first use. Returns the parent's state, which must be kept alive."""
-        # If a callback forked, its call stays with the parent, and must not keep this child from starting the cluster.
-        outside_call = contextlib.ExitStack()
-        outside_call.enter_context(self.jobs.calling(lambda: False))
-        inherited = self._run, self._users, self.runner.forget_run(), outside_call
+        inherited = self._run, self._users, self.runner.forget_run()
         # The children of a command must not create a cluster or run jobs either.
         self._users = [replace(user, is_inherited=True) for user in self._connections]
         self._state, self._run = State.NEW, None

@@ -53,6 +53,9 @@ SERVERS: Final = (
 _final_roles: Final[dict[int, Role]] = {}
 """The role of this process once it can no longer change, keyed by pid so that a forked child does not inherit it."""
 
+_worker_adapters: Final[dict[int, Adapter]] = {}
+"""The adapter that recognized this process as a worker, keyed by pid."""
+
 _forking_workers: Final[dict[int, Callable[[], bool]]] = {}
 """The result of ``Adapter.before_fork`` in each worker that has forked, keyed by pid. Its descendants inherit it."""
 
@@ -79,25 +82,22 @@ def current_role() -> Role:
     return role
 
 
-def _recognize(stack: MainStack) -> tuple[Adapter, Role] | None:
-    return next(((adapter, role) for adapter in ADAPTERS if (role := adapter.role(stack)) is not None), None)
-
-
 def _read_role(stack: MainStack) -> Role:
     if any(pid != os.getpid() and not is_worker() for pid, is_worker in _forking_workers.copy().items()):
         return Role.WORKER_CHILD
-    if (recognized := _recognize(stack)) is not None:
-        return recognized[1]
+    for adapter in ADAPTERS:
+        if (role := adapter.role(stack)) is not None:
+            if role is Role.WORKER:
+                _worker_adapters[os.getpid()] = adapter
+            return role
     is_launching = any(stack.runs(*adapter.launchers) for adapter in ADAPTERS)
     return Role.LOADING if is_launching and stack.is_importing else Role.UNKNOWN
 
 
 def _before_fork() -> None:
-    # This must not cache the role: Celery's master looks like a worker while it is replacing its only child.
-    if may_become_supervisor() and (recognized := _recognize(MainStack())) is not None:
-        adapter, role = recognized
-        if role is Role.WORKER or os.getpid() in _forking_workers:
-            _forking_workers[os.getpid()] = adapter.before_fork()
+    # The role is unknown if no cluster has started yet, and lags behind a server that is starting.
+    if adapter := _worker_adapters.get(os.getpid()) or next((each for each in ADAPTERS if each.is_worker()), None):
+        _forking_workers[os.getpid()] = adapter.before_fork()
 
 
 def is_stopping() -> bool:

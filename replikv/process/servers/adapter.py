@@ -40,6 +40,8 @@ class Adapter:
     launchers: tuple[str, ...] = ()
     """The modules that import the application before they decide what to do with it."""
     is_stopping: Callable[[], bool] = lambda: False
+    is_worker: Callable[[], bool] = lambda: False
+    """Return True if the server's own state shows that this is a worker. It may miss some, and must be cheap."""
     before_fork: Callable[[], Callable[[], bool]] = lambda: lambda: False
     """Called in a worker that is about to fork. In the child, the result says whether it is a worker too."""
 

@@ -29,15 +29,25 @@ def _role(stack: MainStack) -> Role | None:
     return None
 
 
+def _is_in_task() -> bool:
+    return "celery.apps.worker" in sys.modules and bool(sys.modules["celery"].current_task)
+
+
 def _before_fork() -> Callable[[], bool]:
     """The main process looks like a worker while its prefork pool is empty. It never extends that pool from a task."""
-    if is_in_task := bool(getattr(sys.modules.get("celery"), "current_task", None)):
+    if is_in_task := _is_in_task():
         _forked_in_task.add(os.getpid())
     may_fork_worker = not is_in_task and not is_pool_child()
     return lambda: may_fork_worker and is_pool_child()
 
 
-ADAPTER: Final = Adapter(("celery",), _role, launchers=("celery.bin",), before_fork=_before_fork)
+ADAPTER: Final = Adapter(
+    ("celery",),
+    _role,
+    launchers=("celery.bin",),
+    is_worker=lambda: is_pool_child() or _is_in_task(),
+    before_fork=_before_fork,
+)
 
 
 def is_pool_child() -> bool:

@@ -24,7 +24,12 @@ def _role(stack: MainStack) -> Role | None:
     return Role.MASTER if getattr(arbiter, "WORKERS", None) else Role.LOADING
 
 
-ADAPTER: Final = Adapter(("gunicorn",), _role, is_stopping=lambda: not getattr(sigterm_owner("gunicorn"), "alive", 1))
+ADAPTER: Final = Adapter(
+    ("gunicorn",),
+    _role,
+    is_stopping=lambda: not getattr(sigterm_owner("gunicorn"), "alive", 1),
+    is_worker=lambda: sigterm_owner("gunicorn.workers") is not None,
+)
 
 
 def is_loaded() -> bool:

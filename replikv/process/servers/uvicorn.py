@@ -45,6 +45,7 @@ ADAPTER: Final = Adapter(
     _role,
     launchers=("fastapi_cli", "uvicorn.main"),
     is_stopping=lambda: getattr(sigterm_owner("uvicorn"), "should_exit", False),
+    is_worker=lambda: sigterm_owner("uvicorn") is not None,
 )
 
 

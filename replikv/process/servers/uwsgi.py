@@ -53,7 +53,13 @@ def _before_fork() -> Callable[[], bool]:
     return lambda: bool(_server().worker_id() != parent_id)
 
 
-ADAPTER: Final = Adapter(("uwsgi",), _role, is_stopping=lambda: bool(_received), before_fork=_before_fork)
+ADAPTER: Final = Adapter(
+    ("uwsgi",),
+    _role,
+    is_stopping=lambda: bool(_received),
+    is_worker=lambda: is_loaded() and not _will_fork(),
+    before_fork=_before_fork,
+)
 
 
 def _server() -> Any:
