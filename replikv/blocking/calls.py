@@ -118,6 +118,7 @@ class Caller(BaseCaller):
         args: tuple[Any, ...] = (),
         kwargs: Mapping[str, Any] = NO_ARGUMENTS,
         stall_timeout_s: float = math.inf,
+        peer_loop: PeerLoop | None = None,
     ) -> Any:
         """Call an async function in the peer loop and wait for it to finish.
 
@@ -126,12 +127,14 @@ class Caller(BaseCaller):
         elapsed, stop waiting if the peer loop is stalled.
 
         With a timeout of 0, the function has the request timeout for its round trips, but must not wait for others.
+
+        Pass ``peer_loop`` for a function that belongs to one loop, since a cluster that restarts may get a new one.
         """
         self.check(timeout_s)
         if timeout_s == 0:
             function, args = _call_without_waiting, (function, *args)
             timeout_s, stall_timeout_s = self.settings.request_timeout_s, 0.0
-        peer_loop = self.peer_loop
+        peer_loop = peer_loop or self.peer_loop
         peer_loop.check_running()
         call = ThreadCall(function, args, kwargs, stall_timeout_s)
         try:
@@ -299,7 +302,7 @@ class ThreadBlock(MustEnter, AbstractContextManager[T], Generic[T]):
             block.leave(BodyEnd.CANCELLED)
             if block.is_entered:
                 with contextlib.suppress(ReplikvError):
-                    self._caller.call(None, block.abandon, stall_timeout_s=0.0)
+                    self._caller.call(None, block.abandon, stall_timeout_s=0.0, peer_loop=block.peer_loop)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
@@ -314,7 +317,9 @@ class ThreadBlock(MustEnter, AbstractContextManager[T], Generic[T]):
                     return False
                 block.peer_loop.check_running()
                 stall_timeout_s = caller.settings.request_timeout_s if needs_result else 0.0
-                return bool(caller.call(None, block.wait_ended, stall_timeout_s=stall_timeout_s))
+                return bool(
+                    caller.call(None, block.wait_ended, stall_timeout_s=stall_timeout_s, peer_loop=block.peer_loop)
+                )
         except WrongThreadError:  # an event loop is closing a generator, and must not be blocked
             pass
         except ReplikvError:

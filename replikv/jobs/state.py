@@ -23,6 +23,7 @@ import trio
 from replikv.store import leadership
 
 __all__ = [
+    "BRIEF_S",
     "CANDIDATES",
     "FOREVER",
     "NEVER",
@@ -62,6 +63,9 @@ FOREVER: Final = "forever"
 
 STABLE_S: Final = 60.0
 """How long a permanent task has to run before its last error and its backoff are forgotten."""
+
+BRIEF_S: Final = 5.0
+"""A permanent task that returns within this time counts as returning at once."""
 
 _origin: Final = trio.lowlevel.RunVar[float]("the time of day at the zero of a mock clock")
 

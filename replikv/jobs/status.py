@@ -24,7 +24,18 @@ import trio
 
 from replikv.errors import ClusterClosedError
 from replikv.jobs import state as job_state
-from replikv.jobs.state import FOREVER, NEVER, OUTCOMES, PREFIX, STABLE_S, JobHistory, JobKeys, JobState, PastRun
+from replikv.jobs.state import (
+    BRIEF_S,
+    FOREVER,
+    NEVER,
+    OUTCOMES,
+    PREFIX,
+    STABLE_S,
+    JobHistory,
+    JobKeys,
+    JobState,
+    PastRun,
+)
 from replikv.process.logs import get_logger
 from replikv.store.bound.secrets import error_text
 from replikv.store.store import Store
@@ -56,8 +67,7 @@ CHECK_INTERVAL_S: Final = 5.0
 """How often the leader looks for jobs that are behind schedule."""
 
 BRIEF_RUNS: Final = 5
-BRIEF_S: Final = 5.0
-"""A permanent task gets a notice once ``BRIEF_RUNS`` runs in a row have returned within this time."""
+"""How often in a row a permanent task has to return at once to get a notice."""
 
 _FAILURES: Final = {"failed": "failed", "timed out": "timed out", "cut off": "aborted"}
 """Maps each unsuccessful outcome to the kind of problem that it is."""

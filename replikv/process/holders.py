@@ -29,6 +29,9 @@ __all__ = ["Holder", "HolderWatchdog"]
 CANCEL_INTERVAL_S: Final = 0.05
 """The interval between repeated cancellations. Code that has lost one may well lose several more."""
 
+PLAIN_REPEATS: Final = 10
+"""How many of them affect only the holder's own task. One that obeys them may still start tasks, as ``shield`` does."""
+
 FINDINGS_MAX: Final = 10
 """The maximum number of holders that ``doctor()`` lists individually."""
 
@@ -146,7 +149,7 @@ class Holder:
             self._report()
             self._cancellations += 1
             task.cancel()
-            if sys.version_info < (3, 12):
+            if sys.version_info < (3, 12) and self._cancellations > PLAIN_REPEATS:
                 _CancellingFactory.install(task, lambda: self.is_running)
             task.get_loop().call_later(CANCEL_INTERVAL_S, self._cancel_again)
 

@@ -171,6 +171,26 @@ def test_leaders_that_read_a_backlog_with_wait_for_are_stopped(new_loop, has_fac
         runner.run(main())
 
 
+def test_a_leader_that_obeys_a_repeated_cancellation_keeps_its_shielded_cleanup():
+    body, closing = Stubborn(loses=1), []
+
+    async def function():
+        try:
+            await body.run()
+        finally:
+            closing.append(asyncio.create_task(asyncio.sleep(0.1, "closed")))
+            await asyncio.shield(closing[0])
+
+    async def main():
+        async with aio.Cluster("a", settings=BRIEF) as cluster:
+            task = asyncio.create_task(cluster.lead("x", function))
+            await aio_until(body.started.is_set)
+        await asyncio.gather(task, return_exceptions=True)
+        assert "closed" == await closing[0]
+
+    asyncio.run(main())
+
+
 def test_lead_campaigns_again_after_repeated_cancellations():
     body, terms = Stubborn(loses=1), []
 
@@ -276,6 +296,27 @@ def test_a_thread_that_ignores_the_loss_is_reported_until_it_exits_the_block(hol
     wait_until(lambda: errors(caplog) == ["ERROR"])
 
 
+def test_a_thread_can_exit_its_block_after_the_cluster_has_restarted():
+    cluster, exited = blocking.Cluster("a", settings=BRIEF), []
+
+    def hold(body):
+        with contextlib.suppress(ClusterClosedError), cluster.lock("x"):
+            body.block()
+        exited.append(body)
+
+    with contextlib.closing(cluster):
+        cluster.start()
+        for _ in range(5):
+            body = Stubborn(loses=0)
+            threading.Thread(target=hold, args=[body], daemon=True).start()
+            assert body.started.wait(30)
+            cluster.close()
+            cluster.start()
+            body.released.set()
+            wait_until(lambda body=body: body in exited, 10)
+            cluster.store.delete_prefix("locks/")
+
+
 # -- jobs --------------------------------------------------------------------------------------------------------------
 
 
@@ -349,21 +390,33 @@ def test_a_job_that_times_out_in_a_blocked_loop_is_cancelled_once(api):
         wait_until(lambda: len(cleaned) == 2, 10)
 
 
-def test_a_jobs_own_loop_cancels_the_tasks_that_its_cleanup_waits_for():
-    started, ended = threading.Event(), threading.Event()
+@pytest.mark.parametrize("is_told", [True, False])
+def test_a_jobs_own_loop_cancels_its_other_tasks_before_they_begin_to_clean_up(is_told):
+    started, flushed = threading.Event(), threading.Event()
 
-    async def feed():
-        task = asyncio.create_task(asyncio.sleep(60))
+    async def write(stop):
+        with contextlib.suppress(asyncio.CancelledError):  # an old-style timeout, which never calls uncancel()
+            asyncio.current_task().cancel()
+            await asyncio.sleep(60)
         try:
             started.set()
+            await stop.wait()
+        finally:
+            await asyncio.sleep(0.1)
+            flushed.set()
+
+    async def feed():
+        writer = asyncio.create_task(write(stop := asyncio.Event()))
+        try:
             await asyncio.sleep(60)
         finally:
-            await asyncio.wait([task])
-            ended.set()
+            if is_told:
+                stop.set()
+            await asyncio.wait([writer])
 
     with serving("threads", lambda schedule: schedule.forever()(feed), Settings()):
         assert started.wait(30)
-    assert ended.wait(10)
+    assert flushed.wait(10)
 
 
 @pytest.mark.parametrize("api", ["asyncio", "threads"])

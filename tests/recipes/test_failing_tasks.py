@@ -97,6 +97,30 @@ async def test_if_it_fails_everywhere_all_processes_take_turns_with_the_usual_ba
             assert 0.99 < (later - earlier) / min(2**number, 60) < 1.3
 
 
+@pytest.mark.parametrize("trouble", ["crashes", "returns"])
+async def test_a_process_stops_yielding_to_one_where_the_task_does_no_better(trouble, autojump_clock):
+    async with running("a", settings=CALM) as peers:
+        feed, keys, returns = Feed(), JobKeys("feed"), []
+        await start_workers(peers, feed, ["a.1"])
+
+        @Schedule(await peers.join("b.1", via="a", learner=True), ttl_s=100).forever(name="feed")
+        async def elsewhere():
+            feed.broken = set()
+            returns.append(None)
+            await trio.sleep(0 if trouble == "returns" else 1000)
+
+        def is_yielding():
+            return any("standby" in key for key in peers["a"].store.keys(keys.candidates))
+
+        await trio.sleep(3)
+        feed.broken = {"a.1"}
+        await until(lambda: returns)
+        assert is_yielding()
+        if trouble == "crashes":
+            await peers["a"].store.revoke_lease(peers["b.1"].store.entry(keys.running).lease)
+        await until(lambda: not is_yielding())
+
+
 async def test_a_task_that_returns_stays_in_its_process(autojump_clock):
     async with running(settings=CALM) as peers:
         nodes = []

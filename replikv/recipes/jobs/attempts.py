@@ -253,16 +253,19 @@ class Attempt:
         await drop_broken_connections()
 
     def _cancel_loop(self, task: asyncio.Task[Any]) -> None:
-        """Cancel the function, and a moment later the tasks in its loop that it has not cancelled itself."""
-        others = asyncio.all_tasks() - {task}
+        """Cancel the function and, right after its next step, the tasks in its loop that it has not cancelled itself.
+
+        A second cancellation would interrupt a task's cleanup, and so could one that comes any later.
+        """
+        others = {other: other.cancelling() for other in asyncio.all_tasks() - {task}}
 
         def cancel_others() -> None:
-            for other in others:
-                if not other.cancelling():
+            for other, count in others.items():
+                if other.cancelling() == count:
                     other.cancel()
 
         self.validity.cancel(task)
-        task.get_loop().call_later(POLL_INTERVALS_S[0], cancel_others)
+        task.get_loop().call_soon(cancel_others)
 
     @contextlib.contextmanager
     def _observed(self) -> Iterator[None]:

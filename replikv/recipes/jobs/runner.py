@@ -42,7 +42,7 @@ DEPLOY_S: Final = 600.0
 """How long processes may disagree in one way about a job before they are assumed to be different services."""
 
 STUCK_RUNS: Final = 3
-"""After how many failures in a row in another process this one stops yielding a permanent task to it."""
+"""After how many failed or brief runs in a row in another process this one stops yielding a permanent task to it."""
 
 Step: TypeAlias = Callable[[Callable[[], None]], Awaitable[None]]
 """A job's next action. It calls its argument once it has claimed a run, because the rest may take any time."""
@@ -92,10 +92,16 @@ class JobRunner:
         return Candidates(self._store, self.job, lease, Rank(self._process.node_id, is_standby, self._failed))
 
     def _is_stuck_elsewhere(self) -> bool:
-        """Return whether the task keeps failing in another process that does not yield, as one that runs 0.5.0."""
+        """Return whether the task does no better in a process that will never yield it, so that this one must not.
+
+        A process that crashes comes back with no record of that. One that runs 0.5.0, or whose function returns at
+        once, records no failure either.
+        """
         runs = JobHistory.of(self._store.local.get(self.job.keys.history)).runs[-STUCK_RUNS:]
-        nodes = [run.node for run in runs if run.outcome == "failed" and run.node != self._process.node_id]
-        return len(nodes) == STUCK_RUNS and len(set(nodes)) == 1
+        if runs and runs[-1].outcome == "cut off":
+            return True
+        nodes = [run.node for run in runs if run.outcome == "failed" or run.duration_s < job_state.BRIEF_S]
+        return len(nodes) == STUCK_RUNS and len(set(nodes)) == 1 and self._process.node_id not in nodes
 
     def next_step(self, candidates: Candidates, *, was_set_back: bool) -> Step | float:
         """Return what to do now, or else how many seconds to wait unless one of the job's keys changes."""
