@@ -23,8 +23,8 @@ from replikv.errors import ClusterClosedError, ConfigurationError
 from replikv.jobs.eligibility import Hold, ServerState, Situation, reason_to_hold_jobs
 from replikv.peer.bootstrap.enrollment import NoClusterError
 from replikv.peer.peer import Peer
-from replikv.process.exits import is_multiprocessing_child
 from replikv.process.forked import forked_error
+from replikv.process.forks import is_multiprocessing_child
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import LoopThread, check_trio
 from replikv.process.servers import Role, stop_server_when_ready

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Final
 
 from replikv.process import servers
+from replikv.process.forks import is_multiprocessing_child
 from replikv.process.main_thread import current_frames
 from replikv.process.servers import celery, uvicorn
 
@@ -22,7 +23,6 @@ __all__ = [
     "call_at_exit",
     "call_before_thread_pools_close",
     "hook_into_celery",
-    "is_multiprocessing_child",
     "reraise_at_exit",
     "reraise_sigterm",
 ]
@@ -32,12 +32,6 @@ _functions: Final[dict[Callable[[], object], int]] = {}
 
 _PROCESSES: Final = "multiprocessing.process"
 """A module that is slow to import, and is already loaded in any program that uses ``multiprocessing``."""
-
-
-def is_multiprocessing_child() -> bool:
-    """Return whether ``multiprocessing`` started this process."""
-    parent_process = getattr(sys.modules.get(_PROCESSES), "parent_process", None)  # another thread may be importing it
-    return parent_process is not None and parent_process() is not None
 
 
 def call_at_exit(function: Callable[[], object]) -> Callable[[], object]:

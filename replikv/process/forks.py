@@ -20,7 +20,7 @@ import threading
 import weakref
 from typing import NoReturn, Protocol, Self
 
-__all__ = ["ForkAware", "ProcessLocal", "fork_count", "register_at_fork"]
+__all__ = ["ForkAware", "ProcessLocal", "fork_count", "is_multiprocessing_child", "register_at_fork"]
 
 
 class ForkAware(Protocol):
@@ -55,6 +55,13 @@ _forks = 0
 def fork_count() -> int:
     """Return a number that increases whenever this process forks."""
     return _forks
+
+
+def is_multiprocessing_child() -> bool:
+    """Return whether ``multiprocessing`` started this process."""
+    # The module is slow to import, and is already loaded in such a child. Another thread may be importing it.
+    parent_process = getattr(sys.modules.get("multiprocessing.process"), "parent_process", None)
+    return parent_process is not None and parent_process() is not None
 
 
 def register_at_fork(thing: ForkAware) -> None:

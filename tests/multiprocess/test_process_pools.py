@@ -140,6 +140,7 @@ PREFORK, SOLO = f"{CELERY_WORKER} --concurrency 1", f"{CELERY_WORKER} --pool sol
         long((LIFESPAN, ASGI, in_async_view("pool")), f"{GUNICORN} {UVICORN_WORKER}", 1, id="uvicorn in gunicorn"),
         slow((START, WSGI, in_view("grandchild")), f"{GUNICORN} --preload", 1, id="preloaded gunicorn, grandchild"),
         slow(("pool()", START, WSGI), GUNICORN, 1, id="gunicorn, at import"),
+        long(("pool()", LIFESPAN, ASGI), f"{GUNICORN} {UVICORN_WORKER}", 1, id="uvicorn in gunicorn, at import"),
         long((START, WSGI, in_view("executor")), THREADS, 1, id="gunicorn threads"),
         slow((START, WSGI, in_view("fork")), f"{UWSGI} --master --processes 2", 2, id="uwsgi"),
         slow((START, WSGI, in_view("pool")), f"{UWSGI} --processes 2 --py-call-uwsgi-fork-hooks", 2, id="no master"),
@@ -169,11 +170,21 @@ def test_a_standby_runs_the_jobs_if_no_worker_does(project):
 
 START_IN_CHILD = "signals.worker_process_init.connect(lambda **_: cluster.start(), weak=False)"
 
+FORK_IN_CALLED_TASK = """
+    @app.task
+    def warm_up():
+        if not os.fork():
+            os._exit(0)
+
+    signals.worker_ready.connect(lambda **_: (warm_up(), warm_up.apply()), weak=False)
+"""
+
 
 @pytest.mark.parametrize(
     ("parts", "command"),
     [
         slow((START, CELERY), PREFORK, id="celery"),
+        long((START, CELERY, FORK_IN_CALLED_TASK), PREFORK, id="celery, after the main process has forked in a task"),
         long((CELERY, START_IN_CHILD), PREFORK, id="celery, started in the child"),
         long((START, WSGI), f"{GUNICORN} --preload", id="gunicorn"),
         long((START, WSGI), f"{UWSGI} --master --py-call-uwsgi-fork-hooks", id="uwsgi"),

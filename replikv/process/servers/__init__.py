@@ -98,6 +98,8 @@ def _before_fork() -> None:
     # The role is unknown if no cluster has started yet, and lags behind a server that is starting.
     if adapter := _worker_adapters.get(os.getpid()) or next((each for each in ADAPTERS if each.is_worker()), None):
         _forking_workers[os.getpid()] = adapter.before_fork()
+    else:
+        _forking_workers.pop(os.getpid(), None)
 
 
 def is_stopping() -> bool:

@@ -30,30 +30,41 @@ def _role(stack: MainStack) -> Role | None:
 
 
 def _is_in_task() -> bool:
-    return "celery.apps.worker" in sys.modules and bool(sys.modules["celery"].current_task)
+    """Return whether the caller is in a task that a worker has received, rather than one that was simply called."""
+    task = sys.modules["celery"].current_task if "celery.apps.worker" in sys.modules else None
+    return bool(task and not task.request.called_directly and not task.request.is_eager)
+
+
+def _is_pool_worker() -> bool:
+    return "PoolWorker" in _process_name()
 
 
 def _before_fork() -> Callable[[], bool]:
     """The main process looks like a worker while its prefork pool is empty. It never extends that pool from a task."""
     if is_in_task := _is_in_task():
         _forked_in_task.add(os.getpid())
-    may_fork_worker = not is_in_task and not is_pool_child()
-    return lambda: may_fork_worker and is_pool_child()
+    may_fork_worker = not is_in_task and not _is_pool_worker()
+    return lambda: may_fork_worker and _is_pool_worker()
 
 
 ADAPTER: Final = Adapter(
     ("celery",),
     _role,
     launchers=("celery.bin",),
-    is_worker=lambda: is_pool_child() or _is_in_task(),
+    is_worker=lambda: _is_pool_worker() or _is_in_task(),
     before_fork=_before_fork,
 )
 
 
-def is_pool_child() -> bool:
-    """Return whether billiard, which implements the prefork pool, started this process or one that forked it."""
+def _process_name() -> str:
+    """Return the name of this process in billiard, which implements the prefork pool. A plain fork inherits it."""
     current_process = getattr(sys.modules.get("billiard"), "current_process", None)  # it may be half imported
-    return current_process is not None and current_process().name != "MainProcess"
+    return "MainProcess" if current_process is None else str(current_process().name)
+
+
+def is_pool_child() -> bool:
+    """Return whether billiard started this process, or one that forked it."""
+    return _process_name() != "MainProcess"
 
 
 def call_at_child_exit(receiver: Callable[..., object]) -> None:

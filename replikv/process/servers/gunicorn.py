@@ -6,6 +6,7 @@ import os
 import sys
 from typing import Final
 
+from replikv.process.forks import is_multiprocessing_child
 from replikv.process.main_thread import MainStack, outermost_self
 from replikv.process.servers.adapter import Adapter, Role, sigterm_owner
 
@@ -19,8 +20,9 @@ def _role(stack: MainStack) -> Role | None:
         return None
     # The master runs code from gunicorn.workers too, so only the pid tells the two apart.
     arbiter = outermost_self(_ARBITER)
-    if getattr(arbiter, "pid", os.getpid()) != os.getpid():
-        return Role.WORKER
+    if (master_pid := getattr(arbiter, "pid", os.getpid())) != os.getpid():
+        # An ASGI worker has no SIGTERM handler while it imports the application, so it may not have recorded a fork.
+        return Role.WORKER_CHILD if is_multiprocessing_child() and os.getppid() != master_pid else Role.WORKER
     return Role.MASTER if getattr(arbiter, "WORKERS", None) else Role.LOADING
 
 
