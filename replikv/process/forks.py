@@ -20,7 +20,14 @@ import threading
 import weakref
 from typing import NoReturn, Protocol, Self
 
-__all__ = ["ForkAware", "ProcessLocal", "fork_count", "is_multiprocessing_child", "register_at_fork"]
+__all__ = [
+    "ForkAware",
+    "ProcessLocal",
+    "fork_count",
+    "is_multiprocessing_child",
+    "multiprocessing_parent",
+    "register_at_fork",
+]
 
 
 class ForkAware(Protocol):
@@ -58,10 +65,15 @@ def fork_count() -> int:
 
 
 def is_multiprocessing_child() -> bool:
-    """Return whether ``multiprocessing`` started this process."""
+    """Return whether ``multiprocessing`` started this process, or one that forked it."""
+    return multiprocessing_parent() is not None
+
+
+def multiprocessing_parent() -> int | None:
+    """Return the pid of the process that started this one, or an ancestor, through ``multiprocessing``, if any."""
     # The module is slow to import, and is already loaded in such a child. Another thread may be importing it.
     parent_process = getattr(sys.modules.get("multiprocessing.process"), "parent_process", None)
-    return parent_process is not None and parent_process() is not None
+    return None if parent_process is None or (parent := parent_process()) is None else int(parent.pid)
 
 
 def register_at_fork(thing: ForkAware) -> None:

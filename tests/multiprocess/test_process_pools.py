@@ -109,8 +109,12 @@ def in_async_view(fork):
 def in_task(fork):
     return f"""
         @app.task
-        def task():
+        def inner():
             {fork}()
+
+        @app.task
+        def task():
+            inner()
 
         signals.worker_ready.connect(lambda **_: task.delay(), weak=False)
     """

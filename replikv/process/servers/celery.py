@@ -31,20 +31,20 @@ def _role(stack: MainStack) -> Role | None:
 
 def _is_in_task() -> bool:
     """Return whether the caller is in a task that a worker has received, rather than one that was simply called."""
-    task = sys.modules["celery"].current_task if "celery.apps.worker" in sys.modules else None
-    return bool(task and not task.request.called_directly and not task.request.is_eager)
+    task = sys.modules["celery"].current_app.current_worker_task if "celery.apps.worker" in sys.modules else None
+    return task is not None and not task.request.is_eager
 
 
 def _is_pool_worker() -> bool:
-    return "PoolWorker" in _process_name()
+    return "PoolWorker" in getattr(_process(), "name", "")
 
 
 def _before_fork() -> Callable[[], bool]:
     """The main process looks like a worker while its prefork pool is empty. It never extends that pool from a task."""
     if is_in_task := _is_in_task():
         _forked_in_task.add(os.getpid())
-    may_fork_worker = not is_in_task and not _is_pool_worker()
-    return lambda: may_fork_worker and _is_pool_worker()
+    may_fork_worker, parent = not is_in_task and not _is_pool_worker(), _process()
+    return lambda: may_fork_worker and is_pool_child() and _process() is not parent
 
 
 ADAPTER: Final = Adapter(
@@ -56,15 +56,15 @@ ADAPTER: Final = Adapter(
 )
 
 
-def _process_name() -> str:
-    """Return the name of this process in billiard, which implements the prefork pool. A plain fork inherits it."""
+def _process() -> object:
+    """Return this process's object in billiard, which implements the prefork pool. A plain fork inherits it."""
     current_process = getattr(sys.modules.get("billiard"), "current_process", None)  # it may be half imported
-    return "MainProcess" if current_process is None else str(current_process().name)
+    return None if current_process is None else current_process()
 
 
 def is_pool_child() -> bool:
     """Return whether billiard started this process, or one that forked it."""
-    return _process_name() != "MainProcess"
+    return getattr(_process(), "name", "MainProcess") != "MainProcess"
 
 
 def call_at_child_exit(receiver: Callable[..., object]) -> None:

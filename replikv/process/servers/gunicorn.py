@@ -6,7 +6,7 @@ import os
 import sys
 from typing import Final
 
-from replikv.process.forks import is_multiprocessing_child
+from replikv.process.forks import multiprocessing_parent
 from replikv.process.main_thread import MainStack, outermost_self
 from replikv.process.servers.adapter import Adapter, Role, sigterm_owner
 
@@ -22,7 +22,7 @@ def _role(stack: MainStack) -> Role | None:
     arbiter = outermost_self(_ARBITER)
     if (master_pid := getattr(arbiter, "pid", os.getpid())) != os.getpid():
         # An ASGI worker has no SIGTERM handler while it imports the application, so it may not have recorded a fork.
-        return Role.WORKER_CHILD if is_multiprocessing_child() and os.getppid() != master_pid else Role.WORKER
+        return Role.WORKER_CHILD if multiprocessing_parent() == os.getppid() != master_pid else Role.WORKER
     return Role.MASTER if getattr(arbiter, "WORKERS", None) else Role.LOADING
 
 
