@@ -31,7 +31,7 @@ FENCE_S: Final = 0.5
 
 
 class Validity:
-    """The validity of one run. Every method is thread-safe, except where noted."""
+    """The validity of one run. Every method except :meth:`cancel` is thread-safe."""
 
     def __init__(self, lease: Lease, job: Job) -> None:
         self.lease = lease
