@@ -465,6 +465,9 @@ class Cluster(ClusterBase):
                 store = self.store._pinned()
                 findings += job_findings(store, is_current=self._runner.is_current)
                 harmless += job_notices(store) if notices else []
+        # A holder that did not stop usually follows from another problem, such as a job's timeout, so it comes later.
+        holders = registrations.holders.problems()
+        findings.sort(key=lambda finding: finding in holders)
         return findings + registrations.idle_jobs.findings + harmless
 
     async def propose(self, command: bytes) -> bytes:
