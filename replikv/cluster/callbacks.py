@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import inspect
 import math
-import os
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
@@ -235,11 +234,10 @@ class _Callback:
 
     async def _call(self, function: Callable[[], object], change: Change) -> str | None:
         """Call the function, and return a description of its exception if it fails."""
-        is_active, pid = True, os.getpid()
+        is_active = True
         try:
-            # Like a job, the function shares the running cluster, and so never waits for its startup or shutdown. A
-            # child that it forks has to start its own.
-            with self._jobs.calling(lambda: is_active and pid == os.getpid()):
+            # Like a job, the function shares the running cluster, and so never waits for its startup or shutdown.
+            with self._jobs.calling(lambda: is_active):
                 await self._invoke(lambda: function() if is_active else None)
         except Exception as exc:
             self._log_failure(exc, change)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
+import os
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Final, Protocol
@@ -82,8 +83,12 @@ class JobHost:
 
     @contextlib.contextmanager
     def calling(self, is_active: Callable[[], bool]) -> Iterator[None]:
-        """Mark the current context as that of a job's function. Tasks that inherit it may outlast ``is_active``."""
-        token = _job.set((self, is_active))
+        """Mark the current context as that of a job's function. Tasks that inherit it may outlast ``is_active``.
+
+        A child that the function forks is not part of the call, and has to start its own cluster.
+        """
+        pid = os.getpid()
+        token = _job.set((self, lambda: pid == os.getpid() and is_active()))
         try:
             yield
         finally:

@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from replikv.process.forks import multiprocessing_parent
 from replikv.process.servers import Role, celery, current_role, gunicorn, uwsgi
 
 __all__ = ["master_id"]
@@ -41,7 +42,4 @@ def _master_pid() -> int | None:
         return os.getppid() if current_role() is Role.WORKER else os.getpid()
     if celery.is_pool_child():
         return os.getppid()
-    parent_process = getattr(sys.modules.get("multiprocessing"), "parent_process", None)
-    if parent_process and (parent := parent_process()) and any(name in sys.modules for name in MULTIPROCESSING_SERVERS):
-        return int(parent.pid)
-    return None
+    return multiprocessing_parent() if any(name in sys.modules for name in MULTIPROCESSING_SERVERS) else None
