@@ -155,6 +155,11 @@ class Runner:
             problems += hosted.monitor.doctor()
         return list(dict.fromkeys(problems + self.registrations.problems()))
 
+    def notices(self) -> list[str]:
+        """Like :meth:`findings`, for those that are not problems."""
+        peer = self.created_peer
+        return self.registrations.notices() + ([] if peer is None else peer.monitor.notices())
+
     def _for_workers(self, config: ClusterConfig) -> tuple[WorkerSlots, Lifecycle]:
         """Create the worker slots and the host's peer. This is done each time the cluster starts."""
         slots = WorkerSlots(config, self.data_dir)

@@ -6,6 +6,7 @@ Large values are omitted from these results and must be fetched with ``get``.
 from __future__ import annotations
 
 import itertools
+import sys
 import time
 from collections.abc import Iterator
 from typing import Any, Final
@@ -19,11 +20,11 @@ from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.machine.values import decode_value
 from replikv.store.arguments import check_count, check_text
 from replikv.store.claim_keys import is_named_after
-from replikv.store.inspection import records
+from replikv.store.inspection import newest_changes, records
 from replikv.store.leadership import PREFIX as LEADING
 from replikv.store.store import Store
 
-__all__ = ["describe_record", "holders", "node_of", "search"]
+__all__ = ["describe_record", "holders", "node_of", "recent_changes", "search"]
 
 INLINE_VALUE_BYTES: Final = 1_000
 """The size of the largest encoded value that is included in a listing."""
@@ -33,6 +34,10 @@ SLICE_KEYS: Final = 500
 
 SEARCH_TIMEOUT_S: Final = 0.1
 """The time limit for one search call. A call that reaches the limit returns the key at which to resume the search."""
+
+SKIPPED_CHANGES_MAX: Final = 50_000
+"""How many changes to internal keys are skipped in search of others. That is five times the default history, and takes
+about as long as a search call may."""
 
 CONTENDERS_MAX: Final = 500
 """The maximum number of contenders (holders and waiters) examined for each kind of lock."""
@@ -67,7 +72,7 @@ async def search(store: Store, text: str, start: str, limit: int, *, internal: b
     check_count("limit", limit, 1)
     wanted, until = check_text("text", text).lower(), time.perf_counter() + SEARCH_TIMEOUT_S
     found: list[dict[str, Any]] = []
-    for number, (key, record) in enumerate(records(store, start=start)):
+    for number, (key, record) in enumerate(records(store, start=start, internal=internal)):
         if len(found) >= limit:
             return {"found": found, "next": key}
         if number % SLICE_KEYS == SLICE_KEYS - 1:
@@ -77,6 +82,20 @@ async def search(store: Store, text: str, start: str, limit: int, *, internal: b
         if wanted in key.lower() and (internal or not key.startswith(RESERVED_PREFIX)):
             found.append(describe_record(key, record))
     return {"found": found, "next": None}
+
+
+async def recent_changes(store: Store, limit: int, *, internal: bool) -> list[dict[str, Any]]:
+    """Describe the most recent retained changes, newest first."""
+    examined_max = min(check_count("limit", limit, 1) + SKIPPED_CHANGES_MAX, sys.maxsize)
+    found: list[dict[str, Any]] = []
+    for number, (key, record) in enumerate(newest_changes(store, examined_max), 1):
+        if internal or not key.startswith(RESERVED_PREFIX):
+            found.append(describe_record(key, record))
+            if len(found) == limit:
+                break
+        if not number % SLICE_KEYS:
+            await trio.lowlevel.checkpoint()
+    return found
 
 
 def node_of(store: Store, lease: int) -> str | None:

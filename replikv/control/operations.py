@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from replikv.control.inspection import describe_record, holders, node_of, search
+from replikv.control.inspection import describe_record, holders, node_of, recent_changes, search
 from replikv.control.jobs import describe_job, describe_jobs, steer_job
 from replikv.control.leases import describe_leases
 from replikv.control.nested_settings import find_secrets
@@ -53,7 +53,7 @@ from replikv.store.bound.secrets import HIDDEN
 from replikv.store.change import Change, Kind
 from replikv.store.contenders import Contenders
 from replikv.store.entry import Entry
-from replikv.store.inspection import newest_changes, versions
+from replikv.store.inspection import versions
 from replikv.store.leadership import candidates
 from replikv.store.leases import KEEP, Keep
 from replikv.store.txn import Compare, Delete, Put
@@ -240,8 +240,7 @@ class Operations:
 
     async def changes(self, limit: int = 50, internal: bool = True) -> Sequence[dict[str, Any]]:
         """Return the most recent changes that this peer retains, newest first, optionally without replikv's own."""
-        found = newest_changes(self._cluster.store, limit, "" if internal else RESERVED_PREFIX)
-        return self._all_for_display(describe_record(key, record) for key, record in found)
+        return self._all_for_display(await recent_changes(self._cluster.store, limit, internal=internal))
 
     async def history(self, key: str, limit: int = 50) -> Sequence[dict[str, Any]]:
         """Return the most recent changes to one key that this peer retains, newest first."""
@@ -483,7 +482,7 @@ class Operations:
 
     async def notices(self) -> Sequence[str]:
         """Return the findings of ``Cluster.doctor`` that are not problems, such as an assignment to a live setting."""
-        found = self._lifecycle.registrations.notices()
+        found = self._lifecycle.runner.notices()
         with contextlib.suppress(ClusterClosedError):
             found += await collect_job_notices(self._cluster.store)
         return found

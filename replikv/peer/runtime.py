@@ -74,6 +74,7 @@ class Runtime:
         self.identity: Identity = storage.identity
         self.storage = storage
         self.settings = settings = config.settings
+        self.is_worker = config.host is not None
         self.replica = replica
         self.removed = trio.Event()
         """Set when this peer is removed from the cluster."""

@@ -99,7 +99,7 @@ def doctor(peer: ControlClient, as_json: bool) -> Exit:
     The report covers every worker process on this host. It checks the quorum, members, stalls, disks, clocks, backups,
     quotas, live settings and jobs. A worker that does not respond within two seconds is named in a notice.
 
-    Notices, such as a failed callback or an assignment to a live setting, do not affect the exit code. With --json, the
+    Notices, such as a failed callback or a worker's past stall, do not affect the exit code. With --json, the
     list holds only the problems, and notices go to standard error.
     """
     reasons, notices = peer.call("doctor"), notice_lines(peer)

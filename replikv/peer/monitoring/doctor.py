@@ -16,7 +16,7 @@ from replikv.raft.reads import CLOCK_DRIFT_MAX
 from replikv.raft.roles import Role
 from replikv.transport.refusals import Cause, Rejection
 
-__all__ = ["ELECTION_TIMEOUTS", "RECENT_S", "RECOVERY_NOTICE", "diagnose"]
+__all__ = ["ELECTION_TIMEOUTS", "RECENT_S", "RECOVERY_NOTICE", "diagnose", "worker_notices"]
 
 ANSWER_TIMEOUTS: Final = 1
 """The number of election timeouts within which a heartbeat should be delivered and acknowledged. CheckQuorum treats a
@@ -78,6 +78,11 @@ RECOVERY_NOTICE: Final = (
 def diagnose(observations: Observations) -> list[str]:
     """Return one finding per problem, most important first. The list is empty if the peer is healthy."""
     return [reason for rule in _RULES for reason in rule(observations)]
+
+
+def worker_notices(observations: Observations) -> list[str]:
+    """Return a worker's findings that are not problems. It has no vote, so its past stall put no quorum at risk."""
+    return list(_past_stall(observations))
 
 
 # -- the quorum --------------------------------------------------------------------------------------------------------
@@ -332,6 +337,11 @@ def _clock(seen: Observations) -> Iterator[str]:
 
 
 def _stalled(seen: Observations) -> Iterator[str]:
+    if not seen.is_worker:
+        yield from _past_stall(seen)
+
+
+def _past_stall(seen: Observations) -> Iterator[str]:
     if seen.stall_s >= STALL_TIMEOUTS * seen.election_timeout_s and seen.stall_ago_s <= RECENT_S:
         yield (
             f"the event loop of {seen.node_id} stalled for {seen.stall_s:.1f} s, {seen.stall_ago_s:.1f} s ago: a"

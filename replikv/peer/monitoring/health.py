@@ -186,6 +186,7 @@ class HealthTracker:
         return Observations(
             node_id=own,
             address=runtime.identity.address,
+            is_worker=runtime.is_worker,
             has_directory=not runtime.admission.own_kind.is_volatile,
             recovers_after_s=runtime.admission.recovers_after_s(),
             recovery_obstacle="" if self._recovery is None else self._recovery.obstacle,

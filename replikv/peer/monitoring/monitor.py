@@ -7,9 +7,10 @@ from collections.abc import Sequence
 
 import trio
 
-from replikv.errors import UnavailableError
+from replikv.errors import ClusterClosedError, UnavailableError
 from replikv.peer.membership.announcements import backup_failures
 from replikv.peer.membership.readiness import unready_reason
+from replikv.peer.monitoring.doctor import worker_notices
 from replikv.peer.monitoring.metrics import Metrics, metrics_of
 from replikv.peer.monitoring.status import Status, status_of
 from replikv.peer.monitoring.unavailability import unreachable_voters
@@ -101,3 +102,16 @@ class Monitor:
             return self._access.call(self._supervisor.diagnose, self._settings.election_timeout_s)
         except UnavailableError as exc:
             return [str(exc)]
+
+    def notices(self) -> list[str]:
+        """Return this peer's notices, or none while its event loop is blocked, which :meth:`doctor` reports."""
+        thread, timeout_s = self._access.thread, self._settings.election_timeout_s
+
+        def read() -> list[str]:
+            health = self._supervisor.health
+            return [] if health is None else worker_notices(health.observations())
+
+        if self._supervisor.config.host is not None and thread is not None and thread.is_responsive(timeout_s / 2):
+            with contextlib.suppress(UnavailableError, ClusterClosedError):
+                return thread.call(read, timeout_s)
+        return []

@@ -80,6 +80,8 @@ class Observations:
     """The time since ``leader`` last changed. If ``leader`` is None, this is how long there has been no leader."""
 
     address: str = ""
+    is_worker: bool = False
+    """Whether this is a worker's in-memory replica, as opposed to its host's peer."""
     has_directory: bool = True
 
     bootstrap_diagnosis: str | None = None

@@ -202,6 +202,6 @@ function queue(waiters, waiting) {
 const unquoted = (json) => (/^"[^"\\]+"$/.test(json) ? json.slice(1, -1) : json);
 
 function changes(found) {
-  if (!found.length) return element("p", { class: "note" }, "None yet.");
+  if (!found.length) return element("p", { class: "note" }, "No recent changes.");
   return [rowHead(), ...found.map(keyRow)];
 }
