@@ -6,17 +6,16 @@ import collections
 import contextlib
 import dataclasses
 import statistics
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
 from benchmarks.children import Child
 from benchmarks.deployment import Deployment, deployments
 from benchmarks.member import Member, free_addresses
-from benchmarks.one_host_child import OPERATIONS, OneHostWorker, WorkerWithoutIoUring
+from benchmarks.one_host_child import OPERATIONS, OneHostWorker
 from benchmarks.results import Cell, Section
 from benchmarks.systems import SYSTEMS
-from replikv.storage.uring import IoUring
 
 __all__ = ["REDIS", "measure_one_host", "start_redis"]
 
@@ -26,8 +25,6 @@ REDIS: Final = dataclasses.replace(
 
 PAUSE_S: Final = 0.01
 """The pause between operations, so that each starts on an idle system, as most requests of a service do."""
-
-_WITHOUT_IO_URING: Final = "without io_uring"
 
 
 def measure_one_host(
@@ -40,16 +37,17 @@ def measure_one_host(
     """
     with (
         deployments(directory, baseline, kind=OneHostWorker, fork=False, one_host=True) as versions,
-        deployments(directory / "thread", None, kind=WorkerWithoutIoUring, fork=False, one_host=True) as variant,
         contextlib.ExitStack() as servers,
     ):
-        systems = {**versions, _WITHOUT_IO_URING: variant["replikv"]}
-        cpu_bound = _measure_cpu_bound(systems, 2 * rounds, operations)
+        systems = dict(versions)
+        notes = [_measure_cpu_bound(versions["replikv"], 2 * rounds, operations)]
         for deployment in systems.values():
             deployment.grow(workers)
         if REDIS.is_installed():
             start_redis(servers, versions["replikv"], directory / "redis")
             systems["Redis"] = versions["replikv"]
+        else:
+            notes.append(REDIS.missing_note("Redis"))
         medians_ms = _medians_ms(systems, rounds, operations)
 
     others = [system for system in ("Redis", "baseline") if system in systems]
@@ -66,7 +64,7 @@ def measure_one_host(
         f" is faster. Rounds: {rounds}.",
         ["operation", *systems, *(f"ratio to {other}" for other in others)],
         rows,
-        notes=[cpu_bound, *_notes()],
+        notes=notes,
     )
 
 
@@ -92,23 +90,13 @@ def _medians_ms(systems: Mapping[str, Deployment], rounds: int, count: int) -> d
     }
 
 
-def _measure_cpu_bound(systems: Mapping[str, Deployment], rounds: int, count: int) -> str:
-    """Describe what io_uring saves when every thread switch has to wait for the GIL."""
-    found: dict[str, list[float]] = {"replikv": [], _WITHOUT_IO_URING: []}
-    for system in [*found] * rounds:
-        systems[system].grow(1)  # messages to other workers would wait for the GIL too
-        found[system] += systems[system].leader().call("time_while_computing", "put", count, PAUSE_S)
-    with_ms, without_ms = (1e3 * statistics.median(samples) for samples in found.values())
+def _measure_cpu_bound(deployment: Deployment, rounds: int, count: int) -> str:
+    """Describe the latency of a put when every thread switch has to wait for the GIL."""
+    deployment.grow(1)  # messages to other workers would wait for the GIL too
+    samples: list[float] = []
+    for _ in range(rounds):
+        samples += deployment.leader().call("time_while_computing", "put", count, PAUSE_S)
     return (
-        f"If a host's only worker has a CPU-bound thread, its puts take {with_ms:.0f} ms, or"
-        f" {without_ms:.0f} ms {_WITHOUT_IO_URING}, at Python's default GIL switch interval."
+        f"If a host's only worker has a CPU-bound thread, its puts take {1e3 * statistics.median(samples):.0f} ms at"
+        " Python's default GIL switch interval."
     )
-
-
-def _notes() -> Iterator[str]:
-    if not REDIS.is_installed():
-        yield REDIS.missing_note("Redis")
-    if ring := IoUring.open():
-        ring.close()
-    else:
-        yield "This host does not provide io_uring, so all figures are without it."

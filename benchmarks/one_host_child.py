@@ -12,9 +12,8 @@ from typing import Final
 from benchmarks.children import Commands
 from benchmarks.deployment_child import Worker
 from replikv.aio import Cluster
-from replikv.storage.uring import IoUring
 
-__all__ = ["OPERATIONS", "OneHostWorker", "WorkerWithoutIoUring"]
+__all__ = ["OPERATIONS", "OneHostWorker"]
 
 OPERATIONS: Final = ("put", "put with a TTL", "increment", "lock", "linearizable get", "local read")
 
@@ -91,14 +90,6 @@ class OneHostWorker(Worker):
             "Redis linearizable get": lambda: client.get("key"),
             "Redis local read": lambda: client.get("key"),
         }
-
-
-class WorkerWithoutIoUring(OneHostWorker):
-    """A worker that writes its log in a thread, as it would in a container that forbids io_uring."""
-
-    def __init__(self, cluster: Cluster) -> None:
-        super().__init__(cluster)
-        IoUring.open = lambda: None  # type: ignore[method-assign]
 
 
 async def _hold(lock: contextlib.AbstractAsyncContextManager[object]) -> None:

@@ -14,7 +14,7 @@ jobs:
     timeout-minutes: 90
     container:
       image: buildpack-deps:bookworm # .ci/run installs Debian's packages
-      options: --init --privileged # the tests orphan processes, create namespaces and use io_uring
+      options: --init --privileged # the tests orphan processes and create namespaces
     steps:
       - uses: actions/checkout@v5
         with:

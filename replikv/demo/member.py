@@ -125,7 +125,7 @@ class Member:
 def send_line(line: Line) -> None:
     """Send a line to the parent, if it is still running. This never blocks, because the parent keeps reading."""
     try:
-        # With PYTHONUNBUFFERED, sys.stdout would drop the rest of a write that a pause or io_uring interrupts.
+        # With PYTHONUNBUFFERED, sys.stdout would drop the rest of a write that SIGSTOP interrupts.
         with open(sys.stdout.fileno(), "wb", closefd=False) as output:
             output.write(encode_line(line))
     except OSError:  # a broken pipe, which Windows reports as EINVAL

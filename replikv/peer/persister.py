@@ -1,12 +1,7 @@
-"""Group commit: one disk write is in flight at a time, and one fsync covers all the writes queued behind it.
-
-Where io_uring is available, the kernel performs writes asynchronously (``storage/uring.py``). A thread performs the
-rest: every write on other platforms, and any write that is large or needs a new file.
-"""
+"""Group commit: one disk write is in flight at a time, and one fsync covers all the writes queued behind it."""
 
 from __future__ import annotations
 
-import collections
 import contextlib
 import queue
 import threading
@@ -50,14 +45,10 @@ class Persister:
         self.stop_timeout_s = shutdown_timeout_s
         """How long to wait for the disk during shutdown."""
         self._wake = wake
-        # A work item is either a write or a log index passed to ``release``. Each item is in one of three places: in
-        # flight in io_uring, with the writer thread, or waiting for one of those two to finish. Invariant: io_uring and
-        # the thread are never in use at the same time. Without io_uring, every item goes straight to the thread.
-        self._in_ring: list[Write] = []
-        self._in_thread = 0
-        self._waiting: collections.deque[Write | int] = collections.deque()
+        # The writer thread's work: a write, a log index passed to ``release``, or None to stop.
         self._queue: queue.SimpleQueue[Write | int | None] = queue.SimpleQueue()
-        self._began_at = 0.0
+        # The number of writes and log indexes that the thread has not finished.
+        self._in_thread = 0
         # Durable writes that the driver has not handled yet.
         self.completed: list[Write] = []
         self.full = False
@@ -103,53 +94,9 @@ class Persister:
             self._enqueue(index)
 
     def _enqueue(self, item: Write | int) -> None:
-        self._waiting.append(item)
-        self._proceed()
-
-    def _proceed(self) -> None:
-        """Start processing the waiting work items, unless a write is already in flight."""
-        if self._in_ring or self.lost:
-            return
-        by_thread = self._storage.ring is None or self._stopping
-        if by_thread or (self._waiting and not self._in_thread and not self._begin()):
-            self._pass_to_thread()
-
-    def _begin(self) -> bool:
-        """Try to submit all waiting writes to io_uring, and return whether that worked."""
-        writes, synced = [], []
-        for item in self._waiting:
-            if not isinstance(item, Write):
-                return False
-            writes.append(item)
-            if item.must_sync:
-                synced.append(item)
-        if not self._storage.begin(synced):
-            return False
-        self._in_ring, self._began_at = writes, time.perf_counter()
-        self._waiting.clear()
-        return True
-
-    def _pass_to_thread(self) -> None:
-        self._in_thread += len(self._waiting)
-        while self._waiting:
-            self._queue.put(self._waiting.popleft())
-
-    def _finish(self) -> None:
-        """Handle the completion of an io_uring write."""
-        writes, self._in_ring = self._in_ring, []
-        try:
-            durable = self._storage.finish()
-        except BaseException:
-            self._waiting.clear()  # drop later writes too, because the log must not have a gap
-            raise
-        if self.lost:
-            return
-        if durable:
-            self.syncs.add(time.perf_counter() - self._began_at)
-            self._complete(writes)
-        else:  # the disk may be full, which the thread's retry loop handles
-            self._waiting.extendleft(reversed(writes))
-            self._pass_to_thread()
+        if not self.lost:
+            self._in_thread += 1
+            self._queue.put(item)
 
     @trio.lowlevel.enable_ki_protection
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -163,17 +110,11 @@ class Persister:
         token = trio.lowlevel.current_trio_token()
         # A separate limiter, because the application may use all threads of trio's default one.
         limiter = trio.CapacityLimiter(2)
-        ring = self._storage.ring
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._run_thread, token, limiter)
             task_status.started()
             try:
-                if ring is None:
-                    await trio.sleep_forever()
-                while True:
-                    await trio.lowlevel.wait_readable(ring.fileno())
-                    if ring.ended:
-                        self._finish()
+                await trio.sleep_forever()
             finally:
                 self._stopping = True
                 self._stop_requested.set()
@@ -185,20 +126,10 @@ class Persister:
 
         The wait happens in a thread and in real time, because a mock clock would not wait for the disk.
         """
-        deadline = time.monotonic() + self.stop_timeout_s
-        try:
-            if self._in_ring and self._storage.ring is not None:
-                if await run_in_thread(self._storage.ring.wait, self.stop_timeout_s, limiter=limiter):
-                    self._finish()
-                else:
-                    self.abandoned = True
-        finally:
-            self._proceed()
-            self._queue.put(None)
-            left_s = max(0.0, deadline - time.monotonic())
-            if not await run_in_thread(self._thread_ended.wait, left_s, limiter=limiter):
-                self.abandoned = True
-                self._thread_scope.cancel()
+        self._queue.put(None)
+        if not await run_in_thread(self._thread_ended.wait, self.stop_timeout_s, limiter=limiter):
+            self.abandoned = True
+            self._thread_scope.cancel()
 
     @trio.lowlevel.enable_ki_protection
     async def _run_thread(self, token: trio.lowlevel.TrioToken, limiter: trio.CapacityLimiter) -> None:
@@ -306,17 +237,10 @@ class Persister:
 
     def _released(self, count: int) -> None:
         self._in_thread -= count
-        self._proceed()
 
     def _complete(self, writes: list[Write]) -> None:
-        if not self._in_thread:
-            # Also complete the writes that need no fsync. They were only waiting for the writes ahead of them.
-            while self._waiting and isinstance(write := self._waiting[0], Write) and not write.must_sync:
-                writes.append(write)
-                self._waiting.popleft()
         self.outstanding -= len(writes)
         self.completed += writes
-        self._proceed()
         self._wake()
 
     def _report_lost(self, reason: str) -> None:

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from replikv.errors import StorageError
 from replikv.raft.entries import SnapshotMetadata
 from replikv.raft.stable import MemoryStorage, Write
-from replikv.storage.uring import IoUring
 
 __all__ = [
     "REPAIR_ADVICE",
@@ -151,24 +150,6 @@ class Storage(abc.ABC):
         only ``close`` may be called.
         """
 
-    ring: IoUring | None = None
-    """The io_uring instance that performs the writes started by :meth:`begin`, or None if it is unavailable."""
-
-    def begin(self, writes: Sequence[Write]) -> bool:  # noqa: ARG002  # most storages have no ring
-        """Start persisting the writes in the background, without blocking. ``ring`` signals completion.
-
-        Returns False if these writes cannot be done in the background, in which case the caller must use :meth:`write`.
-        Until :meth:`finish` is called, only ``check`` and the snapshot methods may be used.
-        """
-        return False
-
-    def finish(self) -> bool:
-        """Complete the writes started by :meth:`begin`, and return whether they are durable.
-
-        If they are not, retry them with :meth:`write`. After a StorageError, only ``close`` may be called.
-        """
-        raise NotImplementedError
-
     @abc.abstractmethod
     def create_snapshot(self, metadata: SnapshotMetadata) -> SnapshotWriter:
         """Start writing a snapshot. Only one is written at a time, possibly in a different thread from ``write``."""
@@ -191,8 +172,7 @@ class Storage(abc.ABC):
     def check(self) -> None:  # noqa: B027  # most storages have no files
         """Check that no file needed for the next startup has been moved or deleted.
 
-        The writer thread calls this, possibly between :meth:`begin` and :meth:`finish`. Raises StorageError if a file
-        is missing, because further writes would be lost.
+        The writer thread calls this. Raises StorageError if a file is missing, because further writes would be lost.
         """
 
     @property

@@ -35,7 +35,6 @@ from replikv.storage.meta import (
 )
 from replikv.storage.ownership import data_directory
 from replikv.storage.snapshotter import Snapshotter
-from replikv.storage.uring import IoUring
 from replikv.storage.wal import Wal
 
 __all__ = ["DiskStorage"]
@@ -80,7 +79,6 @@ class DiskStorage(Storage):
             self._lock = self._acquire_lock(control_socket)
             self._held = held.pop_all()
         try:
-            self.ring = IoUring.open() if filesystem is None else None
             for part in (self._directory, self._wal_directory, self._directory / "snapshots"):
                 self._filesystem.make_directory(part)
                 self._check_writable(part)
@@ -173,15 +171,13 @@ class DiskStorage(Storage):
 
     def write(self, writes: Sequence[Write]) -> None:
         """Implement :meth:`Storage.write`. The whole batch uses one frame, one ``pwrite`` and one ``fdatasync``."""
-        self._log_for(writes).write(writes)
-
-    def begin(self, writes: Sequence[Write]) -> bool:
-        """Implement :meth:`Storage.begin`."""
-        return self.ring is not None and self._log_for(writes).begin(writes, self.ring)
-
-    def finish(self) -> bool:
-        """Implement :meth:`Storage.finish`."""
-        return self._initialized().finish()
+        wal = self._initialized()
+        for write in writes:
+            if write.snapshot is not None:
+                self._expect_durable(write.snapshot)
+        if self._snapshots.newest is not None:
+            wal.marker = self._snapshots.newest
+        wal.write(writes)
 
     def create_snapshot(self, metadata: SnapshotMetadata) -> SnapshotWriter:
         """Implement :meth:`Storage.create_snapshot`.
@@ -236,8 +232,6 @@ class DiskStorage(Storage):
         """Implement :meth:`Storage.close`."""
         if self._wal is not None:
             self._wal.close()
-        if self.ring is not None:
-            self.ring.close()
         self._lock.close()
         self._held.close()
 
@@ -297,16 +291,6 @@ class DiskStorage(Storage):
             log = get_logger("storage", node=identity.node_id)
             log.warning("meta restored from the log", data_dir=str(self._directory))
         self.identity = identity
-
-    def _log_for(self, writes: Sequence[Write]) -> Wal:
-        """Return the write-ahead log, after checking that every snapshot that ``writes`` refers to is durable."""
-        wal = self._initialized()
-        for write in writes:
-            if write.snapshot is not None:
-                self._expect_durable(write.snapshot)
-        if self._snapshots.newest is not None:
-            wal.marker = self._snapshots.newest
-        return wal
 
     def _expect_durable(self, snapshot: SnapshotMetadata) -> None:
         newest = self._snapshots.newest

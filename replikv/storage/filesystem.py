@@ -20,7 +20,6 @@ from replikv.errors import InternalError, StorageError
 from replikv.process.forks import register_at_fork
 from replikv.storage import ownership, system_calls, volumes
 from replikv.storage.base import NoDescriptorError, StorageFullError
-from replikv.storage.uring import IoUring
 
 __all__ = [
     "FULL_ERRNOS",
@@ -189,20 +188,6 @@ class OsFile(File):
         """Implement :meth:`File.fsync`."""
         try:
             system_calls.sync(self._descriptor)
-        except OSError as error:
-            raise storage_error("sync", self.path, error) from error
-
-    def begin_write(self, ring: IoUring, data: bytearray, offset: int) -> bool:
-        """Start a background write. See :meth:`IoUring.begin`."""
-        try:
-            return ring.begin(self._descriptor, data, offset)
-        except OSError as error:
-            raise storage_error("write to", self.path, error) from error
-
-    def end_write(self, ring: IoUring) -> bool:
-        """Collect the result of a background write. See :meth:`IoUring.end`."""
-        try:
-            return ring.end()
         except OSError as error:
             raise storage_error("sync", self.path, error) from error
 

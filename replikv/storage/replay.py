@@ -19,7 +19,7 @@ from replikv.storage.frames import FIRST_SEQUENCE, Tail, classify_tail, decode_f
 from replikv.storage.records import Marker, Record, decode_records
 from replikv.storage.segments import FRAMES_START, Segment, SegmentHeader, segment_names
 
-__all__ = ["LogScan", "Replay", "failed_sync", "open_log_for_append", "scan_log", "sync", "wipe"]
+__all__ = ["LogScan", "Replay", "open_log_for_append", "scan_log", "sync", "wipe"]
 
 _ZEROS: Final = bytes(1 << 20)
 
@@ -200,12 +200,7 @@ def sync(file: File) -> None:
     try:
         file.fdatasync()
     except StorageFullError as error:
-        raise failed_sync(error) from error
-
-
-def failed_sync(error: StorageFullError) -> StorageError:
-    """Build the fatal error for a sync that failed because the disk was full."""
-    return StorageError(f"{error}; a failed sync cannot be retried: restart this peer")
+        raise StorageError(f"{error}; a failed sync cannot be retried: restart this peer") from error
 
 
 def _corruption_error(path: Path, offset: int, problem: str) -> CorruptionError:

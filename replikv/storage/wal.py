@@ -15,18 +15,13 @@ from replikv.errors import InternalError, StorageError
 from replikv.raft.entries import HardState, SnapshotMetadata
 from replikv.raft.stable import Write
 from replikv.storage.base import StorageFullError
-from replikv.storage.filesystem import File, FileSystem, OsFile, remove_temporaries
+from replikv.storage.filesystem import File, FileSystem, remove_temporaries
 from replikv.storage.frames import FIRST_SEQUENCE, encode_frame, frame_bytes
 from replikv.storage.records import encode_header_records, encode_writes
-from replikv.storage.replay import Replay, failed_sync, open_log_for_append, scan_log, sync, wipe
+from replikv.storage.replay import Replay, open_log_for_append, scan_log, sync, wipe
 from replikv.storage.segments import FRAMES_START, Segment, SegmentAllocator, SegmentHeader, segment_names
-from replikv.storage.uring import IoUring
 
 __all__ = ["Wal"]
-
-ASYNC_WRITE_BYTES_MAX = 256 * 1024
-"""The largest payload that :meth:`Wal.begin` accepts. That method runs in the event loop, and copying more would take
-over a millisecond."""
 
 
 class Wal:
@@ -65,9 +60,6 @@ class Wal:
         # A write that fails because the disk is full may leave stray bytes after _offset. This is the offset where
         # those bytes end, or 0 if there are none.
         self._leftover_end = 0
-        # The background write in progress, which finish() completes: (ring, frame length, frame checksum, writes,
-        # last log index).
-        self._inflight: tuple[IoUring, int, int, Sequence[Write], int] | None = None
         self._failure: BaseException | None = None
 
     # -- creating and opening ------------------------------------------------------------------------------------------
@@ -163,51 +155,6 @@ class Wal:
             raise
         self._last_index = last_index
 
-    def begin(self, writes: Sequence[Write], ring: IoUring) -> bool:
-        """Start appending the writes as one frame in the background.
-
-        Returns False if that would need extra I/O or take too long, in which case the caller must use :meth:`write`.
-        """
-        self._check_not_failed()
-        last_index = self._last_index_after(writes)
-        fragments = encode_writes(writes)
-        length = _length(fragments)
-        if not fragments or length > ASYNC_WRITE_BYTES_MAX or self._leftover_end or self._offset == FRAMES_START:
-            return False
-        if self._offset + frame_bytes(length) > self._segments[-1].header.length:
-            return False
-        file = self._file
-        assert isinstance(file, OsFile)
-        frame, checksum = encode_frame(fragments, self._sequence, self._previous)
-        try:
-            if not file.begin_write(ring, frame, self._offset):
-                return False
-        except StorageError as error:
-            self._failure = error
-            raise
-        self._inflight = ring, len(frame), checksum, writes, last_index
-        return True
-
-    def finish(self) -> bool:
-        """Complete the write started by :meth:`begin`, and return whether it is durable. If not, call :meth:`write`."""
-        assert self._inflight is not None
-        assert isinstance(self._file, OsFile)
-        (ring, length, checksum, writes, last_index), self._inflight = self._inflight, None
-        try:
-            durable = self._file.end_write(ring)
-        except StorageFullError as error:
-            self._failure = failed_sync(error)
-            raise self._failure from error
-        except StorageError as error:
-            self._failure = error
-            raise
-        if durable:
-            self._appended(length, checksum, writes)
-            self._last_index = last_index
-        else:
-            self._leftover_end = self._offset + length
-        return durable
-
     def release(self, index: int) -> None:
         """Delete the segments that contain no entries beyond ``index``, except for the last segment.
 
@@ -269,11 +216,7 @@ class Wal:
             self._leftover_end = self._offset + len(frame)
             raise
         sync(file)
-        self._appended(len(frame), checksum, writes)
-
-    def _appended(self, length: int, checksum: int, writes: Sequence[Write]) -> None:
-        """Update the log's state after a frame of this length has become durable."""
-        self._offset += length
+        self._offset += len(frame)
         self._sequence, self._previous = self._sequence + 1, checksum
         segment = self._segments[-1]
         for write in writes:

@@ -6,9 +6,8 @@ from pathlib import Path
 import pytest
 
 import replikv
-from benchmarks.deployment import deployments
 from benchmarks.one_host import REDIS, measure_one_host
-from benchmarks.one_host_child import OPERATIONS, WorkerWithoutIoUring
+from benchmarks.one_host_child import OPERATIONS
 
 pytestmark = [pytest.mark.slow, pytest.mark.posix("kills process groups")]
 
@@ -24,18 +23,8 @@ def test_every_operation_is_compared_with_redis_and_a_baseline(tmp_path):
     assert "CPU-bound" in section.notes[0]
     assert list(OPERATIONS) == [row["operation"] for row in rows]
     for row in rows:
-        assert row["without io_uring"] > 0
+        assert row["replikv"] > 0
         assert row["replikv"] / row["Redis"] == row["ratio to Redis"]
         assert row["replikv"] / row["baseline"] == row["ratio to baseline"]
     assert any(b"counter" in path.read_bytes() for path in (tmp_path / "redis").rglob("*.aof"))
     assert set(multiprocessing.active_children()) <= others
-
-
-@pytest.mark.linux("reads /proc")
-def test_the_variant_without_io_uring_opens_no_ring(tmp_path):
-    others = set(multiprocessing.active_children())
-    with deployments(tmp_path, None, kind=WorkerWithoutIoUring, one_host=True) as versions:
-        versions["replikv"].grow(1)
-        (process,) = set(multiprocessing.active_children()) - others
-
-        assert "[io_uring]" not in Path(f"/proc/{process.pid}/maps").read_text(encoding="utf-8")

@@ -221,11 +221,6 @@ def test_52_input_is_never_executed(module: str) -> None:
         assert {"SafeLoader", "CSafeLoader"} == {name[5:] for name in imported if name.endswith("Loader")}
         assert "import yaml" not in (PACKAGE / module).read_text("utf-8")
         imported = {name for name in imported if name.split(".")[0] != "yaml"}
-    if module == "storage/uring.py":
-        text = (PACKAGE / module).read_text("utf-8")
-        assert ["CDLL(None, use_errno=True).syscall"] == re.findall(r"ctypes\.(CDLL.*|.*DLL.*|pythonapi.*)", text)
-        assert {"_SETUP", "_ENTER"} == set(re.findall(r"self\._call\((\w+)", text))
-        imported = imported - {"ctypes"}
     if module in WINDOWS_FUNCTIONS:
         text = (PACKAGE / module).read_text("utf-8")
         assert WINDOWS_FUNCTIONS[module] == set(re.findall(r"\b(?:kernel|security)\.([A-Z]\w+)", text))

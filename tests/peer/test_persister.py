@@ -270,15 +270,12 @@ async def test_without_a_disk_a_write_is_complete_at_once() -> None:
         assert [[write(1)], 1] == storage.batches
 
 
-# -- writes of the kernel ----------------------------------------------------------------------------------------------
+# -- a real disk -------------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[DiskStorage]:
     storage = DiskStorage(tmp_path, segment_bytes=64 * 1024)
-    if storage.ring is None:
-        storage.close()
-        pytest.skip("this system does not offer io_uring, or forbids it")
     membership = Membership.of_voters({"a": "10.0.0.1:7001"})
     storage.initialize(Identity("c", "a", "i", "10.0.0.1:7001", "10.0.0.1:7001"), SnapshotMetadata(0, 0, membership))
     yield storage
@@ -309,8 +306,7 @@ def replaced(descriptor: int, path: str) -> Iterator[None]:
         os.close(other)
 
 
-async def test_kernel_and_thread_take_turns_and_keep_the_order(disk: DiskStorage, tmp_path: Path) -> None:
-    """The thread does what is large or needs a new file. Writes without data keep their place."""
+async def test_writes_keep_their_order_across_segments(disk: DiskStorage, tmp_path: Path) -> None:
     writes = [Write() if number % 5 == 4 else sized(number, 40_000 * (number % 3)) for number in range(1, 60)]
     index = 0
     for place, one in enumerate(writes):
@@ -333,8 +329,7 @@ async def test_kernel_and_thread_take_turns_and_keep_the_order(disk: DiskStorage
     again.close()
 
 
-async def test_kernel_writes_in_flight_finish_at_close(disk: DiskStorage) -> None:
-    """So is what waits behind it."""
+async def test_writes_in_flight_finish_at_close(disk: DiskStorage) -> None:
     async with running(disk) as (persister, _):
         for number in range(1, 10):
             persister.submit(sized(number, 100))
@@ -342,9 +337,8 @@ async def test_kernel_writes_in_flight_finish_at_close(disk: DiskStorage) -> Non
     assert 9 == len(persister.completed)
 
 
-async def test_when_the_kernel_finds_no_room_the_thread_tries_again(
-    disk: DiskStorage, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.linux("writes to /dev/full")
+async def test_writes_resume_in_order_after_enospc(disk: DiskStorage, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "FULL_RETRY_S", 0.001)
     async with running(disk) as (persister, woken):
         persister.submit(sized(1, 100))
@@ -360,7 +354,8 @@ async def test_when_the_kernel_finds_no_room_the_thread_tries_again(
         assert not persister.full
 
 
-async def test_a_failed_kernel_sync_ends_the_persister_and_completes_nothing(disk: DiskStorage) -> None:
+@pytest.mark.linux("needs a sync of /dev/null to fail")
+async def test_a_failed_sync_stops_the_persister_and_completes_nothing(disk: DiskStorage) -> None:
     """It is unknown which bytes are on the disk. /dev/null takes every byte, and cannot be synced."""
     with pytest.raises(ExceptionGroup) as caught, replaced(log_file(disk), "/dev/null"):  # noqa: PT012  # the block raises
         async with running(disk) as (persister, _):

@@ -69,7 +69,7 @@ structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
 trio.run(main, clock=clock)
 """
 
-TRACED = "trace=pwrite64,fdatasync,fsync,rename,unlink,write,io_uring_setup,io_uring_enter"
+TRACED = "trace=pwrite64,fdatasync,fsync,rename,unlink,write"
 FLAGS = ("-f", "--seccomp-bpf", "-y", "-qq", "-s", "24", "-e", "signal=none", "-e", TRACED)
 # The thread, the call, and its first argument: a path, or a descriptor with its path.
 CALL = re.compile(r'^\d+ +(\w+)\((?:\d+<([^>]*)>|"([^"]*)")(?:, (.*))?')
@@ -85,35 +85,26 @@ def reason_to_skip() -> str:
     return f"strace cannot trace: {tried.stderr.decode().strip()}" if tried.returncode or tried.stderr else ""
 
 
-IN_THREAD = ["pwrite64 segment", "fdatasync segment"]
-IN_BACKGROUND = ["io_uring_enter segment"]
-
-
-@pytest.fixture(scope="module", params=[IN_THREAD, IN_BACKGROUND], ids=["thread", "kernel"])
-def write(request: pytest.FixtureRequest) -> list[str]:
-    """The calls of a write to the log."""
-    return request.param
+WRITE = ["pwrite64 segment", "fdatasync segment"]
+"""The calls of a write to the log."""
 
 
 @pytest.fixture(scope="module")
-def phases(tmp_path_factory: pytest.TempPathFactory, write: list[str]) -> dict[str, list[list[str]]]:
+def phases(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[list[str]]]:
     """The calls in each occurrence of a phase, each with the kind of its file, such as "fdatasync segment"."""
     if reason_to_skip():
         pytest.skip(reason_to_skip())
     directory = tmp_path_factory.mktemp("traced")
     program, trace, data = directory / "program.py", directory / "trace", directory / "data"
     program.write_text(PROGRAM)
-    forbidden = ("-e", "inject=io_uring_setup:error=EPERM") if write == IN_THREAD else ()
     done = subprocess.run(
-        ["strace", *FLAGS, *forbidden, "-o", trace, sys.executable, program, data],
+        ["strace", *FLAGS, "-o", trace, sys.executable, program, data],
         capture_output=True,
         text=True,
         timeout=120,
         check=False,
     )
     assert (0, "") == (done.returncode, done.stderr)
-    if write == IN_BACKGROUND and "io_uring_enter" not in trace.read_text():
-        pytest.skip("this system does not offer io_uring, or forbids it")
     found: dict[str, list[list[str]]] = {}
     calls: list[str] = []
     for mark, call in _calls(trace.read_text(), data):
@@ -142,8 +133,6 @@ def _calls(trace: str, data: Path) -> Iterator[tuple[str, str]]:
             mark = MARK.search(line)
             if mark is not None:
                 yield mark[1], ""
-        elif call == "io_uring_enter":
-            yield "", "io_uring_enter segment"
         elif path == data or data in path.parents:
             yield "", f"{call} {_kind(path, data)}"
 
@@ -159,11 +148,11 @@ def by(calls: list[str], *kinds: str) -> list[str]:
 
 
 @pytest.mark.slow
-def test_a_put_is_one_write_and_one_sync(phases: dict[str, list[list[str]]], write: list[str]) -> None:
+def test_a_put_is_one_write_and_one_sync(phases: dict[str, list[list[str]]]) -> None:
     """A put causes exactly one write and one sync. They end before the put returns, also in a cluster of one
     (etcd#14370).
     """
-    assert [write] * 5 == phases["put"]
+    assert [WRITE] * 5 == phases["put"]
 
 
 @pytest.mark.slow
@@ -173,25 +162,23 @@ def test_nothing_is_synced_without_a_reason(phases: dict[str, list[list[str]]]) 
 
 
 @pytest.mark.slow
-def test_puts_at_the_same_time_share_a_sync(phases: dict[str, list[list[str]]], write: list[str]) -> None:
+def test_puts_at_the_same_time_share_a_sync(phases: dict[str, list[list[str]]]) -> None:
     """Concurrent puts share syncs: there is one for each write, and there are far fewer than puts."""
     (calls,) = phases["together"]
-    syncs = len(calls) // len(write)
-    assert write * syncs == calls
+    syncs = len(calls) // len(WRITE)
+    assert WRITE * syncs == calls
     assert 1 <= syncs <= 10
 
 
 @pytest.mark.slow
-def test_a_segment_is_durable_before_it_is_used(phases: dict[str, list[list[str]]], write: list[str]) -> None:
-    """A segment is filled, synced and renamed, and its directory is synced, before the log writes to it. A thread does
-    the first write.
-    """
+def test_a_segment_is_durable_before_it_is_used(phases: dict[str, list[list[str]]]) -> None:
+    """A segment is filled, synced and renamed, and its directory is synced, before the log writes to it."""
     (calls,) = phases["segment"]
     made = by(calls, "new segment", "wal")
     assert ["pwrite64 new segment", "fdatasync new segment"] == made[:2]
     assert ["pwrite64 new segment", "fsync new segment", "rename new segment", "fsync wal"] == made[2:6]
-    frames = [call for call in calls if call in (*IN_THREAD, *IN_BACKGROUND, "fsync wal")]
-    assert [*write, "fsync wal", *IN_THREAD, *write] == frames
+    frames = [call for call in calls if call in (*WRITE, "fsync wal")]
+    assert [*WRITE, "fsync wal", *WRITE, *WRITE] == frames
 
 
 @pytest.mark.slow

@@ -126,7 +126,7 @@ class Member:
 
 def send(message: dict[str, object]) -> None:
     """Write a message to the parent."""
-    # With PYTHONUNBUFFERED, sys.stdout would drop the rest of a write that a pause or io_uring interrupts.
+    # With PYTHONUNBUFFERED, sys.stdout would drop the rest of a write that SIGSTOP interrupts.
     with open(sys.stdout.fileno(), "wb", closefd=False) as output:
         output.write(json.dumps(message).encode() + b"\n")
 

@@ -232,8 +232,11 @@ class SimulatedPersister(Persister):
                 if durable := [write for write in self._next_batch()[0] if write.must_sync]:
                     self._storage.write(durable)
 
-    def _pass_to_thread(self) -> None:
-        super()._pass_to_thread()
+    def _enqueue(self, item: Write | int) -> None:
+        super()._enqueue(item)
+        self._schedule_batch()
+
+    def _schedule_batch(self) -> None:
         if not self._busy and not self._queue.empty():
             self._busy = True
             self._later(lambda: self._store(*self._next_batch()[:2]))
@@ -268,6 +271,7 @@ class SimulatedPersister(Persister):
             self._storage.release(max(released))
         self._busy = False
         self._released(len(released))
+        self._schedule_batch()
 
 
 class SimulatedNoteFiles(NoteFiles):

@@ -5,4 +5,4 @@ from pathlib import Path
 PROGRAMS_DIR = Path(__file__).parents[1] / "programs"
 
 BUFFERED = {"PYTHONUNBUFFERED": ""}
-"""The environment for a program that answers on stdout. Unbuffered, a long answer can lose its end to io_uring."""
+"""The environment for a program that answers on stdout. Unbuffered, a long answer can lose its end to SIGSTOP."""
