@@ -11,7 +11,6 @@ from __future__ import annotations
 import base64
 import dataclasses
 import inspect
-import json
 import math
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -20,6 +19,7 @@ from typing import Any, Final, cast
 
 import trio
 
+from replikv.control.async_client import CallError, open_client
 from replikv.errors import UnavailableError
 from replikv.machine.opaque import OpaqueMachine
 from replikv.machine.replica import Replica
@@ -28,10 +28,7 @@ from replikv.peer.peer import Peer
 from replikv.peer.snapshots.channel import TransferError
 from replikv.peer.snapshots.references import ReferenceLoader
 from replikv.process.callers import check_may_wait
-from replikv.process.sigpipe import NO_SIGNAL
-from replikv.process.threads import run_in_thread
 from replikv.storage.base import Identity
-from replikv.storage.socket_files import CHALLENGE_BYTES, HOST, LoopbackAddress, random_field, short_path, unix_socket
 
 __all__ = ["start_worker"]
 
@@ -123,9 +120,6 @@ class WaitingPeer:
 ASK_S: Final = 0.25
 """How often to poll the host's peer to find out whether the quorum is lost."""
 
-HANDSHAKE_TIMEOUT_S: Final = 10.0
-"""How long to wait for the program on a loopback port, which need not be a peer if the address file is stale."""
-
 
 async def start_worker(nursery: trio.Nursery, peer: Peer, socket: Path) -> Peer:
     """Start a worker's peer, and wait until it can serve reads.
@@ -174,35 +168,12 @@ async def _copy(peer: Peer, path: Path, loader: ReferenceLoader | None) -> Statu
 
 async def _ask(path: Path, arguments: dict[str, bool], on_chunk: Callable[[bytes], None]) -> dict[str, Any] | None:
     """Call ``stranded_state`` on the control socket, and return its result. Raises TransferError if the call fails."""
-    request, received = {"id": 1, "call": "stranded_state", "arguments": arguments}, b""
-    loopback = await run_in_thread(LoopbackAddress.read, path)
-    with trio.socket.from_stdlib_socket(unix_socket()) if loopback is None else trio.socket.socket() as socket:
-        if loopback is None:
-            with short_path(path) as address:
-                await socket.connect(address)
-        else:
-            await _connect_loopback(socket, loopback)
-        await socket.send(json.dumps(request).encode() + b"\n", NO_SIGNAL)
-        while data := await socket.recv(1 << 17):
-            *lines, received = (received + data).split(b"\n")
-            for answer in map(json.loads, lines):
-                if "item" in answer:
-                    on_chunk(base64.b64decode(answer["item"]))
-                elif "error" in answer:
-                    raise TransferError(str(answer["error"]))
-                elif "id" in answer:
-                    return cast("dict[str, Any] | None", answer.get("result"))
-    return None
-
-
-async def _connect_loopback(socket: trio.socket.SocketType, address: LoopbackAddress) -> None:
-    nonce, challenge = random_field(), b""
-    with trio.move_on_after(HANDSHAKE_TIMEOUT_S):
-        await socket.connect((HOST, address.port))
-        await socket.send(nonce + b"\n", NO_SIGNAL)
-        while len(challenge) < CHALLENGE_BYTES and (received := await socket.recv(CHALLENGE_BYTES - len(challenge))):
-            challenge += received
-    await socket.send(address.answer(nonce, challenge), NO_SIGNAL)
+    async with open_client(path) as client:
+        try:
+            status = await client.call("stranded_state", arguments, lambda item: on_chunk(base64.b64decode(item)))
+        except CallError as exc:
+            raise TransferError(exc.kind) from exc
+    return cast("dict[str, Any] | None", status)
 
 
 def _status(node_id: str, fields: dict[str, Any]) -> Status:
