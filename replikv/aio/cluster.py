@@ -546,7 +546,13 @@ class Cluster(ClusterBase):
         """Take a snapshot of this peer's state now, and return once it is durable.
 
         Peers also take snapshots automatically. If the call is cancelled, the snapshot is still completed. Raises
-        ClusterClosedError if the cluster is not running.
+        ClusterClosedError if the cluster is not running. An in-memory peer only compacts its log.
+
+        With ``workers``, and inside :meth:`connect`, the host's peer takes the snapshot, which covers this process's
+        earlier writes and needs no quorum. If that is impossible, the call logs a ``snapshot not confirmed`` warning
+        and returns normally. That happens if this host has no data or a full disk, or if its peer runs in another
+        process without a control socket, lags or is unreachable for ``settings.request_timeout_s``, or is still writing
+        after two more minutes.
         """
         return await self._call(self._wrapped.snapshot)
 

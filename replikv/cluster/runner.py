@@ -18,6 +18,7 @@ from replikv.cluster.blocks import Started
 from replikv.cluster.config import ClusterConfig
 from replikv.cluster.environment import is_sandboxed
 from replikv.cluster.guests import guest_config, run_guest
+from replikv.cluster.host_snapshots import HostSnapshots
 from replikv.cluster.registrations import Registrations
 from replikv.cluster.startup import Startup
 from replikv.cluster.state_dir import create_for_workers, prepare_state_dir
@@ -111,6 +112,8 @@ class Runner:
         self._before_shutdown: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         self.host: Lifecycle | None = None
         """With ``workers``, the lifecycle of the host's peer, whether or not this process is running it."""
+        self.host_snapshots: HostSnapshots | None = None
+        """Set in a worker or a guest, whose own peer has no disk."""
         self._connectivity: ConnectivityCheck | None = None
         self.socket: Path | None = None
         """The control socket of this process's own peer."""
@@ -248,6 +251,9 @@ class Runner:
                     refusal, self.host, self.socket, self._connectivity = exc, None, None, None
             if (guest := await run_in_thread(guest_config, self.config)) is None:
                 raise refusal
+            in_use = self.data_dir if isinstance(refusal, DataDirInUseError) else None
+            socket = None if in_use is None else control_path(in_use, self._settings.control_socket)
+            self.host_snapshots = HostSnapshots(None, socket, self._settings)
             startup = Startup(guest)
             startup.must_exist = True
             try:
@@ -275,9 +281,10 @@ class Runner:
                 slot = await acquire_with_reserve(
                     data_dir, held, partial(acquire_slot, data_dir, first=first), wait=wait
                 )
-            if control_path(data_dir, self._settings.control_socket) is not None:
+            if (host_socket := control_path(data_dir, self._settings.control_socket)) is not None:
                 self.socket = worker_socket(data_dir, slot)
             slots, self.host = self._for_workers(config)
+            self.host_snapshots = HostSnapshots(self.host, host_socket, self._settings)
             if ConnectivityCheck.supports(config):
                 host = self.host
                 self._connectivity = ConnectivityCheck(config, data_dir, slot, lambda: host.is_running)

@@ -19,7 +19,7 @@ from replikv.store.bound.attribution import Attribution, attributed
 if TYPE_CHECKING:
     from replikv.cluster.cluster import Cluster
 
-__all__ = ["LocalClient"]
+__all__ = ["LocalClient", "discard"]
 
 
 class LocalClient:
@@ -61,7 +61,7 @@ class LocalClient:
         """Run a call as one of the peer's tasks. An exception must not escape, because it would stop the peer."""
         try:
             with trio.move_on_after(self._answer_s), attributed(self._attribution):
-                outcome.set_result(await call(Operations(self._cluster, _discard), name, arguments))
+                outcome.set_result(await call(Operations(self._cluster, discard), name, arguments))
         except ReplikvError as exc:
             outcome.set_exception(exc)
         except Exception as exc:
@@ -80,5 +80,6 @@ def _start(start_soon: Callable[..., None], task: Callable[[], object], outcome:
             outcome.set_exception(NoPeerError(str(exc)))
 
 
-async def _discard(_item: object) -> None:
+async def discard(_item: object) -> None:
+    """Drop a streamed item, for a caller of ``Operations`` that needs only results."""
     await trio.lowlevel.checkpoint()

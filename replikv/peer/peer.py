@@ -255,7 +255,8 @@ class Peer:
         driver = self.supervisor.driver
         driver.snapshots.requested = True
         driver.wake()
-        await driver.snapshots.take(driver.applier.index)
+        # A write returns as soon as its command is applied, which may be before the rest of its entry is.
+        await driver.snapshots.take(driver.applier.index + (0 if driver.applier.at_boundary else 1))
         await trio.lowlevel.checkpoint()
 
     async def change_membership(self, changes: Sequence[MemberChange], *, forced: bool) -> None:

@@ -2,19 +2,21 @@
 
 import contextlib
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 from harness.release_process import ReleaseProcess
+from structlog.testing import capture_logs
 from support.polling import wait_until
 from support.ports import ports_in_a_row
 from support.releases import check_out, releases_since
 from support.tiers import long
-from support.workers import Total
+from support.workers import Total, in_snapshot
 
-from replikv import OutcomeUnknownError, UnavailableError, UpgradeRequiredError
+from replikv import OutcomeUnknownError, Settings, UnavailableError, UpgradeRequiredError
 from replikv.blocking import Cluster
 from replikv.prometheus import ClusterCollector
 
@@ -51,6 +53,25 @@ def test_a_worker_starts_from_the_state_of_an_older_peer_that_has_lost_its_quoru
         wait_until(lambda: "replikv_keys" in {family.name for family in ClusterCollector(worker).collect()})
         hosting.kill()
         assert 15 == wait_until(lambda: worker.store.get("discount"), retry_on=UnavailableError)
+
+
+@pytest.mark.parametrize("commit", ["2c7a37f", long("9b14919")])
+def test_a_worker_gets_a_snapshot_from_an_older_peer_or_from_its_successor(tmp_path, start):
+    arguments = {"node_id": "a", "address": f"127.0.0.1:{ports_in_a_row(4)}", "data_dir": tmp_path / "a"}
+    hosting = start(**arguments, workers=True).wait_started()
+    with capture_logs() as logs, Cluster(**arguments, workers=True, settings=Settings(request_timeout_s=60)) as worker:
+        worker.store["first key"] = 1
+        worker.snapshot()
+        assert in_snapshot(tmp_path / "a", "first key")
+        worker.store["second key"] = 2
+        hosting.child.send_signal(signal.SIGSTOP)
+        os.waitpid(hosting.child.pid, os.WUNTRACED)
+        with pytest.raises(TimeoutError):
+            worker.snapshot(timeout_s=0.2)  # the request stays pending
+        hosting.kill()
+        worker.snapshot()
+        assert in_snapshot(tmp_path / "a", "second key")
+    assert "snapshot not confirmed" not in [line["event"] for line in logs]
 
 
 @pytest.mark.parametrize("commit", ["ff5da4e"])

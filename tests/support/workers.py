@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,8 @@ import pytest
 import trio
 
 from replikv import Cluster, MemoryNetwork, MemoryTransport, StateMachine
+from replikv.storage.filesystem import OsFileSystem
+from replikv.storage.snapshotter import SnapshotReader
 from support.clusters import QuickDisk, call_at_once
 from support.disks import use_disk
 
@@ -37,6 +40,31 @@ def starter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nursery: trio.Nurse
         return cluster
 
     return worker
+
+
+def in_snapshot(data_dir: Path, key: str) -> bool:
+    """Return whether the newest snapshot file in a data directory mentions a key."""
+    if (newest := max(data_dir.glob("snapshots/*.snap"), default=None)) is None:
+        return False
+    with contextlib.closing(SnapshotReader(OsFileSystem(), newest)) as reader:
+        return key.encode() in b"".join(reader.chunks())
+
+
+async def start_hosts(start: Start) -> dict[str, Cluster]:
+    """Start two workers on host a, which leads, and one on each other host. Return them by node ID."""
+    workers = {}
+
+    async def work(host: str) -> None:
+        worker = await start(host, machine=Total())
+        await worker.wait_ready()
+        workers[worker.status().node_id] = worker
+
+    async with trio.open_nursery() as nursery:
+        for host in MEMBERS:
+            nursery.start_soon(work, host)
+    await workers["a.1"].transfer_leadership("a")
+    await work("a")
+    return workers
 
 
 class Total(StateMachine):
