@@ -143,7 +143,8 @@ class Supervisor:
         self.current: Runtime | None = None if storage.identity is None else self._new_runtime()
         """The current runtime, or None until the storage has an identity."""
         self._runtimes_started = 1
-        host = config.host
+        if (host := config.host) is not None:
+            host.is_needed = lambda: self.access.is_open
         self.loader = None if host is None else ReferenceLoader(self.replica, system.filesystem(), host)
         """In a worker process, the loader for snapshots in the data directory of the host's peer."""
         self._enrollment = Enrollment(config, transport, self._attributes, self._random, self.loader)
@@ -285,7 +286,9 @@ class Supervisor:
                 self._transport.check_address(address)
 
     async def _close_storage(self) -> None:
-        await self.notes.close(self.lease_holders.running)
+        # Abandoned storage stays locked until the process exits, and a successor may then revoke all of its leases.
+        if self.current is None or not self.driver.persister.abandoned:
+            await self.notes.close(self.lease_holders.running)
         if self.current is not None:
             await self.current.close_storage()
             return

@@ -99,6 +99,8 @@ class LeaseNotes:
         self._slots = {lease: slot for slot, lease in enumerate(self.previous)}
         self._free: list[int] = []
         self._prune_at = 2 * len(self.previous) + PRUNE_THRESHOLD
+        self.may_have_records = True
+        """False if the file is known not to exist, in which case :meth:`close` has nothing to do."""
         self._write()
 
     def claim(self, origin: str, *, trust_unnamed: bool) -> None:
@@ -134,6 +136,7 @@ class LeaseNotes:
 
         ``granted`` contains all of the cluster's leases, and those that this process is about to be granted.
         """
+        self.may_have_records = True
         if len(self._slots) >= self._prune_at:
             for noted in [noted for noted in list(self._slots) if noted not in granted]:
                 self.discard(noted)
@@ -187,7 +190,9 @@ class LeaseNotes:
             if leases:
                 self._files.write(self._path, self._fingerprint + _FORMAT_2 + b"".join(map(_LEASE.pack, leases)))
             else:
-                self._files.remove(self._path)
+                with contextlib.suppress(FileNotFoundError):
+                    self._files.remove(self._path)
+                self.may_have_records = False
 
     def _compute_fingerprint(self) -> bytes:
         facts = f"{self._files.identify(self._path.with_name('lock'))} {self.incarnation}"

@@ -112,19 +112,21 @@ class WorkerSlots:
     async def work(self, number: int, hosted: HostedPeer) -> AsyncGenerator[Startup]:
         """Occupy a slot, and run the host's peer whenever no other process does.
 
-        Yields the Startup for this worker's own peer. The host's peer keeps running until the ``async with`` block
-        exits, even if the block is cancelled, because it may be the leader that the worker's peer needs to shut down.
+        Yields the Startup for this worker's own peer. If the ``async with`` block is cancelled, the host's peer keeps
+        running until the worker's peer has closed, because it may be the leader that the worker needs to shut down.
         If the host's peer fails, the block is cancelled and raises that exception.
         """
         try:
             async with trio.open_nursery() as nursery:
-                hosting = trio.CancelScope(shield=True)
+                hosting, watching = trio.CancelScope(shield=True), trio.CancelScope()
                 nursery.start_soon(self._host, hosted, hosting)
+                nursery.start_soon(self._stop_hosting_when_cancelled, hosting, watching)
                 try:
                     notes = await run_in_thread(SYSTEM.get().lease_notes, self._directory / str(number), "")
                     yield self._startup(number, notes)
                 finally:
                     hosting.cancel()
+                    watching.cancel()
         except BaseExceptionGroup as group:
             raise sole_error(group) from None
 
@@ -175,6 +177,19 @@ class WorkerSlots:
                     await self._run_unless_removed(hosted, removal)
             finally:
                 slot.close()
+
+    @trio.lowlevel.enable_ki_protection
+    async def _stop_hosting_when_cancelled(self, hosting: trio.CancelScope, watching: trio.CancelScope) -> None:
+        """Stop the host's peer even if the worker is stuck in a disk call, so that it gives up leadership in time."""
+        with watching:
+            try:
+                await trio.sleep_forever()
+            finally:
+                watching.shield = True
+                while not hosting.cancel_called:
+                    await trio.sleep(TAKEOVER_S)
+                    if not self.host_peer.is_needed():
+                        hosting.cancel()
 
     def _open_host_slot(self) -> tuple[File, RemovalNote]:
         return open_lock(self._directory / "0"), RemovalNote(self._directory.parent)

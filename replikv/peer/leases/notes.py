@@ -60,8 +60,12 @@ class NoteKeeper:
             self._notes.discard(lease)
 
     async def close(self, running: Collection[int]) -> None:
-        """See :meth:`LeaseNotes.close`. This call is shielded from cancellation."""
-        if self._notes is not None:
+        """See :meth:`LeaseNotes.close`. This call is shielded from cancellation.
+
+        It has no timeout, because the directory must stay locked until the file is up to date. Otherwise, a successor
+        could revoke the ``running`` leases. If there is nothing to update or wait for, it does not touch the disk.
+        """
+        if self._notes is not None and (self._notes.may_have_records or self._limiter.borrowed_tokens):
             with trio.CancelScope(shield=True):
                 await run_in_thread(self._notes.close, running, limiter=self._limiter)
 
