@@ -149,6 +149,7 @@ EVENTS = [
     "snapshot file unreadable",
     "snapshot installed",
     "snapshot interrupted",
+    "snapshot not confirmed",
     "snapshot sending failed",
     "snapshot sending fails again",
     "snapshot sent",

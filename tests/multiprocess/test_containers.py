@@ -41,6 +41,8 @@ def test_settings_locks_and_jobs_survive_the_death_of_the_first_container(run_co
 
     ask(first, "cluster.store.put('settings/discount', 20)")
     wait_until(lambda: ask(second, "settings.discount") == 20)
+    ask(second, "cluster.snapshot()")
+    assert ".snap" in first.exec("ls -R /var/lib/shop")
     ask(first, "held.enter_context(cluster.lock('stock', ttl_s=600)) and None")
     second.exec("replikv lock stock --no-wait -- true", status=5)
 
