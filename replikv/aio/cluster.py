@@ -294,6 +294,8 @@ class Cluster(ClusterBase):
     def status(self) -> Status:
         """Return this peer's current view of itself and the cluster.
 
+        With ``workers``, this describes the worker's own learner, such as ``a.1``, whose role is never ``"leader"``.
+
         Can be called from any thread. Outside the peer's own thread, the call waits for the peer's event loop.
 
         Raises:
@@ -308,7 +310,7 @@ class Cluster(ClusterBase):
         The result is False once the peer has stopped, whether on its own or through :meth:`shutdown`, and when the
         peer's event loop has been stalled for ``settings.request_timeout_s``. It is True in situations that a restart
         would not fix: before and during startup (however long that takes), without a leader or a quorum, and with a
-        full disk.
+        full disk. With ``workers``, it ignores a host's peer that runs in another process.
 
         Can be called from any thread, and never blocks.
         """
@@ -339,6 +341,9 @@ class Cluster(ClusterBase):
     def metrics(self) -> Metrics:
         """Return this peer's counters and measurements, for export to a monitoring system.
 
+        With ``workers``, they describe only the worker's own learner, which has no disk. The Prometheus collector also
+        covers the host's peer.
+
         Like :meth:`status`, this can be called from any thread, and it raises the same errors. A worker process that
         starts without a quorum has no metrics until it has joined. See docs/monitoring.md for the list of metrics and
         advice on which ones to watch.
@@ -353,6 +358,9 @@ class Cluster(ClusterBase):
         Transient conditions are not reported: a startup or election that takes a few seconds, or a member that has been
         unreachable for less than ``settings.voter_replace_after_s``, as during a restart. During a slow startup, the
         findings say what the peer is waiting for.
+
+        With ``workers``, only the process that runs the host's peer reports that peer's own findings, such as a nearly
+        full disk or a failed snapshot. ``replikv doctor`` covers the whole host.
 
         The list ends with any notices, which report something that may be harmless: a failed :meth:`on_change`
         callback, an assignment to a live setting, a permanent task that keeps returning at once, or a worker's past
@@ -476,7 +484,8 @@ class Cluster(ClusterBase):
         the transfer may still complete.
 
         Raises:
-            NotLeaderError: ``to`` was omitted, and this peer is not the leader.
+            NotLeaderError: ``to`` was omitted, and this peer is not the leader. With ``workers``, you can omit ``to``
+                only where :attr:`is_leader` is true, and only if there is another voter.
             ConfigurationError: ``to`` is not a voter, or there is no other voter.
             UnavailableError: The successor did not take over within two election timeouts. The old leader remains in
                 place.
@@ -511,7 +520,8 @@ class Cluster(ClusterBase):
         """Remove a member from the cluster. The member may be this peer or the leader.
 
         The removed peer stops with RemovedError, and rejoins if restarted with ``join=``. With ``force``, the member is
-        removed even if the voters that are still running would not form a majority.
+        removed even if the voters that are still running would not form a majority. To remove a host with ``workers``,
+        pass its configured name, because ``status().node_id`` names only this worker.
 
         Returns once this peer has applied the final configuration. Raises the same errors as :meth:`add_member`, and
         ConfigurationError if the node is not a member or is the last voter.
@@ -582,7 +592,7 @@ class Cluster(ClusterBase):
 
         Two replicas that have applied the same number of commands have the same digest, unless one is corrupt. The cost
         is proportional to the size of the state, and the peer does nothing else meanwhile, so use this only in tests
-        and manual checks.
+        and manual checks. With ``workers``, this describes the worker's replica, not the host's data.
         """
         return self._call_sync(self._wrapped.digest)
 

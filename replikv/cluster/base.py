@@ -54,7 +54,7 @@ class ClusterBase(ProcessLocal):
         If you call this inside an ``async with`` block, exit the block yourself afterwards. Unless the block holds a
         lease, its body keeps running without the cluster. Repeated calls do nothing. If the cluster has never been
         started, the next attempt to start it raises ClusterClosedError. If this call is cancelled, the peer still shuts
-        down.
+        down. With ``workers``, only this worker stops, and any other keeps the host's peer running.
 
         From another thread, use ``trio.from_thread.run(cluster.shutdown)``. If trio did not start that thread, also
         pass ``trio_token=``.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import ChainMap
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
@@ -245,6 +246,15 @@ class Peer:
                 raise UnavailableError(f"{successor} did not take over leadership in time: {why_unavailable(driver)}")
         driver.placement.pin(successor)
         await trio.lowlevel.checkpoint()
+
+    async def transfer_leadership_from(self, host: Peer) -> None:
+        """Have the host's peer, which leads and runs in this worker's process, choose a successor and step down."""
+        try:
+            await host.transfer_leadership(None)
+        except ConfigurationError as exc:  # without a successor, all of a host's workers raise the same class
+            raise NotLeaderError(str(exc), host.node_id) from None
+        with trio.move_on_after(self.settings.election_timeout_s), contextlib.suppress(UnavailableError):
+            await self.barrier()  # so that this worker's status names the new leader
 
     async def snapshot(self) -> None:
         """Take a snapshot of this peer's state, and wait until it is durable. Cancelling does not abort it.
