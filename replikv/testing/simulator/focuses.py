@@ -231,7 +231,7 @@ FOCUSES: Final = {
         stalls=(0.0, 0.6),
         partitions=(0.0, 0.8),
         ambushes=0.15,
-        chaos_s=10.0,
+        chaos_s=20.0,
     ),
     "busy leader": Focus(
         _FAST,

@@ -48,7 +48,7 @@ class Jobs:
                 kinds[number % 3],
                 cut_off=random.choice(("skip", "repeat")),
                 timeout_s=random.choice((None, 0.9 * period_s)),
-                retries=random.choice((0, 0, 1, 2)),
+                retries=random.choice((0, 1, 1, 2)),
                 grace_s=random.choice((0.0, 0.3)),
             )
             for number in range(count)
