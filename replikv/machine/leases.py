@@ -89,6 +89,8 @@ class Leases:
         """Maps the id of each key lease to whether it is reclaimable."""
         self.spare: SortedSet[int] = SortedSet()
         """The reclaimable leases without a key, oldest first. This index is rebuilt when a snapshot is restored."""
+        self.left_by_counts: set[int] = set()
+        """The spare leases whose key was a rate limit count (see ``urgency.py``). This is not replicated state."""
         self.clock_ms = 0
         """The lease clock: the time that leaders have measured, as of the last checkpoint."""
         self.deadlines_ms: dict[int, int] = {}
@@ -146,6 +148,7 @@ class Leases:
         if lease in self.key_leases:
             self.key_leases[lease] = False
             self.spare.discard(lease)
+            self.left_by_counts.discard(lease)
 
     def skip(self, numbers: int) -> None:
         """Skip lease numbers for a new log, and erase the deadlines of leases whose renewal may have been lost."""
@@ -164,6 +167,7 @@ class Leases:
         self.requested_by.pop(lease, None)
         if self.key_leases.pop(lease, None):
             self.spare.discard(lease)
+            self.left_by_counts.discard(lease)
         self.deadlines_ms.pop(self.number_of(lease), None)
         number = self.numbers.pop(lease, None)
         if number is not None:

@@ -34,7 +34,10 @@ from replikv.machine.keyvalue import KeyValueMachine
 from replikv.machine.lease_commands import LEASE_OPERATIONS, apply_lease_command
 from replikv.machine.leases import LeasesRestorer
 from replikv.machine.opaque import OpaqueMachine
+from replikv.machine.ranges import KeyRange
+from replikv.machine.reserved_keys import LIMITS_PREFIX
 from replikv.machine.sessions import Sessions, SessionsRestorer
+from replikv.machine.urgency import CLIENT_OPERATIONS, LEADER_OPERATIONS, Urgency
 from replikv.machine.value_cache import CacheBudget
 
 __all__ = ["NUMBERS_LEFT_OUT", "Replica", "Restorer"]
@@ -61,6 +64,7 @@ _CUSTOM: Final = int(CommandKind.CUSTOM)
 _REGISTER: Final = int(CommandKind.REGISTER)
 _SEAL: Final = int(CommandKind.SEAL)
 _CLUSTER: Final = int(CommandKind.CLUSTER)
+_OPERATION: Final = slice(HEADER_BYTES, HEADER_BYTES + 1)
 _NODE_ID_BYTES_MAX: Final = 1024
 _APPLIED_BYTES: Final = 64 * 1024
 """The size limit for one :meth:`Replica.apply_some` call, counting both the commands and the changes they make.
@@ -141,18 +145,13 @@ class Replica:
         self._trims = 0
         self.cache_budget = CacheBudget()
         """Limits the memory of ``keyspace.value_cache``."""
-        # The positions before and at the end of the latest run of consecutive checkpoints.
-        self._before_checkpoints = self._last_checkpoint = 0
+        self.urgency = Urgency()
+        """Which commands call for a backup. A restore replaces this object."""
 
     @property
     def keyspace(self) -> Keyspace:
         """The map's data. A restore replaces this object, so do not hold on to it across an ``await``."""
         return self.map.keyspace
-
-    @property
-    def changed_position(self) -> int:
-        """The position, not counting the latest commands if they were checkpoints, which only mark the passing time."""
-        return self._before_checkpoints if self.position == self._last_checkpoint else self.position
 
     # -- commands ------------------------------------------------------------------------------------------------------
 
@@ -217,7 +216,12 @@ class Replica:
             return _FAILED + b"the command is of another version of replikv: upgrade this cluster"
         execute: Callable[[bytes, int], bytes]
         if kind == _MAP:
-            execute = self._execute_map
+            execute, operation = self._execute_map, command[_OPERATION]
+            if not session_id and operation in LEADER_OPERATIONS:
+                return self.urgency.observe(position, self.map, execute, command, HEADER_BYTES)
+            if session_id and operation in CLIENT_OPERATIONS:
+                arguments = position, session_id, sequence, below, execute, command, HEADER_BYTES
+                return self.urgency.observe(position, self.map, self.sessions.answer, *arguments)
         elif kind == _CUSTOM:
             if self.custom is None:
                 raise self._stop_at(Versions(0, 1))
@@ -285,9 +289,7 @@ class Replica:
             elif operation in LEASE_OPERATIONS and self.cluster_settings.versions.commands >= EXPIRY_VERSION:
                 apply_lease_command(self.map.leases, command[offset:])
                 if operation == ClusterOperation.CHECKPOINT:
-                    if self._last_checkpoint != self.position - 1:
-                        self._before_checkpoints = self.position - 1
-                    self._last_checkpoint = self.position
+                    self.urgency.note_checkpoint(self.position)
             else:
                 return _UNKNOWN_COMMAND
         except (IndexError, struct.error, InternalError):
@@ -410,7 +412,7 @@ class Replica:
         self.map.replace_keyspace(other.keyspace)
         self.sessions, self.position = other.sessions, other.position
         self.map.leases = other.map.leases
-        self._before_checkpoints = self._last_checkpoint = 0
+        self.urgency = Urgency()
         self.has_custom_state = other.has_custom_state
         self.cluster_settings = self.map.cluster_settings = other.cluster_settings
 
@@ -538,6 +540,10 @@ class Restorer:
                 f"the snapshot has keys attached to leases that are missing from it: {sorted(unknown)[:8]}"
             )
         leases.spare.update(filter(leases.key_leases.get, leases.key_leases.keys() - keyspace.attachments.leases()))
+        if keyspace.count_retained(KeyRange(prefix=LIMITS_PREFIX)):
+            # A snapshot does not say which key a spare lease had, and a moving window leaves one for every request.
+            # Mistaking another for a count's is harmless: it has no key, and the application has never used its id.
+            leases.left_by_counts.update(leases.spare)
         custom = OpaqueMachine()
         custom.restore(self._custom)
         state = Replica(custom)

@@ -5,7 +5,7 @@ backup does not include that change. The leader has the shortest delay, so it is
 voter steps in if the leader fails to write. A replica contains only committed state, so any peer's backup is valid.
 
 The backups omit the history, so each one is about as large as the live map. ``storage/generations.py`` decides which
-cluster may write to a location, and which files are kept.
+cluster may write to a location, and which files are kept. ``machine/urgency.py`` decides which changes can wait.
 """
 
 from __future__ import annotations
@@ -43,6 +43,10 @@ CHECK_S: Final = 60.0
 """How often an idle leader checks that its backup still exists. This is also the extra delay before a learner writes a
 backup itself."""
 
+DEFERRAL_S: Final = 600.0
+"""How long rate limit counts wait for a backup. They change with every request, and losing them costs little, whereas
+frequent backups would push out the one from before a mistake."""
+
 REASON_CHARACTERS_MAX: Final = 300
 """The maximum length of an error message shared with other members. It is sent in hellos, which must stay small."""
 
@@ -75,6 +79,9 @@ class ContinuousBackup:
         # The position of this cluster's newest backup as of the last listing, and its creation time on trio's clock.
         self._saved = 0
         self._saved_at = -math.inf
+        # A position that only deferrable commands separate from that backup, and when the replica had reached it.
+        self._deferred = 0
+        self._deferred_at = math.inf
         self.last_created: datetime | None = None
         """When this cluster's newest backup was written, as of the last listing."""
         self._has_listed = self._has_warned = False
@@ -148,19 +155,31 @@ class ContinuousBackup:
         wanted, changed_at = self._saved, math.inf
         while True:
             await trio.sleep(least_s / 6)
-            now, raft = trio.current_time(), self._runtime().driver.node.raft
-            changed = min(self._position(), self._runtime().replica.changed_position)
-            if wanted <= self._saved < changed:
-                wanted, changed_at = changed, now
-            due_at = max(changed_at + least_s, self._saved_at + self._interval_s())
-            if raft.role is Role.LEADER:
-                due_at = due_at if wanted > self._saved else listed_at + CHECK_S
-            elif raft.membership.is_voter(raft.id) or raft.leader == NO_NODE:
-                due_at += self._interval_s()
-            else:
-                due_at += self._interval_s() + CHECK_S
-            if now >= due_at:
+            now, position, urgency = trio.current_time(), self._position(), self._runtime().replica.urgency
+            if wanted <= self._saved < (urgent := urgency.last_urgent_change(position)):
+                wanted, changed_at = urgent, now
+            if self._deferred <= self._saved < (changed := urgency.last_change(position)):
+                self._deferred, self._deferred_at = changed, now
+            interval_s, standby_s = self._interval_s(), self._standby_s()
+            if wanted > self._saved:
+                if now >= max(changed_at + least_s, self._saved_at + interval_s) + standby_s:
+                    return wanted
+                continue
+            # Any backup that a peer begins during the deferral covers this position, so no clocks are compared. The
+            # other peers' deferrals are not in step with the leader's, and have to outlast its uploads as well.
+            deferral_s = max(DEFERRAL_S, interval_s) + (standby_s + CHECK_S if standby_s else 0.0)
+            if self._deferred > self._saved and now >= self._deferred_at + deferral_s:
+                self._deferred_at = now
+                return self._deferred
+            if not standby_s and now >= listed_at + CHECK_S:
                 return wanted
+
+    def _standby_s(self) -> float:
+        """Return how long this peer leaves a backup to the others once it is due, which is 0 only on the leader."""
+        raft = self._runtime().driver.node.raft
+        if raft.role is Role.LEADER:
+            return 0.0
+        return self._interval_s() + (0.0 if raft.membership.is_voter(raft.id) or raft.leader == NO_NODE else CHECK_S)
 
     async def _list(self, origin: str) -> Listing:
         names = await self._call(self.location.names)
