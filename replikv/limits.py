@@ -63,6 +63,8 @@ class ReplikvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     ``fixed-window`` writes for every request. A moving window needs extra writes when requests compete for one key, so
     avoid it for a limit that all clients share. slowapi blocks its event loop during a write, as it does with Redis.
 
+    Counts are whole numbers, so a fractional cost is rounded up. To charge halves, double the costs and the limit.
+
     Calls block, and are allowed in an event loop. Statistics, ``test()`` and refusals read the local replica while
     :meth:`~replikv.blocking.Cluster.ready` is true, so they can briefly miss another worker's hit or ``clear()``.
 
@@ -120,15 +122,20 @@ class ReplikvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
             raise ConfigurationError(f"timeout_s must be a positive number of seconds, not {timeout_s!r:.100}")
         self._access = BoundedAccess(cluster.blocking if isinstance(cluster, aio.Cluster) else cluster)
         self._timeout_s = timeout_s
+        self.storage = cluster
+        """The cluster. ``flask limiter config`` expects every storage to have its backend under this name."""
 
     @property
     def base_exceptions(self) -> tuple[type[Exception], ...]:
         """The errors that ``wrap_exceptions`` applies to."""
         return ReplikvError, OSError
 
-    def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        """Add to a fixed window, which begins with its first hit, and return its count."""
-        return self._hit(_FixedWindow(key, expiry), amount)
+    def incr(self, key: str, expiry: int, amount: float = 1, *, elastic_expiry: bool = False) -> int:
+        """Add to a fixed window, which begins with its first hit, and return its count.
+
+        With ``elastic_expiry``, which only ``limits`` 4 passes, each hit extends the window to its full length.
+        """
+        return self._hit((_ElasticWindow if elastic_expiry else _FixedWindow)(key, expiry), amount)
 
     def get(self, key: str) -> int:
         """Return the count of a fixed window."""
@@ -139,7 +146,7 @@ class ReplikvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         groups, now_us = self._groups(_FixedWindow.name_of(key))
         return max(groups, default=now_us) / SECOND_US
 
-    def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+    def acquire_entry(self, key: str, limit: int, expiry: int, amount: float = 1) -> bool:
         """Add to a moving window if it has room, and return whether it did."""
         return self._hit(_MovingWindow(key, expiry, limit), amount) <= limit
 
@@ -148,7 +155,7 @@ class ReplikvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         groups, now_us = self._groups(_MovingWindow.name_of(key))
         return min(groups) / SECOND_US - expiry if groups else now_us / SECOND_US, sum(groups.values())
 
-    def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+    def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: float = 1) -> bool:
         """Add to a sliding window counter if it has room, and return whether it did."""
         return self._hit(_SlidingWindow(key, expiry, limit), amount) <= limit
 
@@ -202,12 +209,18 @@ class ReplikvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         state, now_us = _State.read(self._access.fresh_store(self._deadline()), name), _now_us()
         return state.live(now_us), now_us
 
-    def _hit(self, window: _Window, cost: int) -> int:
+    def _hit(self, window: _Window, amount: float) -> int:
         """Record a hit unless it exceeds the limit. Either way, return the count including this hit."""
-        deadline = self._deadline()
+        cost, deadline = _whole(amount), self._deadline()
         store, now_us = self._access.fresh_store(deadline), _now_us()
         count = window.count(_State.read(store, window.name).live(now_us), now_us) + cost
         return count if count > window.limit or not cost else self._access.call(deadline, window.hit, store, cost)
+
+
+def _whole(cost: float) -> int:
+    """Round away from zero, so that no hit is free, and a negative cost gives back what the positive one took."""
+    size = COUNT_MAX + 1 if abs(cost) == math.inf else math.ceil(abs(cost))
+    return -size if cost < 0 else size
 
 
 def _now_us() -> int:
@@ -356,6 +369,14 @@ class _FixedWindow(_Window):
 
     def end_us(self, groups: _Groups, now_us: int) -> int:
         return max(groups, default=now_us + self.length_us)
+
+
+class _ElasticWindow(_FixedWindow):
+    def end_us(self, groups: _Groups, now_us: int) -> int:  # noqa: ARG002
+        return now_us + self.length_us
+
+    async def _replace(self, store: Store, revision: int, groups: _Groups, now_us: int) -> bool:
+        return await super()._replace(store, revision, {max(groups): sum(groups.values())}, now_us)
 
 
 class _MovingWindow(_Window):

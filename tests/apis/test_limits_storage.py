@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import flask
+import flask_limiter.commands
 import pytest
 from fastapi import FastAPI, Request, Response
 from fastapi.testclient import TestClient
@@ -317,3 +318,27 @@ def test_the_documented_limiter_serves_all_requests_that_wait_when_an_outage_beg
     app.get("/")(limiter.limit("100/hour")(lambda: ""))
     with stalled(cluster), ThreadPoolExecutor(4) as pool:
         assert [200] * 4 == list(pool.map(lambda _: app.test_client().get("/").status_code, range(4)))
+
+
+@every_strategy
+@pytest.mark.parametrize(("cost", "admitted"), [(1.0, 4), (0.5, 4), (1.5, 2), (0.0, 6), (float("inf"), 0)])
+def test_a_float_cost_is_rounded_up(cluster, clock, strategy, cost, admitted):
+    limiter = limiter_of(cluster, strategy)
+    assert admitted == sum(limiter.hit(parse("4/hour"), cost=cost) for _ in range(6))
+
+
+@pytest.mark.parametrize(("is_elastic", "counts"), [(False, [1, 2, 1, 1]), (True, [1, 2, 3, 1])])
+def test_a_fixed_window_accepts_the_arguments_of_limits_4(cluster, clock, is_elastic, counts):
+    storage = limiter_of(cluster).storage
+    for pause_s, count in zip([0, 400, 400, 601], counts, strict=True):
+        clock.now += pause_s
+        assert count == storage.incr("key", 600, elastic_expiry=is_elastic, amount=1)
+
+
+def test_flask_limiter_shows_its_configuration_without_the_secret():
+    address, app = f"{HOST}:{free_ports(1)[0]}", flask.Flask("shop")
+    with blocking.Cluster("a", address=address, secret="swordfish" * 4) as cluster:
+        options = {"cluster": cluster, "timeout_s": 60}
+        flask_limiter.Limiter(lambda: "client", app=app, storage_uri="replikv://", storage_options=options)
+        result = app.test_cli_runner().invoke(flask_limiter.commands.config, env={"COLUMNS": "200"})
+    assert (0, True, False) == (result.exit_code, "OK" in result.output, "swordfish" in result.output)
