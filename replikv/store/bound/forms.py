@@ -17,11 +17,12 @@ import contextlib
 import datetime
 import decimal
 import enum
+import functools
 import re
 import uuid
 from collections.abc import Collection, Iterator, Mapping
 from collections.abc import Set as AbstractSet
-from typing import Any, Final
+from typing import Any, Final, Literal, NamedTuple
 
 from replikv.errors import EncodingError, SchemaError, ValueTooLargeError
 from replikv.machine.values import DEPTH_MAX, encode_value
@@ -38,6 +39,8 @@ __all__ = ["Converted", "check_round_trip", "converted", "stored_equivalent"]
 
 _PLAIN: Final = ATOMS | {datetime.datetime, datetime.date, decimal.Decimal, uuid.UUID}
 _SEQUENCES: Final = (list, tuple, collections.deque)
+_COLLECTIONS: Final = (*_SEQUENCES, AbstractSet)
+_CONTAINERS: Final = (*_SEQUENCES, Mapping)
 
 
 class Converted(bytes):
@@ -139,7 +142,9 @@ class _Converter:
 
     def __init__(self, bindings: list[Binding], bytes_max: int, *, as_library: bool) -> None:
         self._bindings = bindings
-        self._bytes_max = self._items_left = bytes_max
+        self._bytes_max = bytes_max
+        self._size = 0
+        self._nested_keys = {key for each in bindings for key, field in each.fields.items() if field.is_nested}
         self._as_library = as_library
         self.has_alternative = False
         """Whether ``as_library`` may make a difference to the value."""
@@ -151,38 +156,64 @@ class _Converter:
 
     def _plain(self, key: str, value: Any, depth: int) -> Any:
         """Convert a part of the value. ``key`` is that of the innermost field that contains the part."""
-        kind = type(value)
+        kind: type = type(value)
         if kind in _PLAIN:
-            return value
+            return self._counted(value)
         if not depth:
             raise ValueTooLargeError(f"the value is nested deeper than {DEPTH_MAX} levels, or contains itself")
+        shape = _shape_of(kind)
+        if shape == "object":
+            if type(value := self._unpacked(key, value)) is not dict:
+                return self._plain(key, value, depth)
+            return self._plain_dict(key, value, depth - 1)
         depth -= 1
-        if _is_secret(value):
+        if shape == "secret":
             self._check_is_secret(key)
             return self._plain(key, _revealed(value), depth)
         if isinstance(value, enum.Enum):
             return self._plain(key, value.value, depth)
-        if library_of(kind) or _is_root_model(value):
-            return self._plain(key, self._unpacked(key, value), depth + (not _is_root_model(value)))
+        if shape == "root model":
+            return self._plain(key, self._unpacked(key, value), depth)
+        if kind is list:  # avoids the slow checks for abstract classes
+            return tuple(self._plain_items(key, value, depth))
         if isinstance(value, Mapping):
-            pairs = [
-                (self._plain(key, name, depth), self._plain(self._key_of(key, name), item, depth))
-                for name, item in self._counted(value.items())
-            ]
+            return self._plain_dict(key, value, depth)
+        if isinstance(value, _COLLECTIONS):
+            items = self._plain_items(key, value, depth)
+            return _unordered(items) if isinstance(value, AbstractSet) else tuple(items)
+        return self._counted(self._scalar(value))
+
+    def _plain_items(self, key: str, value: Collection[Any], depth: int) -> list[Any]:
+        self._grow(len(value))
+        return [self._plain(key, item, depth) for item in list(value)]
+
+    def _plain_dict(self, key: str, value: Mapping[Any, Any], depth: int) -> dict[Any, Any]:
+        self._grow(2 * len(value))
+        entries, size, is_nested = {}, 0, key in self._nested_keys
+        for name, item in list(value.items()):
+            if type(name) is str and not is_nested:  # inlined, because this is most of a table
+                kind = type(item)
+                size += len(name) + len(item) if kind is str or kind is bytes else len(name)
+                entries[name] = item if kind in _PLAIN else self._plain(key, item, depth)
+                continue
+            plain_name, plain_item = self._plain(key, name, depth), self._plain(self._key_of(key, name), item, depth)
             try:
-                return dict(pairs)
+                entries[plain_name] = plain_item
             except TypeError:
                 raise EncodingError("an object with fields cannot be a dict key: use a list of pairs") from None
-        if isinstance(value, (*_SEQUENCES, AbstractSet)):
-            items = [self._plain(key, item, depth) for item in self._counted(value)]
-            return _unordered(items) if isinstance(value, AbstractSet) else tuple(items)
-        return self._scalar(value)
+        self._grow(size)
+        return entries
 
-    def _counted(self, items: Collection[Any]) -> list[Any]:
-        self._items_left -= len(items)  # each takes at least a byte
-        if self._items_left < 0:
+    def _counted(self, atom: Any) -> Any:
+        if type(atom) is str or type(atom) is bytes:
+            self._grow(len(atom))
+        return atom
+
+    def _grow(self, size: int) -> None:
+        """Add to a lower bound on the encoded size, in which each item's first byte counts with its container."""
+        self._size += size
+        if self._size > self._bytes_max:
             raise ValueTooLargeError(f"the value is larger than {self._bytes_max} bytes; raise value_bytes_max")
-        return list(items)
 
     def _scalar(self, value: Any) -> Any:
         if isinstance(value, datetime.timedelta):
@@ -205,25 +236,22 @@ class _Converter:
 
     def _unpacked(self, key: str, value: Any) -> Any:
         """Return an object's fields under the names that its class takes."""
-        is_model = _is_root_model(value) or library_of(type(value)) == "pydantic"
-        config: Any = getattr(value, "__struct_config__", None)
-        tag = {} if config is None or config.tag_field is None else {config.tag_field: config.tag}
-        is_array = config is not None and config.array_like
-        self.has_alternative |= is_model or bool(tag) or is_array
-        if is_model and self._as_library:
+        layout = _layout_of(value.__class__)
+        self.has_alternative |= layout.is_model or bool(layout.tag) or layout.is_array
+        if layout.is_model and self._as_library:
             try:
                 return value.model_dump(by_alias=True, round_trip=True, warnings=False)
             except (TypeError, ValueError):
                 raise EncodingError("the model cannot be serialized") from None
-        if _is_root_model(value):
+        if layout.is_root_model:
             return value.root
-        entries = dict(tag if self._as_library else (is_model and value.model_extra) or ())
-        for name, field in fields_of(value.__class__).items():
-            if not field.shown:
-                self._check_is_secret(self._key_of(key, name))
+        for name in layout.hidden:
+            self._check_is_secret(self._key_of(key, name))
+        entries = dict(layout.tag if self._as_library else (layout.is_model and value.model_extra) or ())
+        for name, argument in layout.arguments.items():
             if (item := getattr(value, name, MISSING)) is not MISSING:
-                entries[field.argument] = item
-        return list(entries.values()) if is_array and self._as_library else entries
+                entries[argument] = item
+        return list(entries.values()) if layout.is_array and self._as_library else entries
 
     def _key_of(self, key: str, name: object) -> str:
         """Return the key of the nested field with this name or alias. If there is none, return ``key``."""
@@ -252,16 +280,45 @@ def _unordered(items: list[Any]) -> Any:
         return sorted(items, key=repr)
 
 
-def _is_root_model(value: Any) -> bool:
-    return bool(getattr(type(value), "__pydantic_root_model__", False))
+@functools.lru_cache(256)
+def _shape_of(kind: Any) -> Literal["secret", "root model", "object", "other"]:
+    if hasattr(kind, "get_secret_value") or is_secret_class(kind):
+        return "secret"
+    if getattr(kind, "__pydantic_root_model__", False):
+        return "root model"
+    return "object" if library_of(kind) and not issubclass(kind, enum.Enum) else "other"
 
 
-def _is_secret(value: Any) -> bool:
-    return hasattr(type(value), "get_secret_value") or is_secret_class(type(value))
+class _Layout(NamedTuple):
+    """What all objects of a class have in common. Finding that out for each row would take most of a table's time."""
+
+    arguments: dict[str, str]
+    """Maps the name of each field to that of its parameter."""
+    hidden: list[str]
+    """The fields that the class omits from its ``repr``."""
+    is_model: bool
+    is_root_model: bool
+    tag: dict[str, Any]
+    is_array: bool
+
+
+@functools.lru_cache(256)
+def _layout_of(kind: Any) -> _Layout:
+    is_root_model, config = _shape_of(kind) == "root model", getattr(kind, "__struct_config__", None)
+    fields = {} if is_root_model else fields_of(kind)
+    return _Layout(
+        arguments={name: field.argument for name, field in fields.items()},
+        hidden=[name for name, field in fields.items() if not field.shown],
+        is_model=is_root_model or library_of(kind) == "pydantic",
+        is_root_model=is_root_model,
+        tag={} if config is None or config.tag_field is None else {config.tag_field: config.tag},
+        is_array=config is not None and config.array_like,
+    )
 
 
 def _revealed(value: Any) -> Any:
-    if not _is_secret(value):
+    kind: type = type(value)
+    if _shape_of(kind) != "secret":
         return value
     return value.get_secret_value() if hasattr(value, "get_secret_value") else str(value)  # as with Starlette's
 
@@ -273,18 +330,32 @@ def _is_equal(written: Any, read: Any, *, is_strict: bool = False) -> bool:
     """
     if written is MISSING or read is MISSING:
         return False
-    if written is read or (type(written) in _PLAIN and not is_strict):
+    kind: type = type(written)
+    if written is read or (kind in _PLAIN and (not is_strict or written == read)):
         return True
-    if _is_secret(written):
+    shape = _shape_of(kind)
+    if shape == "secret":
         return _is_equal(_revealed(written), _revealed(read), is_strict=True)
-    if library_of(type(written)) and not isinstance(written, enum.Enum):
-        return type(read) is type(written) and _is_equal(_entries(written), _entries(read), is_strict=True)
-    if isinstance(written, Mapping | list | tuple | collections.deque):
+    if shape == "object":
+        return type(read) is type(written) and _has_equal_fields(written, read)
+    if isinstance(written, _CONTAINERS):
         return all(_is_equal(one, other, is_strict=is_strict) for one, other in _pairs(written, read))
     if type(written) is type(read) and (lacks(written, "__eq__") or isinstance(written, datetime.datetime)):
         # In the hour that repeats when daylight saving time ends, datetimes in different zones are never equal.
         return bool(written == read) or str(written) == str(read)
     return bool(written == read or (written != written and read != read))  # only NaN differs from itself
+
+
+def _has_equal_fields(written: Any, read: Any) -> bool:
+    """Compare two objects of one class. Its ``__eq__`` will not do, because it may ignore some of the fields."""
+    layout = _layout_of(written.__class__)
+    if layout.is_model and (written.model_extra or read.model_extra):
+        return _is_equal(_entries(written), _entries(read), is_strict=True)
+    for name in layout.arguments:
+        one, other = getattr(written, name, None), getattr(read, name, None)
+        if not (type(one) in ATOMS and one == other) and not _is_equal(one, other, is_strict=True):
+            return False
+    return True
 
 
 def _entries(value: Any) -> dict[str, Any]:

@@ -14,8 +14,9 @@ from support.clusters import running
 from support.costs import counting_calls
 from support.tiers import slow
 
-from replikv import Cluster, SchemaError
+from replikv import Cluster, SchemaError, Settings, ValueTooLargeError
 from replikv.control.operations import Operations
+from replikv.machine.values import encode_value
 from replikv.store.bound.secrets import HIDDEN
 
 Table = dict[str, dict[str, int | str]]
@@ -234,3 +235,42 @@ async def test_a_large_value_is_masked_outside_the_event_loop():
             assert masked == (await peer.get("s/table", masked=True))["value"]
             assert masked == (await peer.setting_history("s/table"))["records"][0]["new"]["value"]
     assert calls["Credentials._replaced"] < 100
+
+
+def table_classes(library):
+    """Return the class of a row, and that of settings with a list of rows."""
+
+    def define(name, **fields):
+        if library == "pydantic":
+            return pydantic.create_model(name, **{field: (kind, ...) for field, kind in fields.items()})
+        if library == "attrs":
+            return attrs.make_class(name, {field: attrs.field(type=kind) for field, kind in fields.items()})
+        return (msgspec.defstruct if library == "msgspec" else dataclasses.make_dataclass)(name, list(fields.items()))
+
+    row = define("Row", limit=int, plan=str, region=str)
+    return row, define("Tenants", table=list[row])
+
+
+@pytest.mark.parametrize("library", ["pydantic", "dataclasses", "attrs", "msgspec"])
+async def test_a_table_of_objects_costs_at_most_three_times_as_much_as_dicts(autojump_clock, library):
+    (row, tenants), dicts = table_classes(library), list(rows(300).values())
+    objects, costs = [row(**each) for each in dicts], []
+    async with Cluster("a") as cluster:
+        for prefix, table in [("dicts/", dicts), ("objects/", objects)]:
+            settings = cluster.bind(prefix, tenants(table=[]))
+            with counting_calls() as calls:
+                await cluster.store.put(f"{prefix}table", table)
+            costs.append(calls.total())
+            assert objects == settings.table
+    assert costs[1] <= 3 * costs[0]
+
+
+async def test_conversion_stops_at_the_size_limit_and_not_before(autojump_clock):
+    (row, tenants), plain = table_classes("pydantic"), {"limit": 1, "plan": "x" * 20, "region": "eu"}
+    limit = len(encode_value([plain] * 100, 1 << 20))
+    async with Cluster("a", settings=Settings(value_bytes_max=limit)) as cluster:
+        cluster.bind("s/", tenants(table=[]))
+        await cluster.store.put("s/table", [row(**plain)] * 100)
+        with counting_calls() as calls, pytest.raises(ValueTooLargeError):
+            await cluster.store.put("s/table", [row(**plain)] * 500)
+    assert 0 < calls["_Converter._unpacked"] <= 101
