@@ -88,6 +88,11 @@ class _ClusterBlock(ThreadBlock[object]):
         self._lifecycle.forbid_implicit_start()
         return cluster
 
+    def enter_without_body(self) -> None:
+        """Enter the block without keeping the caller's frame, which would keep the whole stack's locals alive."""
+        self.__enter__()
+        self._entry.end()
+
     def abandon(self) -> None:
         try:
             super().abandon()
@@ -429,7 +434,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
             return
         block = self._enter(use, timeout_s)
         try:
-            block.__enter__()
+            block.enter_without_body()
             self._starts.append(block)
         except BaseException:
             block.abandon()

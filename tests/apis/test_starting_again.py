@@ -1,13 +1,18 @@
 """One Cluster object is started many times, and entered while it runs. Errors of a start name their remedy."""
 
 import asyncio
+import contextlib
+import gc
 import pickle
+import weakref
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import ContextVar
 
 import pytest
 import trio
 from asyncio_runs import run
 from structlog.testing import capture_logs
+from support.projects import project  # noqa: F401
 
 import replikv
 from replikv import AddressError, DataDirInUseError, Settings, StateMachine, aio, blocking
@@ -157,3 +162,22 @@ async def test_using_a_stopped_cluster_from_another_thread_is_both_kinds_of_erro
     with pytest.raises(replikv.WrongThreadError) as caught:
         await trio.to_thread.run_sync(store.check_thread)
     assert isinstance(caught.value, replikv.ClusterClosedError)
+
+
+@pytest.mark.parametrize("in_pool", [False, True])
+@pytest.mark.parametrize("how", ["start", "first use"])
+def test_starting_keeps_nothing_of_the_callers_alive(project, how, in_pool):  # noqa: F811
+    cluster, alive, variable = blocking.Cluster.from_env(settings=SMALL), weakref.WeakSet(), ContextVar("request")
+    cluster.on_change("")(lambda: None)
+
+    def handle(request):
+        alive.add(request)
+        token = variable.set(request)
+        cluster.start() if how == "start" else cluster.store.put("key", 1)
+        variable.reset(token)
+
+    with contextlib.closing(cluster):
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(handle, Tally()).result() if in_pool else handle(Tally())
+        gc.collect()
+        assert [] == list(alive)
