@@ -3,21 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 from typing import Final
 
 from starlette.applications import Starlette
 from starlette.concurrency import run_in_threadpool
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
-from starlette.routing import Mount, Route
-from starlette.staticfiles import StaticFiles
+from starlette.routing import Route
 from starlette.types import ASGIApp
 
 from replikv.control.protocol import LINE_BYTES_MAX
 from replikv.errors import ReplikvError, ValueTooLargeError
 from replikv.web import reads, writes
 from replikv.web.access import DeniedError, Visitor
+from replikv.web.assets import Assets
 from replikv.web.encoding import json_response
 from replikv.web.peers import Client, Target, connect
 
@@ -49,7 +48,7 @@ def build_routes(target: Target, *, is_writable: bool) -> ASGIApp:
         _post("/api/job", target, writes.job),
         _post("/api/settings", target, writes.change_settings),
         _post("/api/settings/undo", target, writes.undo_settings),
-        Mount("/", StaticFiles(directory=Path(__file__).parent / "static", html=True)),
+        Route("/{file:path}", Assets().respond),
     ]
     return Starlette(
         routes=routes, exception_handlers=dict.fromkeys((ReplikvError, DeniedError, ClientDisconnect), _on_error)
