@@ -5,6 +5,7 @@ import json
 import os
 import socket
 import threading
+import time
 from pathlib import Path
 
 import pytest
@@ -171,6 +172,24 @@ def test_doctor_names_a_stalled_worker_in_a_notice(start, cli, monkeypatch):
         write_address_file(slot / "control.sock", silent)
         (line,) = [line for line in cli("doctor", None).splitlines() if str(Path("workers/9")) in line]
     assert line.startswith("notice: the worker at")
+
+
+@pytest.mark.portable
+def test_a_past_stall_is_a_notice_for_a_worker_and_a_problem_for_the_hosts_peer(start, cli):
+    """All peers of a process share one event loop, so they stall together."""
+    first, second = start(), start()
+    second._caller.peer_loop.call_soon(lambda: time.sleep(2))
+    second.store.barrier()
+    name = first.status().leader
+    host, worker = (f"the event loop of {each} stalled" for each in (name, f"{name}.2"))
+    assert worker in "".join(second.doctor())
+    assert "stalled" not in "".join(second.doctor(notices=False))
+    assert host in "".join(first.doctor(notices=False))
+    lines = cli("doctor", 1).splitlines()
+    (problem,) = [line for line in lines if "stalled" in line and not line.startswith("notice: ")]
+    assert problem.startswith(host)
+    assert "also on" not in problem
+    assert any(line.startswith(f"notice: {worker}") for line in lines)
 
 
 def test_problems_that_differ_only_in_a_measurement_or_the_reporter_are_merged():
