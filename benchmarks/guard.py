@@ -19,7 +19,7 @@ __all__ = ["ATTEMPTS", "RATIO_MIN", "best_ratio", "guard"]
 RATIO_MIN: Final = 0.2
 """The lowest acceptable put throughput, as a fraction of the throughput of the baseline in ``pipeline.py``.
 
-On two busy cores, replikv achieves a ratio of 0.35 to 0.5. A ratio below the threshold means that a put
+On two busy cores, replikv achieves a ratio of 0.3 to 0.5. A ratio below the threshold means that a put
 costs about twice as much as usual, which is too much to blame on background load.
 """
 
