@@ -63,7 +63,8 @@ class ReplikvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     ``fixed-window`` writes for every request. A moving window needs extra writes when requests compete for one key, so
     avoid it for a limit that all clients share. slowapi blocks its event loop during a write, as it does with Redis.
 
-    Counts are whole numbers, so a fractional cost is rounded up. To charge halves, double the costs and the limit.
+    Counts are whole numbers, so a fractional cost is rounded up, and may take a sliding window counter one over its
+    limit. To charge halves exactly, double the costs and the limit.
 
     Calls block, and are allowed in an event loop. Statistics, ``test()`` and refusals read the local replica while
     :meth:`~replikv.blocking.Cluster.ready` is true, so they can briefly miss another worker's hit or ``clear()``.
@@ -157,7 +158,10 @@ class ReplikvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
 
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: float = 1) -> bool:
         """Add to a sliding window counter if it has room, and return whether it did."""
-        return self._hit(_SlidingWindow(key, expiry, limit), amount) <= limit
+        # The strategy's test() disregards a cost's fraction. If this refused a hit that passes that test, the count
+        # would stop growing, and ``deduct_when`` would admit every request.
+        window = _SlidingWindow(key, expiry, limit, slack=int(_whole(amount) > amount))
+        return self._hit(window, amount) <= limit + window.slack and amount <= limit
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         """Return the count and the seconds left of the previous period, followed by those of the current one."""
@@ -214,12 +218,14 @@ class ReplikvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         cost, deadline = _whole(amount), self._deadline()
         store, now_us = self._access.fresh_store(deadline), _now_us()
         count = window.count(_State.read(store, window.name).live(now_us), now_us) + cost
-        return count if count > window.limit or not cost else self._access.call(deadline, window.hit, store, cost)
+        if count > window.limit + window.slack or not cost:
+            return count
+        return self._access.call(deadline, window.hit, store, cost)
 
 
 def _whole(cost: float) -> int:
     """Round away from zero, so that no hit is free, and a negative cost gives back what the positive one took."""
-    size = COUNT_MAX + 1 if abs(cost) == math.inf else math.ceil(abs(cost))
+    size = math.ceil(abs(cost)) if abs(cost) < math.inf else COUNT_MAX + 1  # NaN is refused too
     return -size if cost < 0 else size
 
 
@@ -276,10 +282,12 @@ class _Window:
     strategy: ClassVar[str]
     """Part of the key, because a deploy can change the strategy, and each interprets the value differently."""
 
-    def __init__(self, key: str, length_s: int, limit: int = COUNT_MAX) -> None:
+    def __init__(self, key: str, length_s: int, limit: int = COUNT_MAX, *, slack: int = 0) -> None:
         self.name = self.name_of(key)
         self.length_us = round(length_s * SECOND_US)
         self.limit = min(limit, COUNT_MAX)
+        self.slack = slack
+        """How far this hit may exceed the limit. It is never part of the stored room, which other hits rely on."""
 
     @classmethod
     def name_of(cls, key: str) -> str:
@@ -304,7 +312,7 @@ class _Window:
             # A full window is judged as of the hit's arrival, or a loser would compete for each unit that expires.
             has_room = cost <= state.room - state.joined
             judged_us = now_us if has_room else min(began_us, now_us)
-            if (count := self.count(state.live(judged_us), judged_us) + cost) > self.limit:
+            if (count := self.count(state.live(judged_us), judged_us) + cost) > self.limit + self.slack:
                 return count
             newest_us = max(groups, default=0)
             may_join = newest_us >= self.end_us(groups, began_us) or conflicts >= CONFLICTS_MAX

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import math
 import random
 import threading
 import time
@@ -321,10 +322,21 @@ def test_the_documented_limiter_serves_all_requests_that_wait_when_an_outage_beg
 
 
 @every_strategy
-@pytest.mark.parametrize(("cost", "admitted"), [(1.0, 4), (0.5, 4), (1.5, 2), (0.0, 6), (float("inf"), 0)])
+@pytest.mark.parametrize(("cost", "admitted"), [(1.0, 4), (1.5, 2), (4.5, 0), (0.0, 6), (math.inf, 0), (math.nan, 0)])
 def test_a_float_cost_is_rounded_up(cluster, clock, strategy, cost, admitted):
     limiter = limiter_of(cluster, strategy)
     assert admitted == sum(limiter.hit(parse("4/hour"), cost=cost) for _ in range(6))
+
+
+@every_strategy
+@pytest.mark.parametrize("cost", [0.5, 1.5, 2.5, 5.5])
+def test_deducting_a_fractional_cost_exhausts_the_limit(cluster, clock, strategy, cost):
+    """``deduct_when`` admits a request if ``test`` passes, and ignores the result of ``hit``."""
+    limiter, item = limiter_of(cluster, strategy), parse("5/hour")
+    for _ in range(6):
+        if limiter.test(item, cost=cost):
+            limiter.hit(item, cost=cost)
+    assert not limiter.test(item, cost=cost)
 
 
 @pytest.mark.parametrize(("is_elastic", "counts"), [(False, [1, 2, 1, 1]), (True, [1, 2, 3, 1])])
