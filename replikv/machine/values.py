@@ -23,7 +23,7 @@ import cbor2
 
 from replikv.errors import EncodingError, ValueTooLargeError
 
-__all__ = ["DEPTH_MAX", "NON_STR_KEYS_MAX", "decode_value", "encode_value"]
+__all__ = ["DEPTH_MAX", "NON_STR_KEYS_MAX", "decode_value", "encode_value", "too_large"]
 
 DEPTH_MAX: Final = 64
 """The maximum container nesting depth.
@@ -84,10 +84,10 @@ def encode_value(value: object, bytes_max: int) -> bytes:
     kind = type(value)
     if kind is bytes or kind is str:
         if len(value) > bytes_max:  # type: ignore[arg-type]  # avoids isinstance on the hot path of every put
-            raise _too_large(bytes_max)
+            raise too_large(bytes_max)
     elif kind is int:
         if value.bit_length() >> 3 > bytes_max:  # type: ignore[attr-defined]  # as above
-            raise _too_large(bytes_max)
+            raise too_large(bytes_max)
     elif kind not in _SCALARS:
         return _encode_checked(value, bytes_max)
     try:
@@ -95,7 +95,7 @@ def encode_value(value: object, bytes_max: int) -> bytes:
     except UnicodeEncodeError as exc:
         raise _lone_surrogate(exc) from exc
     if len(data) > bytes_max:
-        raise _too_large(bytes_max)
+        raise too_large(bytes_max)
     return data
 
 
@@ -166,7 +166,7 @@ def _encode_checked(value: object, bytes_max: int) -> bytes:
     except Exception as exc:  # a custom tzinfo may raise anything
         raise EncodingError(f"the value cannot be encoded: {_reason(exc)}") from exc
     if len(data) > bytes_max:
-        raise _too_large(bytes_max)
+        raise too_large(bytes_max)
     try:
         decode_value(data)
     except EncodingError as exc:
@@ -203,7 +203,7 @@ class _Validator:
             depth += 1
             size = self.size + len(item) * (2 if kind is dict else 1)
             if size > self.bytes_max:
-                raise _too_large(self.bytes_max)
+                raise too_large(self.bytes_max)
             if kind is dict:
                 for key in item:
                     if type(key) is str:
@@ -226,7 +226,7 @@ class _Validator:
                 elif kind is float:
                     size += _BYTES_MIN[float] - 1
                 if size > self.bytes_max:
-                    raise _too_large(self.bytes_max)
+                    raise too_large(self.bytes_max)
             self.size = size
 
     def _atom(self, item: object, kind: type, hashed: bool) -> None:
@@ -263,7 +263,7 @@ class _Validator:
     def _grow(self, size: int) -> None:
         self.size += size
         if self.size > self.bytes_max:
-            raise _too_large(self.bytes_max)
+            raise too_large(self.bytes_max)
 
     def _count_key(self, bits: int) -> None:
         self.non_str_keys += 1 + bits // _KEY_BITS
@@ -352,7 +352,8 @@ _TAGS: Final[dict[int, Any]] = {
 # -- error messages ----------------------------------------------------------------------------------------------------
 
 
-def _too_large(bytes_max: int) -> ValueTooLargeError:
+def too_large(bytes_max: int) -> ValueTooLargeError:
+    """Return the error for a value that exceeds the size limit."""
     return ValueTooLargeError(
         f"the value is larger than {bytes_max} bytes; split it across several keys, or raise value_bytes_max"
     )

@@ -25,7 +25,7 @@ from collections.abc import Set as AbstractSet
 from typing import Any, Final, Literal, NamedTuple
 
 from replikv.errors import EncodingError, SchemaError, ValueTooLargeError
-from replikv.machine.values import DEPTH_MAX, encode_value
+from replikv.machine.values import DEPTH_MAX, encode_value, too_large
 from replikv.store.bound.binding import Binding, Refusal, Values
 from replikv.store.bound.effective import EffectiveValues
 from replikv.store.bound.fields import ATOMS, MISSING, fields_of, is_secret_class, library_of
@@ -213,7 +213,7 @@ class _Converter:
         """Add to a lower bound on the encoded size, in which each item's first byte counts with its container."""
         self._size += size
         if self._size > self._bytes_max:
-            raise ValueTooLargeError(f"the value is larger than {self._bytes_max} bytes; raise value_bytes_max")
+            raise too_large(self._bytes_max)
 
     def _scalar(self, value: Any) -> Any:
         if isinstance(value, datetime.timedelta):
