@@ -562,7 +562,7 @@ class Cluster(ClusterBase):
         earlier writes and needs no quorum. If that is impossible, the call logs a ``snapshot not confirmed`` warning
         and returns normally. That happens if this host has no data or a full disk, or if its peer runs in another
         process without a control socket, lags or is unreachable for ``settings.request_timeout_s``, or is still writing
-        after two more minutes.
+        after two more minutes. If this process already has a request in progress, those limits apply once it ends.
         """
         return await self._call(self._wrapped.snapshot)
 
