@@ -723,7 +723,8 @@ class Cluster(ClusterBase):
         """Take a snapshot of this peer's state now, and return once it is durable.
 
         Peers also take snapshots automatically. If the call is cancelled, the snapshot is still completed. Raises
-        ClusterClosedError if the cluster is not running. An in-memory peer only compacts its log.
+        ClusterClosedError if the cluster is not running, and UnavailableError in a worker that has had no quorum since
+        it started. An in-memory peer only compacts its log.
 
         With ``workers``, and inside :meth:`connect`, the host's peer takes the snapshot, which covers this process's
         earlier writes and needs no quorum. If that is impossible, the call logs a ``snapshot not confirmed`` warning

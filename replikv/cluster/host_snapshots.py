@@ -62,8 +62,7 @@ class HostSnapshots:
         if self._next is None:
             peer.start_soon(partial(self._send, request, peer.node_id), "host snapshot")  # outlives a cancelled caller
             self._next = request
-        if peer.access.is_open:  # a worker that is waiting to join has no log of its own to compact
-            await peer.snapshot()
+        await peer.snapshot()
         await request.done.wait()
         if request.is_aborted:
             raise ClusterClosedError(f"{peer.node_id} was closed before the snapshot was taken")

@@ -10,7 +10,7 @@ from support.clusters import QuickDisk, peer_of
 from support.disks import use_disk
 from support.polling import until
 from support.projects import SMALL, project  # noqa: F401
-from support.workers import Total, in_snapshot, start_hosts, starter
+from support.workers import in_snapshot, start_hosts, starter
 
 from replikv import Cluster, ClusterClosedError, MemoryNetwork, MemoryTransport, Settings, aio, blocking
 from replikv.cluster.host_snapshots import WRITE_TIMEOUT_S
@@ -74,14 +74,13 @@ async def test_a_lagging_host_is_awaited_for_a_limited_time(autojump_clock, star
 
 
 @virtual_time
-@pytest.mark.parametrize("has_joined", [True, False])
-async def test_a_snapshot_needs_no_quorum(autojump_clock, start, network, tmp_path, has_joined):
+async def test_a_snapshot_needs_no_quorum(autojump_clock, start, network, tmp_path):
     worker = (await start_hosts(start))["a.2"]
     await worker.store.put(KEY, 1)
     network.isolate("b")
     network.isolate("c")
     await trio.sleep(3)
-    assert "" == await warning_from_snapshot(worker if has_joined else await start("a", machine=Total()))
+    assert "" == await warning_from_snapshot(worker)
     assert in_snapshot(tmp_path / "a", KEY)
 
 
