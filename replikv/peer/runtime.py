@@ -333,6 +333,12 @@ class Runtime:
     @trio.lowlevel.enable_ki_protection
     async def _tick(self) -> None:
         """Tick the driver at every heartbeat interval. This is the only timer that an idle peer runs."""
+        try:
+            await self._tick_forever()
+        finally:
+            self.tick_due = math.inf  # otherwise, the time that a rejoin takes would look like a stall
+
+    async def _tick_forever(self) -> None:
         driver, raft, settings = self.driver, self.driver.node.raft, self.settings
         while True:
             self.tick_due = trio.current_time() + settings.heartbeat_interval_s
