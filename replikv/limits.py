@@ -160,8 +160,8 @@ class ReplikvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         """Add to a sliding window counter if it has room, and return whether it did."""
         # The strategy's test() disregards a cost's fraction. If this refused a hit that passes that test, the count
         # would stop growing, and ``deduct_when`` would admit every request.
-        window = _SlidingWindow(key, expiry, limit, slack=int(_whole(amount) > amount))
-        return self._hit(window, amount) <= limit + window.slack and amount <= limit
+        window = _SlidingWindow(key, expiry, limit, slack=int(amount < _whole(amount) <= limit))
+        return self._hit(window, amount) <= limit + window.slack
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         """Return the count and the seconds left of the previous period, followed by those of the current one."""

@@ -329,7 +329,7 @@ def test_a_float_cost_is_rounded_up(cluster, clock, strategy, cost, admitted):
 
 
 @every_strategy
-@pytest.mark.parametrize("cost", [0.5, 1.5, 2.5, 5.5])
+@pytest.mark.parametrize("cost", [0.5, 1.5, 2.5, 4.5])
 def test_deducting_a_fractional_cost_exhausts_the_limit(cluster, clock, strategy, cost):
     """``deduct_when`` admits a request if ``test`` passes, and ignores the result of ``hit``."""
     limiter, item = limiter_of(cluster, strategy), parse("5/hour")
@@ -337,6 +337,12 @@ def test_deducting_a_fractional_cost_exhausts_the_limit(cluster, clock, strategy
         if limiter.test(item, cost=cost):
             limiter.hit(item, cost=cost)
     assert not limiter.test(item, cost=cost)
+
+
+@pytest.mark.parametrize("strategy", [MOVING, SLIDING])
+def test_a_cost_above_the_limit_takes_nothing(cluster, clock, strategy):
+    limiter = limiter_of(cluster, strategy)
+    assert [False, True] == [limiter.hit(TWO, cost=2.5), limiter.hit(TWO, cost=2)]
 
 
 @pytest.mark.parametrize(("is_elastic", "counts"), [(False, [1, 2, 1, 1]), (True, [1, 2, 3, 1])])
