@@ -444,8 +444,8 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         """Shut down the peer gracefully and wait until it has stopped, with all acknowledged writes on disk.
 
         Calling it again, or before the cluster has started, does nothing. The bodies of any open ``with cluster``
-        blocks keep running without the cluster. To stop a peer that another thread is running with :meth:`run`, use
-        :meth:`shutdown`.
+        blocks keep running without the cluster. To stop a peer that another thread is running with :meth:`run`, or
+        that was started through ``replikv.aio``, use :meth:`shutdown`.
 
         If the peer has failed, this raises the peer's error. It raises WrongThreadError if an event loop is running in
         the calling thread.

@@ -464,7 +464,7 @@ class Cluster(ClusterBase):
         stall. Pass ``notices=False`` to leave them out of a health check or an alert.
 
         Can be called from any thread as soon as startup has begun. Outside the peer's own thread, it also reports when
-        the peer's event loop is blocked.
+        the peer's event loop is blocked. Raises ClusterClosedError once the peer has stopped.
         """
         findings, registrations = self._lifecycle.peer_findings(), self._runner.registrations
         harmless = self._runner.notices() if notices else []
