@@ -70,14 +70,13 @@ class Urgency:
         keyspace, leases = machine.keyspace, machine.leases
         revision, other_leases = keyspace.revision, len(leases.table) - len(leases.left_by_counts)
         result = apply(*args)
-        if keyspace.revision != revision:
-            ((_, changes),) = keyspace.changes_since(revision)
+        if keyspace.revision == revision and len(leases.table) - len(leases.left_by_counts) != other_leases:
+            return result
+        for _, changes in keyspace.changes_since(revision):
             for key, _, previous in changes:
                 if not key.startswith(LIMITS_PREFIX):
                     return result
                 if previous is not None and (lease := lease_of(previous)) in leases.spare:
                     leases.left_by_counts.add(lease)
-        elif len(leases.table) - len(leases.left_by_counts) != other_leases:
-            return result
         self._not_urgent.add(position)
         return result
