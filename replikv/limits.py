@@ -63,8 +63,8 @@ class ReplikvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     ``fixed-window`` writes for every request. A moving window needs extra writes when requests compete for one key, so
     avoid it for a limit that all clients share. slowapi blocks its event loop during a write, as it does with Redis.
 
-    Counts are whole numbers, so a fractional cost is rounded up, and may take a sliding window counter one over its
-    limit. To charge halves exactly, double the costs and the limit.
+    Counts are whole numbers, so a fractional cost is rounded up, and a fixed window or a sliding window counter may
+    then go one over its limit. To charge halves exactly, double the costs and the limit.
 
     Calls block, and are allowed in an event loop. Statistics, ``test()`` and refusals read the local replica while
     :meth:`~replikv.blocking.Cluster.ready` is true, so they can briefly miss another worker's hit or ``clear()``.
