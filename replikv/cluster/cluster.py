@@ -728,9 +728,10 @@ class Cluster(ClusterBase):
 
         With ``workers``, and inside :meth:`connect`, the host's peer takes the snapshot, which covers this process's
         earlier writes and needs no quorum. If that is impossible, the call logs a ``snapshot not confirmed`` warning
-        and returns normally. That happens if this host has no data or a full disk, or if its peer runs in another
-        process without a control socket, lags or is unreachable for ``settings.request_timeout_s``, or is still writing
-        after two more minutes. If this process already has a request in progress, those limits apply once it ends.
+        with the reason, and returns normally. For example, this host may have no data or a full disk, or its peer may
+        run in another process without a control socket. The call waits up to ``settings.request_timeout_s`` for that
+        peer to respond and catch up, and two more minutes for it to write. If this process already has a request in
+        progress, those limits apply once it ends.
         """
         peer, host = self._open_peer(), self._runner.host_snapshots
         await (peer.snapshot() if host is None else host.take(peer))

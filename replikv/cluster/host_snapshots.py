@@ -82,9 +82,12 @@ class HostSnapshots:
             request.done.set()
 
     async def _ask(self, index: int) -> str:
-        """Request a snapshot that covers ``index``, retrying across takeovers. Return the reason if that fails."""
+        """Request a snapshot that covers ``index``, retrying across takeovers. Return the reason if that fails.
+
+        Only two processes are asked to write it, because the snapshot may be what stops them, for lack of memory, say.
+        """
         timeout_s, pause_s = self._settings.request_timeout_s, self._settings.heartbeat_interval_s / 4
-        problem = "is not responding"
+        problem, attempts = "is not responding", 0
         with trio.move_on_after(timeout_s) as waiting:
             while True:
                 try:
@@ -92,13 +95,15 @@ class HostSnapshots:
                         while (await ask("status", {}))["applied_index"] < index:
                             problem = "has not caught up with this process"
                             await trio.sleep(pause_s)
-                        waiting.deadline = math.inf
+                        waiting.deadline, attempts = math.inf, attempts + 1
                         await ask("snapshot", {})
                         return ""
                 except Exception as exc:  # nothing may escape, because it would stop this process's peer
                     if not _is_transient(exc):
                         return str(exc) or repr(exc)
                     problem = f"cannot be reached ({exc})"
+                if attempts == 2:
+                    return "the host's peer stopped twice while writing it; see the logs of this host's other workers"
                 waiting.deadline = min(waiting.deadline, trio.current_time() + timeout_s)
                 await trio.sleep(pause_s)
         return f"after {timeout_s:g} s, the host's peer {problem}; run 'replikv doctor' to find out why"

@@ -1,6 +1,7 @@
 """``Cluster.snapshot()`` covers the caller's writes on its host's disk, or logs why it does not."""
 
 import asyncio
+import contextlib
 import dataclasses
 
 import pytest
@@ -10,7 +11,7 @@ from support.clusters import QuickDisk, peer_of
 from support.disks import use_disk
 from support.polling import until
 from support.projects import SMALL, project  # noqa: F401
-from support.workers import in_snapshot, start_hosts, starter
+from support.workers import Total, in_snapshot, start_hosts, starter
 
 from replikv import Cluster, ClusterClosedError, MemoryNetwork, MemoryTransport, Settings, aio, blocking
 from replikv.cluster.host_snapshots import WRITE_TIMEOUT_S
@@ -124,6 +125,33 @@ async def test_a_takeover_completes_the_snapshot_and_a_stopped_caller_gets_an_er
         await trio.sleep(1)
         await first.shutdown()
     assert in_snapshot(tmp_path / "one", KEY)
+
+
+@virtual_time
+async def test_a_snapshot_that_stops_the_host_is_retried_only_once(autojump_clock, start, nursery, network, tmp_path):
+    """Otherwise, one call would stop each of the host's workers in turn. ``start`` provides a disk without threads."""
+
+    class Fragile(Total):
+        def snapshot(self):
+            if self.total and self is not workers[-1]._runner.config.machine:
+                raise MemoryError
+            return super().snapshot()
+
+    async def work(task_status):
+        with contextlib.suppress(MemoryError):
+            await workers[-1].run(task_status=task_status)
+
+    workers, options = [], {"address": "one:7000", "data_dir": tmp_path, "workers": True}
+    for _ in range(5):
+        workers.append(Cluster("one", transport=MemoryTransport(network), machine=Fragile(), **options))
+        await nursery.start(work)
+    await workers[-1].propose(b"1")
+
+    with contextlib.suppress(ClusterClosedError):  # the caller may be the one that takes over
+        assert "stopped twice" in await warning_from_snapshot(workers[-1])
+
+    await trio.sleep(1)
+    assert 3 == sum(worker.healthy() for worker in workers)
 
 
 @virtual_time
