@@ -64,7 +64,8 @@ class ReplikvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     avoid it for a limit that all clients share. slowapi blocks its event loop during a write, as it does with Redis.
 
     Counts are whole numbers, so a fractional cost is rounded up, and a fixed window or a sliding window counter may
-    then go one over its limit. To charge halves exactly, double the costs and the limit.
+    then go one over its limit. As with any storage, ``deduct_when`` with a sliding window counter never refuses a cost
+    that exceeds the whole limit by only a fraction. To charge halves exactly, double the costs and the limit.
 
     Calls block, and are allowed in an event loop. Statistics, ``test()`` and refusals read the local replica while
     :meth:`~replikv.blocking.Cluster.ready` is true, so they can briefly miss another worker's hit or ``clear()``.
