@@ -15,7 +15,6 @@ from replikv.jobs.idle import IdleJobs
 from replikv.process.holders import HolderWatchdog
 from replikv.settings import Settings
 from replikv.store.bound.bindings import Bindings
-from replikv.store.bound.secrets import error_text
 
 __all__ = ["Registrations"]
 
@@ -28,7 +27,7 @@ class Registrations:
 
     def __init__(self, settings: Settings, data_dir: Path | None, worker: Registrations | None = None) -> None:
         self.bindings: Bindings = Bindings(of=None if worker is None else worker.bindings)
-        redact = partial(error_text, bindings=self.bindings)
+        redact = self.bindings.redact
         self.tasks = BackgroundTasks(redact)
         self.listeners = Listeners(redact)
         self.unstarted_warning = UnstartedWarning(data_dir)

@@ -31,7 +31,7 @@ from replikv.store.bound.history import setting_of, with_values
 from replikv.store.bound.index import BindingIndex
 from replikv.store.bound.recorder import Recorder
 from replikv.store.bound.secrecy import IsSecret, secrecy_of, subject_of
-from replikv.store.bound.secrets import redact, redactor
+from replikv.store.bound.secrets import error_text, redactor
 from replikv.store.bound.writes import branches_of, writes_of
 from replikv.store.replicator import Propose, Replicator
 
@@ -225,16 +225,13 @@ class Bindings:
         self.refresh()
         return list(self._effective_values.values())
 
-    def redact(self, text: str) -> str:
-        """Return the text with the value of each secret field replaced by a placeholder. This method is thread-safe."""
-        return redact(text, self._secrets()) if text else text
+    def redact(self, error: BaseException | str) -> str:
+        """Return an error as text without these bindings' secrets. See :func:`error_text`. Thread-safe."""
+        return error_text(error, self)
 
     def redactor(self) -> Callable[[str], str]:
-        """Return a function that does what :meth:`redact` does now, and is faster for several texts."""
-        return redactor(self._secrets())
-
-    def _secrets(self) -> list[object]:
-        return [secret for binding in self for secret in binding.known_secrets()]
+        """Return a function that replaces the secrets that are known now, and is fast enough for many texts."""
+        return redactor([secret for binding in self for secret in binding.known_secrets()])
 
     def describe(self) -> list[dict[str, object]]:
         """Describe each binding for the control socket."""
