@@ -39,7 +39,6 @@ __all__ = ["Converted", "check_round_trip", "converted", "stored_equivalent"]
 
 _PLAIN: Final = ATOMS | {datetime.datetime, datetime.date, decimal.Decimal, uuid.UUID}
 _SEQUENCES: Final = (list, tuple, collections.deque)
-_COLLECTIONS: Final = (*_SEQUENCES, AbstractSet)
 _CONTAINERS: Final = (*_SEQUENCES, Mapping)
 
 
@@ -178,14 +177,25 @@ class _Converter:
             return tuple(self._plain_items(key, value, depth))
         if isinstance(value, Mapping):
             return self._plain_dict(key, value, depth)
-        if isinstance(value, _COLLECTIONS):
-            items = self._plain_items(key, value, depth)
-            return _unordered(items) if isinstance(value, AbstractSet) else tuple(items)
+        if isinstance(value, _SEQUENCES):
+            return tuple(self._plain_items(key, value, depth))
+        if isinstance(value, AbstractSet):
+            return self._plain_set(key, value, depth)
         return self._counted(self._scalar(value))
 
     def _plain_items(self, key: str, value: Collection[Any], depth: int) -> list[Any]:
         self._grow(len(value))
         return [self._plain(key, item, depth) for item in list(value)]
+
+    def _plain_set(self, key: str, value: AbstractSet[Any], depth: int) -> Any:
+        self._grow(len(value))
+        items = []
+        for item in list(value):
+            size = self._size
+            items.append(self._plain(key, item, depth))
+            if type(items[-1]) in _PLAIN:  # it may merge with another member, as a path does with its text
+                self._size = size
+        return _unordered(items)
 
     def _plain_dict(self, key: str, value: Mapping[Any, Any], depth: int) -> dict[Any, Any]:
         self._grow(2 * len(value))

@@ -244,6 +244,15 @@ async def test_other_values_and_keys_are_refused(cluster, store):
             await store.put("anything", value)
 
 
+async def test_set_members_that_convert_alike_count_once_towards_the_size_limit(cluster):
+    live = cluster.bind("t/", pydantic.create_model("Files", files=(frozenset[Path], frozenset()))())
+    names = {letter * 300_000 for letter in "abc"}
+    await cluster.store.put("t/files", {*names, *map(Path, names)})
+    assert set(map(Path, names)) == live.files
+    with pytest.raises(ValueTooLargeError):
+        await cluster.store.put("t/files", {Path(letter * 300_000) for letter in "abcd"})
+
+
 async def test_an_expired_value_returns_to_the_default(autojump_clock, store, live):
     await store.put("longest", 3 * HOUR)
     await store.put("longest", 4 * HOUR, ttl_s=5)
