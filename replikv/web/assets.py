@@ -31,7 +31,7 @@ class Assets:
         if (found := self._files.get(request.path_params["file"].strip("/") or "index.html")) is None:
             raise HTTPException(404)
         content, media_type, etag = found
-        if etag in request.headers.get("If-None-Match", ""):
+        if (known := request.headers.get("If-None-Match", "")) == "*" or etag in known:
             return Response(status_code=304, headers={"ETag": etag})
         headers = {"ETag": etag, "Content-Length": str(len(content))}
         return Response(b"" if request.method == "HEAD" else content, headers=headers, media_type=media_type)

@@ -19,6 +19,7 @@ def test_every_file_is_served_and_revalidated(tmp_path):
             response = client.get(file.name)
             assert file.read_bytes() == response.content
             assert 304 == client.get(file.name, headers={"If-None-Match": f"W/{response.headers['ETag']}"}).status_code
+        assert 304 == client.get("page.js", headers={"If-None-Match": "*"}).status_code
         assert 200 == client.get("page.js", headers={"If-None-Match": '"another version"'}).status_code
         assert client.get("page.js").headers == client.head("page.js").headers
         assert client.get("page.js").headers["Content-Type"].startswith("text/javascript")
