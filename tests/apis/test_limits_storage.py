@@ -321,6 +321,36 @@ def test_the_documented_limiter_serves_all_requests_that_wait_when_an_outage_beg
         assert [200] * 4 == list(pool.map(lambda _: app.test_client().get("/").status_code, range(4)))
 
 
+@pytest.mark.parametrize(("has_middleware", "statuses"), [(False, [200, 500]), (True, [200, 200])])
+def test_slowapi_needs_a_middleware_to_serve_requests_that_wait_when_an_outage_begins(
+    cluster, has_middleware, statuses
+):
+    app = FastAPI()
+    app.state.limiter = limiter = documented_limiter(cluster, "slowapi", timeout_s=1)
+    together = threading.Barrier(2)
+
+    def client_address(request):
+        if not hasattr(request.state, "has_waited"):  # the fallback asks again
+            request.state.has_waited = True
+            together.wait(60)
+        return "client"
+
+    @app.get("/")
+    @limiter.limit("100/hour", key_func=client_address)
+    def index(request: Request):
+        return Response()
+
+    @app.middleware("http")
+    async def let_slowapi_swallow_errors(request, call_next):
+        if has_middleware:
+            request.state.view_rate_limit = None
+        return await call_next(request)
+
+    client = TestClient(app, raise_server_exceptions=False)
+    with stalled(cluster), ThreadPoolExecutor(2) as pool:
+        assert statuses == sorted(pool.map(lambda _: client.get("/").status_code, range(2)))
+
+
 @every_strategy
 @pytest.mark.parametrize(("cost", "admitted"), [(1.0, 4), (1.5, 2), (4.5, 0), (0.0, 6), (math.inf, 0), (math.nan, 0)])
 def test_a_float_cost_is_rounded_up(cluster, clock, strategy, cost, admitted):
