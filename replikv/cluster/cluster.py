@@ -319,7 +319,7 @@ class Cluster(ClusterBase):
         leaves that value unchanged causes no call. ``change.kind`` is always ``"put"``, and ``change.previous`` is None
         at startup. For any other key, the function receives the same changes as with
         ``store.subscribe(snapshot=True)``, including a deletion for a key that disappeared while the cluster was
-        stopped.
+        stopped. A missing key or an empty prefix therefore causes no call at startup.
 
         Registering a function twice, or reloading its module, does not duplicate the calls. Callbacks also run inside
         :meth:`connect`, and in an isolated test, where they get the defaults when the test first uses the cluster. A
