@@ -390,6 +390,27 @@ def test_a_job_that_times_out_in_a_blocked_loop_is_cancelled_once(api):
         wait_until(lambda: len(cleaned) == 2, 10)
 
 
+def test_a_jobs_own_loop_lets_the_tasks_that_outlast_the_function_clean_up():
+    """``gather`` raises as soon as its first child has been cancelled."""
+    started, flushed, helpers = [], set(), []
+
+    async def consume(name, flush_s):
+        try:
+            started.append(name)
+            await asyncio.sleep(60)
+        finally:
+            await asyncio.sleep(flush_s)
+            flushed.add(name)
+
+    async def feed():
+        helpers.append(asyncio.create_task(consume("helper", 0.1)))
+        await asyncio.gather(consume("quick", 0), consume("slow", 0.1))
+
+    with serving("threads", lambda schedule: schedule.forever()(feed), Settings()):
+        wait_until(lambda: len(started) == 3)
+    assert {"helper", "quick", "slow"} == flushed
+
+
 @pytest.mark.parametrize("is_told", [True, False])
 def test_a_jobs_own_loop_cancels_its_other_tasks_before_they_begin_to_clean_up(is_told):
     started, flushed = threading.Event(), threading.Event()

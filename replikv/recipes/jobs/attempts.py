@@ -79,6 +79,8 @@ class Attempt:
         self._in_thread = False
         # The awaitable returned by a regular function, such as a lambda that wraps an async function.
         self._awaitable: Awaitable[object] | None = None
+        # The other tasks in the function's own event loop, once they have been cancelled along with it.
+        self._cancelled_tasks: set[asyncio.Task[Any]] = set()
         self._span = RunSpan()
         self._on_error: Callable[[BaseException], None] = lambda _: None
 
@@ -212,7 +214,7 @@ class Attempt:
             awaitable = self._awaitable = self._begin(run)
             if awaitable is not None and with_loop:
                 with contextlib.suppress(asyncio.CancelledError):
-                    asyncio.run(self._finish(awaitable, in_own_loop=True))
+                    asyncio.run(self._finish_in_own_loop(awaitable))
         except BaseException as exc:  # must come from the job, as this thread is never cancelled or interrupted
             self._fail(exc)
         finally:
@@ -252,12 +254,21 @@ class Attempt:
             self._finished()
         await drop_broken_connections()
 
+    async def _finish_in_own_loop(self, awaitable: Awaitable[object]) -> None:
+        """Also wait for the cancelled tasks, because ``asyncio.run`` would cancel them again during their cleanup."""
+        try:
+            await self._finish(awaitable, in_own_loop=True)
+        finally:
+            if self._cancelled_tasks:
+                await asyncio.wait(self._cancelled_tasks)
+
     def _cancel_loop(self, task: asyncio.Task[Any]) -> None:
         """Cancel the function and, right after its next step, the tasks in its loop that it has not cancelled itself.
 
         A second cancellation would interrupt a task's cleanup, and so could one that comes any later.
         """
-        others = {other: other.cancelling() for other in asyncio.all_tasks() - {task}}
+        self._cancelled_tasks = asyncio.all_tasks() - {task}
+        others = {other: other.cancelling() for other in self._cancelled_tasks}
 
         def cancel_others() -> None:
             for other, count in others.items():
