@@ -214,7 +214,10 @@ def get_logger(
 
 def _redacted_traceback(error: BaseException, redact: Callable[[str], str]) -> str | None:
     """Return the redacted traceback, or None if the exception can be logged as it is."""
-    text = "".join(traceback.format_exception(error))
+    try:
+        text = "".join(traceback.format_exception(error))
+    except Exception:  # its class has a ``__getattr__`` that raises KeyError, for example; logging must never raise
+        return redact(describe(error))
     # Source code can look like a secret, as a URL's template does. Some of structlog's renderers write the ``repr``.
     quoted = _FRAME.sub("", text), describe(error)
     return None if all(redact(each) == each.encode(errors="replace").decode() for each in quoted) else redact(text)

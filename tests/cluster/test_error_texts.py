@@ -94,6 +94,54 @@ async def test_a_failure_is_reported_without_secrets(start, cluster, autojump_cl
     assert "swordfish" not in everything
 
 
+class ApiError(ConnectionError):
+    """Python 3.11 cannot format this exception, because looking up ``__notes__`` raises KeyError."""
+
+    def __getattr__(self, name):
+        return {}[name]
+
+
+async def fail_oddly(*_):
+    raise ApiError(MESSAGE)
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        lambda cluster: Schedule(cluster).every(days=1)(fail_oddly),
+        lambda cluster: cluster.on_change("key")(fail_oddly),
+        lambda cluster: cluster.store.subscribe(fail_oddly, on_error=fail_oddly),
+        lambda cluster: cluster.accompany("task", fail_oddly),
+    ],
+    ids=["job", "callback", "subscription", "background_task"],
+)
+async def test_an_exception_that_cannot_be_formatted_does_not_stop_the_peer(start, cluster, autojump_clock):
+    with capture_logs() as logs:
+        start(cluster)
+        await cluster.store.put("key", 1)
+        await trio.sleep(0.5)
+        with pytest.raises(ApiError):
+            await cluster.lead("leader", fail_oddly)
+    assert sum(MASKED in line.get("reason", "") for line in logs) >= 2
+    assert "swordfish" not in f"{logs} {cluster.doctor()}"
+    assert cluster.healthy()
+
+
+async def test_a_secret_with_several_lines_is_masked_in_an_exception_group(cluster, autojump_clock):
+    pem = "-----BEGIN KEY-----\nswordfish0123456789\nswordfish9876543210\n-----END KEY-----"
+    await cluster.store.put("broker/token", pem)
+
+    @Schedule(cluster).every(days=1)
+    async def work():
+        raise ExceptionGroup("both failed", [ValueError(f"bad key: {pem}"), OSError(pem)])
+
+    with capture_logs() as logs:
+        await trio.sleep(0.5)
+    (line,) = [line for line in logs if line["event"] == "a job has failed"]
+    assert f"ValueError: bad key: {HIDDEN}" in line["reason"]
+    assert (False, False) == ("0123456789" in line["reason"], "9876543210" in line["reason"])
+
+
 async def test_a_secret_in_the_cause_of_an_error_is_not_logged(cluster, autojump_clock):
     @Schedule(cluster).every(days=1)
     async def work():

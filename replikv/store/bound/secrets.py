@@ -14,6 +14,7 @@ import urllib.parse
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
+from replikv.process.logs import describe
 from replikv.store.bound.conversion import interpretations, may_be_json
 from replikv.store.bound.fields import ATOMS, fields_of, is_secret, library_of
 
@@ -63,7 +64,7 @@ def error_text(error: BaseException | str, bindings: Iterable[Binding] = ()) -> 
     exception is described by the start of its type, message and notes, while a text is kept whole. Shorten the result,
     never the argument, because a secret that is cut in two is no longer recognized.
     """
-    text = error if isinstance(error, str) else "".join(traceback.format_exception_only(error)).strip()
+    text = error if isinstance(error, str) else _formatted(error)
     length = len(text) if isinstance(error, str) else ERROR_CHARACTERS_MAX  # a traceback ends with its main point
     if not (text := text[: length + _LOOKAHEAD_CHARACTERS]):
         return ""
@@ -77,6 +78,13 @@ def error_text(error: BaseException | str, bindings: Iterable[Binding] = ()) -> 
         start, end = url.end(1), url.end() - len("@")
         hidden[start:end] = b"\1" * (end - start)
     return _replace(text, hidden[:length]).encode(errors="replace").decode()
+
+
+def _formatted(error: BaseException) -> str:
+    try:
+        return "".join(traceback.format_exception_only(error)).strip()
+    except Exception:  # raised by the application's class, as when its ``__getattr__`` is asked for ``__notes__``
+        return describe(error)
 
 
 def without_passwords(text: str) -> str:
@@ -144,6 +152,9 @@ def _index(secrets: Iterable[object], only_for: str | None) -> tuple[dict[str, l
     if only_for is not None and len(parts) > len(only_for) // 10:  # otherwise, indexing the text takes longer
         parts = frozenset(_candidates(parts, only_for))
     plain = {found for part in parts for found in texts_of(part) if found}
+    # A traceback indents every line of the exceptions in a group, which splits a secret such as a PEM key.
+    lines = {line.strip() for found in plain if "\n" in found for line in found.splitlines()}
+    plain.update(line for line in lines if len(line) >= FRAGMENT_CHARACTERS_MIN)
     by_fragment: dict[str, list[str]] = {}
     for spelling in {spelling for secret in plain for spelling in _spellings(secret)}:
         for fragment in {spelling[:FRAGMENT_CHARACTERS_MIN], spelling[-FRAGMENT_CHARACTERS_MIN:]}:
