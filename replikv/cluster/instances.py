@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
@@ -9,7 +10,10 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from replikv.cluster.cluster import Cluster
 
-__all__ = ["created", "created_from_env", "early_observers", "instances", "observers"]
+__all__ = ["CHECK_VARIABLE", "created", "created_from_env", "early_observers", "instances", "observers"]
+
+CHECK_VARIABLE: Final = "_REPLIKV_CHECK"
+"""The environment variable with which ``replikv check`` isolates the clusters of its process and of any children."""
 
 instances: Final[weakref.WeakSet[object]] = weakref.WeakSet()
 """Every trio Cluster, and every asyncio or blocking wrapper that the application created."""
@@ -22,8 +26,11 @@ early_observers: Final[list[Callable[[Cluster], None]]] = []
 
 
 def created(cluster: Cluster) -> None:
-    """Track a new trio Cluster, and notify the early observers."""
+    """Track a new trio Cluster, isolate it during a check, and notify the early observers."""
     instances.add(cluster)
+    if os.environ.get(CHECK_VARIABLE):
+        cluster._lifecycle.isolate(is_isolated=True)
+        cluster._runner.runs_callbacks = False
     for observer in early_observers:
         observer(cluster)
 

@@ -19,7 +19,7 @@ from support.releases import check_out
 from replikv.blocking import Cluster
 from replikv.cli import main
 from replikv.cli.client.command import Exit
-from replikv.cluster.instances import early_observers, instances
+from replikv.cluster.instances import CHECK_VARIABLE, early_observers, instances
 from replikv.offline.restore import export_map
 
 ROOT = Path(__file__).parents[2]
@@ -78,6 +78,7 @@ def check(tmp_path, monkeypatch, capsys):
         finally:
             # The command leaves these to the end of its process.
             early_observers.clear()
+            os.environ.pop(CHECK_VARIABLE, None)
             for created in set(instances) - existing:
                 if isinstance(created, Cluster):
                     created.shutdown()
@@ -165,6 +166,18 @@ def test_a_value_that_only_the_running_release_calls_secret_is_not_quoted(cluste
     outcome = check(QUOTING, text="".join(export_map(tmp_path / "backup")) if source == "export" else None)
     assert "3 problems" in outcome.out
     assert "987654" not in outcome.out
+
+
+def test_a_credential_of_the_running_release_is_not_quoted(cluster, check):
+    cluster.bind("settings/", create_model("Old", auth_token=(str, ""))())
+    cluster.store.put("settings/auth_token", "hunter2")
+    source = """
+    def refuse(value):
+        raise ValueError(f"bad {value}")
+
+    cluster.bind("settings/", create_model("Shop", auth_token=(typing.Annotated[int, BeforeValidator(refuse)], 0))())
+    """
+    assert "settings/auth_token: bad **********" in check(source).out
 
 
 def test_a_field_is_renamed_without_a_gap(cluster, check):
@@ -437,6 +450,36 @@ def test_a_module_that_starts_and_writes_at_import_changes_nothing(cluster, tmp_
     }
     assert ["shop.py"] == os.listdir(project)
     assert (revision, ["a"]) == (cluster.store.revision, list(cluster.status().members))
+
+
+POOLED = """
+import dataclasses, multiprocessing
+from replikv.blocking import Cluster
+
+cluster = Cluster.from_env()
+cluster.bind("settings/", dataclasses.make_dataclass("Shop", [("rate", int, 0)])())
+
+def write():
+    with cluster:
+        cluster.store["settings/rate"] = 5
+
+def create_app():
+    global pool
+    pool = multiprocessing.get_context("spawn").Pool(2)
+    pool.apply(write)
+"""
+
+
+@pytest.mark.slow
+def test_a_modules_process_pool_is_isolated_and_does_not_delay_the_exit(cluster, tmp_path):
+    (project := tmp_path / "project").mkdir()
+    (project / "shop.py").write_text(POOLED, "utf-8")
+    revision = cluster.store.put("settings/rate", 1)
+
+    result = run(project, "shop:create_app()", REPLIKV_DATA_DIR="../a")
+
+    assert (0, "checked 1 value under settings/: no problems\n") == (result.returncode, result.stdout)
+    assert revision == cluster.store.revision
 
 
 RELEASED = """

@@ -10,7 +10,7 @@ import sys
 import traceback
 
 from replikv.cluster.cluster import Cluster
-from replikv.cluster.instances import early_observers
+from replikv.cluster.instances import CHECK_VARIABLE, early_observers
 from replikv.errors import ConfigurationError
 from replikv.store.bound.fields import InvalidValueError
 from replikv.store.bound.secrets import error_text
@@ -21,18 +21,14 @@ __all__ = ["import_application"]
 def import_application(target: str) -> list[Cluster]:
     """Import ``module``, ``module:name`` or ``module:factory()``, and return the clusters that have bound objects.
 
-    Every Cluster that this process creates from now on is empty and in memory, and runs no jobs or callbacks. That is
-    never undone, because the application's threads and exit handlers outlive the import. Raises ConfigurationError.
+    Every Cluster that this process or a child creates from now on is empty and in memory, and runs no jobs or
+    callbacks. That is never undone, because the application's threads and exit handlers outlive the import. Raises
+    ConfigurationError.
     """
     clusters: list[Cluster] = []
-
-    def isolate(cluster: Cluster) -> None:
-        cluster._lifecycle.isolate(is_isolated=True)
-        cluster._runner.runs_callbacks = False
-        clusters.append(cluster)
-
     module, _, name = target.partition(":")
-    early_observers.append(isolate)
+    os.environ[CHECK_VARIABLE] = "1"
+    early_observers.append(clusters.append)
     sys.path.insert(0, os.getcwd())
     sys.dont_write_bytecode = True
     try:

@@ -35,7 +35,7 @@ class Source:
 
     keyspace: Keyspace
     secrets: Collection[str] = ()
-    """The keys that are secrets to the running release."""
+    """The keys that are secrets or credentials to the running release."""
     is_handwritten: bool = False
     """Whether the values have yet to be imported, which also refuses those that a class would misread."""
     warnings: list[str] = dataclasses.field(default_factory=list)
@@ -43,7 +43,8 @@ class Source:
 
 def from_peer(peer: ControlClient, prefixes: list[str]) -> Source:
     """Read the latest values, as of one revision."""
-    secrets = BoundFields(peer).secrets
+    fields = BoundFields(peer)
+    credentials = {key for each in fields.bindings for key, is_named in each.get("credentials", {}).items() if is_named}
     ranges = [*prefixes, *(HISTORY_PREFIX + prefix for prefix in prefixes)]
     try:
         entries = list(_entries(peer, ranges, reveal=True))
@@ -56,7 +57,7 @@ def from_peer(peer: ControlClient, prefixes: list[str]) -> Source:
         values = {key: replica.keyspace.get_value(key) or b"" for key in keys}
     else:
         values = {entry["key"]: encode_value(from_json(entry["value"]), sys.maxsize) for entry in entries}
-    return Source(_keyspace_of(values), secrets)
+    return Source(_keyspace_of(values), fields.secrets | credentials)
 
 
 def _entries(peer: ControlClient, prefixes: list[str], **options: Any) -> Iterator[dict[str, Any]]:

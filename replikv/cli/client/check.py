@@ -86,9 +86,10 @@ def check(
     else:
         code = _report(result, allow_unknown=allow_unknown, as_json=as_json)
     # Python would wait for the module's processes and threads, which expect to run for as long as a server does.
-    for child in set(multiprocessing.active_children()).difference(children):
+    # A pool's finalizer would also wait for a lock that one of the killed processes held.
+    for child in (started := set(multiprocessing.active_children()).difference(children)):
         child.kill()
-    if any(not thread.daemon and thread not in threads for thread in threading.enumerate()):
+    if started or any(not thread.daemon and thread not in threads for thread in threading.enumerate()):
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(code)
