@@ -169,6 +169,8 @@ def test_a_secret_of_a_release_that_was_rolled_back_is_kept_and_not_shown(cluste
         for options in ("--prune", "--dry-run"), ("--prune",):
             output = load("{}", *options)
             assert ("3 kept" in output, "hunter2" in output) == (True, False)
+        assert "-> (a secret)" in (output := load(json.dumps({"plans": values["plans"]}), "--dry-run"))
+        assert "hunter2" not in output
         assert "would delete the secret code" in load("plan: {price: 2}", "--prune", "--no-flatten", code=1)
         assert values == stored(old)
 

@@ -348,7 +348,7 @@ def _print_dry_run(
     bindings: list[dict[str, Any]],
 ) -> None:
     """Print what an import would change."""
-    secrets = {key for each in bindings for key in each["secrets"]}
+    secrets = difference.secrets.union(key for each in bindings for key in each["secrets"])
     for key, value in found.items():
         if not difference.writes(key):
             continue

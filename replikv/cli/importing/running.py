@@ -58,6 +58,8 @@ class Difference:
     same: set[str] = dataclasses.field(default_factory=set)
     leased: set[str] = dataclasses.field(default_factory=set)
     """The keys that currently have a lease."""
+    secrets: set[str] = dataclasses.field(default_factory=set)
+    """The keys whose current value the peer hides. They include the secrets of another release of the application."""
     skipped: set[str] = dataclasses.field(default_factory=set)
     deleted: dict[str, Any] | None = None
     """With ``--prune``, maps each key to delete to its current value."""
@@ -147,6 +149,8 @@ def compare(peer: ControlClient, items: dict[str, bytes], ttls_ms: Mapping[str, 
         key, value = entry["key"], from_json(entry["value"])
         if entry["lease"]:
             found.leased.add(key)
+        if entry.get("secret"):
+            found.secrets.add(key)
         if bool(entry["lease"]) == (key in ttls_ms) and _identical(value, decode_value(items[key])):
             found.same.add(key)
         else:

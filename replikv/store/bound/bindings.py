@@ -30,8 +30,8 @@ from replikv.store.bound.findings import Finding, unknown_key, value_findings
 from replikv.store.bound.history import setting_of, with_values
 from replikv.store.bound.index import BindingIndex
 from replikv.store.bound.recorder import Recorder
-from replikv.store.bound.secrecy import IsSecret, secrecy_of, subject_of
-from replikv.store.bound.secrets import error_text, redactor
+from replikv.store.bound.secrecy import IsSecret, always, secrecy_of, subject_of
+from replikv.store.bound.secrets import error_text, redact, redactor
 from replikv.store.bound.writes import branches_of, writes_of
 from replikv.store.replicator import Propose, Replicator
 
@@ -317,6 +317,7 @@ class Bindings:
             if self._owner is not None and binding in self._owner._effective_values:
                 effective.resume_from(self._owner._effective_values[binding])
             effective.read(keyspace)
+            self._mask_former_secrets(effective)
             if self._owner is None:
                 binding.show(effective.made)
                 findings = list(value_findings(effective))
@@ -328,6 +329,14 @@ class Bindings:
         if self._owner is None:
             self._copies.update()
         self.signal_change()
+
+    def _mask_former_secrets(self, effective: EffectiveValues) -> None:
+        """Redact the reasons for rejected values. A class masks its own secrets, but not those of another release."""
+        for key, reason in effective.refused.items():
+            stored, is_secret = effective.stored(key), self.secrecy(key)
+            if stored is not None and is_secret is not None and is_secret is not always and is_secret(stored.plain):
+                subject, separator, text = reason.partition(": ")
+                effective.refused[key] = subject + separator + redact(text, [stored.plain])
 
     def signal_change(self) -> None:
         """Set the event that :meth:`next_change` has returned. Call this in the peer's event loop."""

@@ -9,8 +9,8 @@ value, because it may be a secret. The CLI and the dashboard refuse:
 - ``1.000`` for an integer.
 - A JSON list for text that a validator splits.
 
-For a program's own writes, only such a list, an eight-digit date, text that drops a zone and the placeholder of a masked
-secret are refused.
+For a program's own writes, only such a list, an eight-digit date, text that drops a zone and the placeholder of a
+masked secret are refused.
 """
 
 from __future__ import annotations

@@ -3,15 +3,19 @@
 A value is a secret if a bound class says so. It stays one after a rollback to a class without that field, because the
 setting's history records that it was a secret. If the class still has the field, the class decides, unless the value
 has parts that the class does not know.
+
+The history omits a URL with a password too, so its record is no evidence of a secret. Such a URL is a credential.
 """
 
 from __future__ import annotations
 
+import contextlib
 import typing
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final, TypeAlias
 
+from replikv.errors import EncodingError
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.machine.values import decode_value
@@ -49,12 +53,16 @@ def secrecy_of(index: BindingIndex, keyspace: Keyspace, key: str, is_refused: Ca
         return always
     if not was_secret(keyspace, subject):
         return None
-    if not (fields := [binding.fields[subject] for binding in bindings if subject in binding.fields]):
-        return always
+    fields = [binding.fields[subject] for binding in bindings if subject in binding.fields]
     if subject != key:  # a copy has a form of its own, so its value cannot be examined
-        return always if is_refused(subject) or any(may_have_fields(one.field.annotation) for one in fields) else None
-    refused = keyspace.get_value(key) if is_refused(key) else None
-    return partial(_is_foreign_secret, fields, recorded_values(keyspace, key), refused)
+        may_be_secret = not fields or any(may_have_fields(one.field.annotation) for one in fields)
+        return always if may_be_secret or is_refused(subject) else None
+    data = keyspace.get_value(key)
+    is_secret = partial(_is_foreign_secret, fields, recorded_values(keyspace, key), data if is_refused(key) else None)
+    with contextlib.suppress(EncodingError):
+        if fields or (data is not None and not is_secret(decode_value(data))):
+            return is_secret
+    return always
 
 
 def _is_foreign_secret(fields: list[BoundField], recorded: list[Any], refused: bytes | None, value: Any) -> bool:
@@ -66,7 +74,7 @@ def _is_foreign_secret(fields: list[BoundField], recorded: list[Any], refused: b
         if value is None or any(same(value, each) for each in recorded):
             return False
         entries = [list(unknown_entries(one.types, value)) for one in fields]
-        if all(any(not entry.is_extra for entry in each) for each in entries):
+        if fields and all(any(not entry.is_extra for entry in each) for each in entries):
             return True
         is_for_other_type = (refused is not None and same(value, decode_value(refused))) or (
             _has_dict(value) and not any(_takes_dict(one.field.annotation) for one in fields)

@@ -320,6 +320,36 @@ async def test_a_key_without_a_field_is_shown_if_it_never_was_a_secret(autojump_
         assert "hello" == (await Operations(old, None).get("s/motd"))["value"]
 
 
+async def test_a_url_whose_field_was_renamed_stays_a_credential(autojump_clock):
+    """``replikv get`` prints it, so that it can be copied to the new key."""
+    async with running("ab") as peers:
+        before, after = peers.all
+        await peers.leader()
+        before.bind("s/", holder(str))
+        after.bind("s/", Old())
+        calls = Operations(after, None)
+        for url in "amqp://user:hunter2@mq", "amqp://mq":
+            await before.store.put("s/x", url)
+            assert url == (await calls.get("s/x"))["value"]
+            shown = [await calls.get("s/x", masked=True), await calls.search(), await calls.history("s/x")]
+            assert "hunter2" not in repr([*shown, await calls.changes(), await calls.setting_history("s/x")])
+
+
+async def test_a_validator_that_rejects_a_former_secret_does_not_reveal_it(autojump_clock, caplog):
+    def refuse(value):
+        raise ValueError(f"{value!r} is not a channel")
+
+    async with running("ab") as peers:
+        before, after = peers.all
+        await peers.leader()
+        before.bind("s/", holder(list[AlertsWithHook]))
+        await before.store.put("s/x", [{"hook": "hunter2"}])
+        await trio.sleep(5)
+        after.bind("s/", holder(list[Annotated[Alerts, BeforeValidator(refuse)]]))
+        shown = repr([await Operations(after, None).settings(), after.doctor(), caplog.text])
+        assert (3, False) == (shown.count("is not a channel"), "hunter2" in shown)
+
+
 @pytest.mark.parametrize("item", [Open, Migrating])
 async def test_a_value_is_not_a_secret_because_an_earlier_one_had_a_password(autojump_clock, item):
     async with running("a") as peers:
