@@ -180,6 +180,18 @@ def test_a_credential_of_the_running_release_is_not_quoted(cluster, check):
     assert "settings/auth_token: bad **********" in check(source).out
 
 
+def test_a_module_that_scrubs_its_environment_is_still_isolated(cluster, check):
+    source = f"""
+    import os
+    del os.environ[{CHECK_VARIABLE!r}]
+    with Cluster.from_env() as other:
+        other.bind("settings/", Rule())
+        other.store["settings/share"] = 5
+    """
+    revision = cluster.store.put("settings/share", 1)
+    assert (0, revision) == (check(source).code, cluster.store.revision)
+
+
 def test_a_field_is_renamed_without_a_gap(cluster, check):
     """The steps in the manual. Each release's check passes, and each finds its value when it starts."""
 
@@ -453,7 +465,7 @@ def test_a_module_that_starts_and_writes_at_import_changes_nothing(cluster, tmp_
 
 
 POOLED = """
-import dataclasses, multiprocessing
+import dataclasses, multiprocessing, os, threading
 from replikv.blocking import Cluster
 
 cluster = Cluster.from_env()
@@ -467,16 +479,19 @@ def create_app():
     global pool
     pool = multiprocessing.get_context("spawn").Pool(2)
     pool.apply(write)
+    if os.environ["THREAD"]:
+        threading.Thread(target=threading.Event().wait).start()
 """
 
 
 @pytest.mark.slow
-def test_a_modules_process_pool_is_isolated_and_does_not_delay_the_exit(cluster, tmp_path):
+@pytest.mark.parametrize("thread", ["", "yes"])
+def test_a_modules_process_pool_is_isolated_and_does_not_delay_the_exit(cluster, tmp_path, thread):
     (project := tmp_path / "project").mkdir()
     (project / "shop.py").write_text(POOLED, "utf-8")
     revision = cluster.store.put("settings/rate", 1)
 
-    result = run(project, "shop:create_app()", REPLIKV_DATA_DIR="../a")
+    result = run(project, "shop:create_app()", REPLIKV_DATA_DIR="../a", THREAD=thread)
 
     assert (0, "checked 1 value under settings/: no problems\n") == (result.returncode, result.stdout)
     assert revision == cluster.store.revision

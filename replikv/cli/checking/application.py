@@ -10,7 +10,7 @@ import sys
 import traceback
 
 from replikv.cluster.cluster import Cluster
-from replikv.cluster.instances import CHECK_VARIABLE, early_observers
+from replikv.cluster.instances import CHECK_VARIABLE, early_observers, isolate_for_check
 from replikv.errors import ConfigurationError
 from replikv.store.bound.fields import InvalidValueError
 from replikv.store.bound.secrets import error_text
@@ -28,7 +28,7 @@ def import_application(target: str) -> list[Cluster]:
     clusters: list[Cluster] = []
     module, _, name = target.partition(":")
     os.environ[CHECK_VARIABLE] = "1"
-    early_observers.append(clusters.append)
+    early_observers.extend([isolate_for_check, clusters.append])
     sys.path.insert(0, os.getcwd())
     sys.dont_write_bytecode = True
     try:
