@@ -128,12 +128,12 @@ async def test_an_exception_that_cannot_be_formatted_does_not_stop_the_peer(star
 
 
 async def test_a_secret_with_several_lines_is_masked_in_an_exception_group(cluster, autojump_clock):
-    pem = "-----BEGIN KEY-----\nswordfish0123456789\nswordfish9876543210\n-----END KEY-----"
+    pem = "-----BEGIN KEY-----\nswordfish0123456789\r\n\n9876543210\n-----END KEY-----"
     await cluster.store.put("broker/token", pem)
 
     @Schedule(cluster).every(days=1)
     async def work():
-        raise ExceptionGroup("both failed", [ValueError(f"bad key: {pem}"), OSError(pem)])
+        raise ExceptionGroup("both failed", [ValueError(f"bad key: {pem}"), ExceptionGroup("nested", [OSError(pem)])])
 
     with capture_logs() as logs:
         await trio.sleep(0.5)

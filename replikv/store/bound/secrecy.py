@@ -4,7 +4,8 @@ A value is a secret if a bound class says so. It stays one after a rollback to a
 setting's history records that it was a secret. If the class still has the field, the class decides, unless the value
 has parts that the class does not know.
 
-The history omits a URL with a password too, so its record is no evidence of a secret. Such a URL is a credential.
+The history omits a URL with a password too, so its record is no evidence of a secret. Without a field, a value that is
+nothing but such a URL counts as a credential. One that has more in it may be a secret, and stays hidden.
 """
 
 from __future__ import annotations
@@ -73,8 +74,10 @@ def _is_foreign_secret(fields: list[BoundField], recorded: list[Any], refused: b
     try:
         if value is None or any(same(value, each) for each in recorded):
             return False
+        if not fields:
+            return not (type(value) is str and len(value.split()) == 1 and "{" not in value and has_password(value))
         entries = [list(unknown_entries(one.types, value)) for one in fields]
-        if fields and all(any(not entry.is_extra for entry in each) for each in entries):
+        if all(any(not entry.is_extra for entry in each) for each in entries):
             return True
         is_for_other_type = (refused is not None and same(value, decode_value(refused))) or (
             _has_dict(value) and not any(_takes_dict(one.field.annotation) for one in fields)

@@ -53,6 +53,8 @@ _LOOKAHEAD_CHARACTERS: Final = 1_001
 # A bracket starts an IPv6 address, and digits alone are a port.
 _URL_PASSWORD: Final = re.compile(r"""(://(?!\[)[^\s/:]{0,200}:)(?!\d+(?:[/,?]|["'][,)}\]]|$))\S{1,1000}@""")
 
+_GROUP_MARGIN: Final = re.compile(r"\n( {2,24}\| )")  # a traceback shows ten levels of groups
+
 _TOKEN: Final = re.compile(r"[A-Za-z0-9_.~+/=-]*")
 """The usual form of a key, of which a table may have thousands. Only a URL escapes any of these characters."""
 
@@ -153,8 +155,8 @@ def _index(secrets: Iterable[object], only_for: str | None) -> tuple[dict[str, l
         parts = frozenset(_candidates(parts, only_for))
     plain = {found for part in parts for found in texts_of(part) if found}
     # A traceback indents every line of the exceptions in a group, which splits a secret such as a PEM key.
-    lines = {line.strip() for found in plain if "\n" in found for line in found.splitlines()}
-    plain.update(line for line in lines if len(line) >= FRAGMENT_CHARACTERS_MIN)
+    margins = set(_GROUP_MARGIN.findall(only_for or ""))
+    plain |= {margin.join(found.splitlines(keepends=True)) for margin in margins for found in plain if "\n" in found}
     by_fragment: dict[str, list[str]] = {}
     for spelling in {spelling for secret in plain for spelling in _spellings(secret)}:
         for fragment in {spelling[:FRAGMENT_CHARACTERS_MIN], spelling[-FRAGMENT_CHARACTERS_MIN:]}:

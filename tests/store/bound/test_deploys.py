@@ -335,6 +335,20 @@ async def test_a_url_whose_field_was_renamed_stays_a_credential(autojump_clock):
             assert "hunter2" not in repr([*shown, await calls.changes(), await calls.setting_history("s/x")])
 
 
+@pytest.mark.parametrize(
+    "value",
+    [{"db": "pg://u:p@h", "api": "hunter2"}, "DB=pg://u:p@h\nAPI=hunter2", '{"db":"pg://u:p@h","api":"hunter2"}'],
+)
+async def test_a_former_secret_stays_hidden_if_it_has_more_than_a_url(autojump_clock, value):
+    async with running("ab") as peers:
+        before, after = peers.all
+        await peers.leader()
+        before.bind("s/", holder(dict[str, SecretStr] | SecretStr))
+        after.bind("s/", Old())
+        await before.store.put("s/x", value)
+        assert (await Operations(after, None).get("s/x"))["secret"]
+
+
 async def test_a_validator_that_rejects_a_former_secret_does_not_reveal_it(autojump_clock, caplog):
     def refuse(value):
         raise ValueError(f"{value!r} is not a channel")
