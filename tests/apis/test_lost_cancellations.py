@@ -237,7 +237,8 @@ def test_the_timeout_starts_when_a_blocked_loop_delivers_the_cancellation():
                     unblocked_at = time.monotonic()
                     await body.run()
             thread.join()
-            assert body.cancelled_at[1] - unblocked_at >= TIMEOUT_S
+            early_s = time.get_clock_info("monotonic").resolution  # asyncio may run a timer that much before it is due
+            assert body.cancelled_at[1] - unblocked_at >= TIMEOUT_S - early_s
 
     asyncio.run(main())
 
