@@ -465,20 +465,22 @@ def test_a_module_that_starts_and_writes_at_import_changes_nothing(cluster, tmp_
 
 
 POOLED = """
-import dataclasses, multiprocessing, os, threading
+import dataclasses, multiprocessing, os, signal, threading, time
 from replikv.blocking import Cluster
 
 cluster = Cluster.from_env()
 cluster.bind("settings/", dataclasses.make_dataclass("Shop", [("rate", int, 0)])())
 
 def write():
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
     with cluster:
         cluster.store["settings/rate"] = 5
 
 def create_app():
     global pool
-    pool = multiprocessing.get_context("spawn").Pool(2)
+    pool = multiprocessing.get_context("spawn").Pool(1)
     pool.apply(write)
+    pool.apply_async(time.sleep, [600])
     if os.environ["THREAD"]:
         threading.Thread(target=threading.Event().wait).start()
 """

@@ -87,16 +87,13 @@ def check(
         code = _report(result, allow_unknown=allow_unknown, as_json=as_json)
     # Python would wait for the module's processes and threads, which expect to run for as long as a server does.
     started = set(multiprocessing.active_children()).difference(children)
-    if any(not thread.daemon and thread not in threads for thread in threading.enumerate()):
+    if started or any(not thread.daemon and thread not in threads for thread in threading.enumerate()):
         sys.stdout.flush()
         sys.stderr.flush()
         sys.setswitchinterval(60)  # keeps a pool's thread from replacing its workers
         for child in started:
             child.kill()
         os._exit(code)
-    for child in started:
-        if not child.daemon:  # Python stops the others itself, and would hang on a pool whose worker was killed
-            child.kill()
     return code
 
 

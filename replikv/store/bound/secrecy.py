@@ -11,6 +11,7 @@ nothing but such a URL counts as a credential. One that has more in it may be a 
 from __future__ import annotations
 
 import contextlib
+import re
 import typing
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -32,6 +33,8 @@ __all__ = ["IsSecret", "always", "secrecy_of", "subject_of"]
 
 GATEWAY_TEXTS: Final = RESERVED_PREFIX + "json/"
 """The prefix under which the etcd gateway may store a second copy of a key's value (see ``etcd/values.py``)."""
+
+_LONE_URL: Final = re.compile(r"[\w+.-]+://[^\s;]+")
 
 IsSecret: TypeAlias = Callable[[Any], bool]
 """Returns whether one plain value of a particular key is or contains a secret. It can be called in any thread."""
@@ -75,7 +78,7 @@ def _is_foreign_secret(fields: list[BoundField], recorded: list[Any], refused: b
         if value is None or any(same(value, each) for each in recorded):
             return False
         if not fields:
-            return not (type(value) is str and len(value.split()) == 1 and "{" not in value and has_password(value))
+            return not (type(value) is str and _LONE_URL.fullmatch(value) and has_password(value))
         entries = [list(unknown_entries(one.types, value)) for one in fields]
         if all(any(not entry.is_extra for entry in each) for each in entries):
             return True

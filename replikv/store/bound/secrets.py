@@ -156,9 +156,9 @@ def _index(secrets: Iterable[object], only_for: str | None) -> tuple[dict[str, l
     plain = {found for part in parts for found in texts_of(part) if found}
     # A traceback indents every line of the exceptions in a group, which splits a secret such as a PEM key.
     margins = set(_GROUP_MARGIN.findall(only_for or ""))
-    plain |= {margin.join(found.splitlines(keepends=True)) for margin in margins for found in plain if "\n" in found}
+    indented = {margin.join(secret.splitlines(keepends=True)) for margin in margins for secret in plain}
     by_fragment: dict[str, list[str]] = {}
-    for spelling in {spelling for secret in plain for spelling in _spellings(secret)}:
+    for spelling in indented.union(spelling for secret in plain for spelling in _spellings(secret)):
         for fragment in {spelling[:FRAGMENT_CHARACTERS_MIN], spelling[-FRAGMENT_CHARACTERS_MIN:]}:
             by_fragment.setdefault(fragment, []).append(spelling)
     return by_fragment, set(map(len, by_fragment))

@@ -328,7 +328,7 @@ async def test_a_url_whose_field_was_renamed_stays_a_credential(autojump_clock):
         before.bind("s/", holder(str))
         after.bind("s/", Old())
         calls = Operations(after, None)
-        for url in "amqp://user:hunter2@mq", "amqp://mq":
+        for url in "amqp://user:hunter2@mq/?heartbeat=5", "amqp://mq":
             await before.store.put("s/x", url)
             assert url == (await calls.get("s/x"))["value"]
             shown = [await calls.get("s/x", masked=True), await calls.search(), await calls.history("s/x")]
@@ -337,7 +337,12 @@ async def test_a_url_whose_field_was_renamed_stays_a_credential(autojump_clock):
 
 @pytest.mark.parametrize(
     "value",
-    [{"db": "pg://u:p@h", "api": "hunter2"}, "DB=pg://u:p@h\nAPI=hunter2", '{"db":"pg://u:p@h","api":"hunter2"}'],
+    [
+        {"db": "pg://u:p@h", "api": "hunter2"},
+        "api=hunter2,db=pg://u:p@h",
+        "pg://u:p@h;api=hunter2",
+        '{"db":"pg://u:p@h","api":"hunter2"}',
+    ],
 )
 async def test_a_former_secret_stays_hidden_if_it_has_more_than_a_url(autojump_clock, value):
     async with running("ab") as peers:
