@@ -94,7 +94,7 @@ class Observer(ObservedNode):
         if self.raft.leader and (heard or self.raft.leader == self.node_id):
             now, route = self.process.world.now, (self.raft.term, self.raft.leader)
             was_leaderless = self.oracle.leaderless_s(self) > self.driver.settings.election_timeout_s
-            self.oracle.led_at[self.incarnation] = now
+            self.oracle.led_at[self.incarnation][self.raft.term] = now
             if route != self._route or was_leaderless:
                 self._route, self._since = route, now
             if now > self._since + 3 * self.driver.settings.heartbeat_interval_s:

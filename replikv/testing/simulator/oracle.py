@@ -97,13 +97,13 @@ class Oracle:
         """
         self.removed: dict[str, bool] = {}
         """Maps the id of each currently removed node to whether it was removed for being unresponsive."""
-        self.led_at: dict[str, float] = collections.defaultdict(lambda: -math.inf)
-        """Maps each incarnation to the last time it was leader or heard from a leader.
+        self.led_at: dict[str, dict[int, float]] = collections.defaultdict(dict)
+        """Maps each incarnation and term to the last time it was leader or heard from a leader.
 
         This is updated even after invariant checking has stopped.
         """
         self.settled_at: dict[str, float] = collections.defaultdict(lambda: -math.inf)
-        """Like ``led_at``, but ignores leaders that lasted only a few ticks, since peers may never notice those."""
+        """Like ``led_at`` for all terms, but ignores leaders of only a few ticks, which peers may never notice."""
         self.readers: dict[tuple[str, int], object] = {}
         """Maps (node id, read context) to the process that used that context."""
         self.moments = itertools.count(1)
@@ -160,6 +160,9 @@ class Oracle:
         if before is not None and before.incarnation != node.incarnation:
             self.core.replaced(node.node_id)
         self.core.restarted(node.node_id)
+        # If a crash erased a leader's term, the node is in the same state as one that its messages never reached.
+        contacts = self.led_at[node.incarnation]
+        self.led_at[node.incarnation] = {term: at for term, at in contacts.items() if term <= node.raft.term}
         self.observe(node)
         self._check_refusals(node)
         pending = changes_after(node.image, node.image.hard_state.commit)
@@ -232,7 +235,7 @@ class Oracle:
 
     def leaderless_s(self, node: ObservedNode) -> float:
         """Return the time since the node's incarnation last had a leader."""
-        return self.world.now - self.led_at[node.incarnation]
+        return self.world.now - max(self.led_at[node.incarnation].values(), default=-math.inf)
 
     def is_member(self, node: ObservedNode) -> bool:
         """Return whether the node's incarnation is the one recorded in the newest membership."""

@@ -327,6 +327,24 @@ def test_a_peer_is_not_stranded_from_the_moment_it_has_a_leader():
 
 
 @pytest.mark.slow
+def test_a_peer_is_still_stranded_if_a_crash_erases_its_new_leader():
+    """It is then in the same state as a peer that the leader never reached."""
+    with machines(start="expect", ephemeral=True, founding_timeout_s=0.5, write_s=0.02) as (simulation, hosts):
+        host, *_ = start(simulation, hosts)
+        term, reconnect = host.node.raft.term, cut_off(simulation, host)
+        simulation.advance(10.0)
+        reconnect()
+        assert simulation.advance_until(lambda: host.node.raft.leader, 5.0, 0.0005)
+        assert host.node.raft.term > term
+        cut_off(simulation, host)
+        host.kill()
+        host.start()
+        simulation.advance(0.5)
+
+        assert (term, True) == (host.node.raft.term, is_stranded(host))
+
+
+@pytest.mark.slow
 def test_a_voter_that_stops_just_after_its_promotion_gives_up_its_vote():
     """Learners are not connected to each other, so it has yet to reach those that were promoted with it."""
     with machines(in_memory=True, peers=1, spares=3, voters_max=5, delay_s=0.01) as (simulation, (first, *others)):
