@@ -52,6 +52,7 @@ REGRESSION_SEEDS = [
     301911,  # a leader told two successors to campaign, and they split the vote
     400446,  # after a rejoin, lost lease renewals were not retried
     600529,  # the simulator expected a peer to remember a leader whose term a power cut had erased
+    601948,  # a peer that was killed as it detected a disk rollback deposed the leader, and kept its vote
     7963822,  # a joining worker waited for a hung disk before it let the host's peer shut down
 ]
 """Seeds that led to fixes. A change in timing sends a seed down another path, so each fix also has its own test."""

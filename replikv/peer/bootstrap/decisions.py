@@ -177,8 +177,10 @@ class Decisions:
         one_of_two = runtime.admission.attributes_of(message.sender).get(PARTNER) == runtime.identity.incarnation
         self._log.warning("disk went back in time", reason=evidence)
         self._decide(rejoining.decide_on_rollback(evidence, one_of_two=one_of_two))
-        # Move to a later term, in which no leader relies on this peer's earlier acknowledgements.
-        runtime.driver.node.raft.become_follower(message.term + 1, NO_NODE)
+        # A peer that stays moves to a later term, in which no leader relies on its earlier acknowledgements. One that
+        # rejoins must not: if it crashed before recording the rollback, that term would depose the only witness.
+        raft = runtime.driver.node.raft
+        raft.become_follower(raft.term if runtime.driver.outdated else message.term + 1, NO_NODE)
 
     def caught_up(self) -> None:
         """Record that this peer has caught up, and warn once if ``members=`` lists nodes that are not members."""

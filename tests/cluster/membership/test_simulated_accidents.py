@@ -388,6 +388,29 @@ def test_an_earlier_disk_heals_although_the_others_have_moved():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("delay_ms", [*range(8), 10, 20, 50])
+def test_a_rolled_back_disk_heals_if_its_peer_is_killed_as_it_notices(delay_ms):
+    """The leader's memory is the only evidence until the peer has recorded the rollback, so it must stay the leader."""
+    with machines(write_s=0.01) as (simulation, hosts):
+        leader, _, host = start(simulation, hosts)
+        former, incarnation, term = host.volume.copy(host.random), host.node.incarnation, leader.node.raft.term
+        assert can_write(simulation, host)
+        simulation.advance(0.1)
+        host.kill()
+        host.insert(former)
+        simulation.oracle.reverted(incarnation, host.node_id, term)
+        host.start()
+        assert simulation.advance_until(lambda: host.node and host.node.driver.outdated, 5.0, 0.0005)
+        simulation.advance(delay_ms / 1000)
+        host.kill()
+        host.start()
+
+        assert can_write(simulation, host)
+        assert incarnation != host.node.incarnation
+        assert term == leader.node.raft.term
+
+
+@pytest.mark.slow
 def test_no_peer_of_a_quiet_cluster_is_stranded():
     """They skip most of the work of their ticks, for longer than this cluster waits before a recovery."""
     with machines(start="expect", ephemeral=True, founding_timeout_s=0.5) as (simulation, hosts):
