@@ -178,9 +178,9 @@ class Decisions:
         self._log.warning("disk went back in time", reason=evidence)
         self._decide(rejoining.decide_on_rollback(evidence, one_of_two=one_of_two))
         # A peer that stays moves to a later term, in which no leader relies on its earlier acknowledgements. One that
-        # rejoins must not: if it crashed before recording the rollback, that term would depose the only witness.
-        raft = runtime.driver.node.raft
-        raft.become_follower(raft.term if runtime.driver.outdated else message.term + 1, NO_NODE)
+        # rejoins must not: if it crashed before recording the rollback, that term would depose the only witness. It
+        # still takes the sender's term, because a peer at term 0 would count as one that has never been used.
+        runtime.driver.node.raft.become_follower(message.term + (0 if runtime.driver.outdated else 1), NO_NODE)
 
     def caught_up(self) -> None:
         """Record that this peer has caught up, and warn once if ``members=`` lists nodes that are not members."""

@@ -160,7 +160,7 @@ class Oracle:
         if before is not None and before.incarnation != node.incarnation:
             self.core.replaced(node.node_id)
         self.core.restarted(node.node_id)
-        # If a crash erased a leader's term, the node is in the same state as one that its messages never reached.
+        # If a leader's term is not on disk, the node is in the same state as one that its messages never reached.
         contacts = self.led_at[node.incarnation]
         self.led_at[node.incarnation] = {term: at for term, at in contacts.items() if term <= node.raft.term}
         self.observe(node)

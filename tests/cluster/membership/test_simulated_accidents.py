@@ -411,6 +411,33 @@ def test_a_rolled_back_disk_heals_if_its_peer_is_killed_as_it_notices(delay_ms):
 
 
 @pytest.mark.slow
+def test_a_disk_that_was_rolled_back_to_before_the_first_election_does_not_count_as_empty():
+    """Its peer knows that the cluster has existed, so members that lose their disks must not bootstrap a new one."""
+    with machines() as (simulation, hosts):
+        *others, host = hosts
+        host.enable()
+        simulation.advance(0.5)
+        former = host.volume.copy(host.random)
+        start(simulation, hosts)
+        assert can_write(simulation, host)
+        simulation.advance(0.2)
+        incarnation, term = host.node.incarnation, host.node.raft.term
+        host.kill()
+        host.insert(former)
+        simulation.oracle.reverted(incarnation, host.node_id, term)
+        host.start()
+        assert simulation.advance_until(lambda: host.node and host.node.driver.outdated, 5.0, 0.0005)
+        reconnect = cut_off(simulation, host)
+        simulation.advance(0.3)
+        for other in others:
+            other.lose_disk()
+        reconnect()
+        simulation.advance(15.0)
+
+        assert [0, 0] == [other.node.raft.term for other in others]
+
+
+@pytest.mark.slow
 def test_no_peer_of_a_quiet_cluster_is_stranded():
     """They skip most of the work of their ticks, for longer than this cluster waits before a recovery."""
     with machines(start="expect", ephemeral=True, founding_timeout_s=0.5) as (simulation, hosts):
