@@ -332,7 +332,8 @@ def test_slowapi_needs_a_middleware_to_serve_requests_that_wait_when_an_outage_b
     def client_address(request):
         if not hasattr(request.state, "has_waited"):  # the fallback asks again
             request.state.has_waited = True
-            together.wait(60)
+            if together.wait(60):
+                time.sleep(0.2)  # if both timed out at the same moment, both could switch to the fallback
         return "client"
 
     @app.get("/")
