@@ -341,13 +341,11 @@ def test_slowapi_needs_a_middleware_to_serve_requests_that_wait_when_an_outage_b
     def index(request: Request):
         return Response()
 
-    @app.middleware("http")
-    async def let_slowapi_swallow_errors(request, call_next):
-        if has_middleware:
-            request.state.view_rate_limit = None
-        return await call_next(request)
+    async def middleware(scope, receive, send):  # with @app.middleware, older versions of Starlette leak a stream
+        Request(scope).state.view_rate_limit = None
+        await app(scope, receive, send)
 
-    client = TestClient(app, raise_server_exceptions=False)
+    client = TestClient(middleware if has_middleware else app, raise_server_exceptions=False)
     with stalled(cluster), ThreadPoolExecutor(2) as pool:
         assert statuses == sorted(pool.map(lambda _: client.get("/").status_code, range(2)))
 
