@@ -387,6 +387,16 @@ def test_an_earlier_disk_heals_although_the_others_have_moved():
         assert can_write(simulation, host)
 
 
+def roll_back(simulation, host, volume):
+    """Restart a host on an earlier copy of its disk, and run until the moment that its peer notices."""
+    incarnation, term = host.node.incarnation, host.node.raft.term
+    host.kill()
+    host.insert(volume)
+    simulation.oracle.reverted(incarnation, host.node_id, term)
+    host.start()
+    assert simulation.advance_until(lambda: host.node and host.node.driver.outdated, 5.0, 0.0005)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", [*range(8), 10, 20, 50])
 def test_a_rolled_back_disk_heals_if_its_peer_is_killed_as_it_notices(delay_ms):
@@ -396,11 +406,7 @@ def test_a_rolled_back_disk_heals_if_its_peer_is_killed_as_it_notices(delay_ms):
         former, incarnation, term = host.volume.copy(host.random), host.node.incarnation, leader.node.raft.term
         assert can_write(simulation, host)
         simulation.advance(0.1)
-        host.kill()
-        host.insert(former)
-        simulation.oracle.reverted(incarnation, host.node_id, term)
-        host.start()
-        assert simulation.advance_until(lambda: host.node and host.node.driver.outdated, 5.0, 0.0005)
+        roll_back(simulation, host, former)
         simulation.advance(delay_ms / 1000)
         host.kill()
         host.start()
@@ -421,12 +427,7 @@ def test_a_disk_that_was_rolled_back_to_before_the_first_election_does_not_count
         start(simulation, hosts)
         assert can_write(simulation, host)
         simulation.advance(0.2)
-        incarnation, term = host.node.incarnation, host.node.raft.term
-        host.kill()
-        host.insert(former)
-        simulation.oracle.reverted(incarnation, host.node_id, term)
-        host.start()
-        assert simulation.advance_until(lambda: host.node and host.node.driver.outdated, 5.0, 0.0005)
+        roll_back(simulation, host, former)
         reconnect = cut_off(simulation, host)
         simulation.advance(0.3)
         for other in others:
