@@ -14,6 +14,7 @@ import flask
 import flask_limiter.commands
 import pytest
 from fastapi import FastAPI, Request, Response
+from fastapi.responses import JSONResponse
 from fastapi.testclient import TestClient
 from limits import parse
 from limits.errors import StorageError
@@ -319,6 +320,28 @@ def test_the_documented_limiter_serves_all_requests_that_wait_when_an_outage_beg
     app.get("/")(limiter.limit("100/hour")(lambda: ""))
     with stalled(cluster), ThreadPoolExecutor(4) as pool:
         assert [200] * 4 == list(pool.map(lambda _: app.test_client().get("/").status_code, range(4)))
+
+
+def test_slowapi_blocks_the_event_loop_while_a_write_waits(cluster):
+    app = FastAPI()
+    app.state.limiter = limiter = documented_limiter(cluster, "slowapi", timeout_s=0.1)
+    scheduled = []
+
+    def client_address(request):
+        if not scheduled:
+            scheduled.append((time.monotonic(), asyncio.ensure_future(asyncio.sleep(0))))
+        return "client"
+
+    @app.get("/")
+    @limiter.limit("100/hour", key_func=client_address)
+    async def index(request: Request):
+        [(began, other_task)] = scheduled
+        has_run = other_task.done()
+        await other_task
+        return JSONResponse({"has_waited": time.monotonic() - began > 0.08, "other_task_has_run": has_run})
+
+    with stalled(cluster):
+        assert {"has_waited": True, "other_task_has_run": False} == TestClient(app).get("/").json()
 
 
 @pytest.mark.parametrize(("has_middleware", "statuses"), [(False, [200, 500]), (True, [200, 200])])

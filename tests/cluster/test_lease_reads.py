@@ -107,6 +107,33 @@ async def test_differing_promises_disable_lease_reads(autojump_clock: trio.abc.C
             await peers["a"].store.get("k")
 
 
+@pytest.mark.parametrize(("downtime_s", "expected"), [(0, "old"), (10, "unavailable")])
+@pytest.mark.parametrize("lease_reads", [False, True])
+async def test_peers_must_stay_down_for_the_old_timeout_when_they_shorten_it(
+    autojump_clock, tmp_path, lease_reads, downtime_s, expected
+):
+    """A restarted peer has forgotten its promise not to vote, but a partitioned leader still relies on it."""
+    async with running("abc", disks=tmp_path, lease_reads=True, election_timeout_s=10.0) as peers:
+        await trio.sleep(30)
+        old = await peers.leader()
+        await old.store.put("k", "old")
+        await trio.sleep(1)
+        others = [id_of(cluster) for cluster in peers.without(old)]
+        peers.network.isolate(id_of(old))
+        for node_id in others:
+            await peers.kill(node_id)
+        await trio.sleep(downtime_s)
+        for node_id in others:
+            await peers.restart(node_id, settings=Settings(lease_reads=lease_reads))
+        await peers[others[0]].store.put("k", "new")
+
+        try:
+            found = await old.store.get("k")
+        except UnavailableError:
+            found = "unavailable"
+        assert expected == found
+
+
 @pytest.mark.parametrize(("heartbeat_s", "leased"), [(0.1, True), (0.25, False)])
 def test_a_leader_uses_no_lease_if_followers_have_another_heartbeat_interval(heartbeat_s, leased):
     """Their promises may be one of their own ticks short, although the election timeouts are equal."""
