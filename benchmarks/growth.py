@@ -100,7 +100,10 @@ def measure_growth(
     the others at least three. Raise ChildFailedError if a child process fails.
     """
     with _cluster(directory / "sizes", 3) as (leader, *_):
-        curves = [_by_value_size(leader, seconds), *_by_watchers(leader, watchers, seconds)]
+        curves = [_by_value_size(leader, seconds)]
+    # A new cluster, because the previous one may still be writing snapshots of the largest values.
+    with _cluster(directory / "watchers", 3) as (leader, *_):
+        curves += _by_watchers(leader, watchers, seconds)
     with _cluster(directory / "keys", 3) as peers:
         curves += _by_keys(peers, keys, seconds)
     curves += [_by_members(directory, members, seconds), _by_learners(directory, learners, seconds)]
@@ -135,7 +138,6 @@ def _by_watchers(leader: Child, watchers: Sequence[int], seconds: float) -> Iter
         "a constant, plus a fixed time per watcher",
         linear(matching, len(watchers) - 1),
     )
-    leader.call("watch", 0, "")
 
 
 def _by_keys(peers: Sequence[Child], keys: Sequence[int], seconds: float) -> list[Curve]:
