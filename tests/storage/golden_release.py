@@ -203,6 +203,29 @@ async def write_jobs(path):
         await cluster.backup(path)
 
 
+async def write_standby(path):
+    """Back up a permanent task that has failed on one host, and has moved to the other."""
+    network, stop, moved, runs = MemoryNetwork(), trio.Event(), trio.Event(), []
+    members = {node: MEMBERS[node] for node in "ab"}
+    a, b = (Cluster(node, members=members, transport=MemoryTransport(network)) for node in members)
+    for cluster in (a, b):
+
+        @Schedule(cluster).forever(name="consume")
+        async def consume(cluster=cluster):
+            runs.append(cluster)
+            if cluster is runs[0]:
+                raise OSError("the broker is unreachable")
+            moved.set()
+            await trio.sleep_forever()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(serve, b, stop)
+        async with a:
+            await moved.wait()
+            await a.backup(path)
+            stop.set()
+
+
 def write_rate_limits(path):
     with blocking.Cluster("a") as cluster, mock.patch("time.time", return_value=LIMITS_TIME):
         storage = ReplikvStorage(cluster=cluster, timeout_s=60)
@@ -239,6 +262,7 @@ def main():
     Path("facts.json").write_text(json.dumps(facts) + "\n", "ascii")
     write_additions()
     trio.run(write_jobs, "jobs.backup")
+    trio.run(write_standby, "standby.backup")
     write_rate_limits("limits.backup")
     write_lease_notes(Path("killed-worker"))
     Path("export-with-ttl.jsonl").write_text("".join(export_map("one-off.backup", with_ttl=True)), "utf-8")

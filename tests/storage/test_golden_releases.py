@@ -23,6 +23,7 @@ from replikv.limits import ReplikvStorage
 from replikv.offline.locations import cancel_restore
 from replikv.offline.restore import import_map, restore
 from replikv.recipes import Queue, Schedule
+from replikv.recipes.jobs.candidates import Rank
 from replikv.storage.socket_files import LoopbackAddress
 
 LEASED = {"leased/snapshot": 1, "leased/log": 2}
@@ -36,6 +37,7 @@ UNRELEASED = pytest.param("unreleased", marks=pytest.mark.long)
 with_additions = pytest.mark.parametrize("files", ["added-in-0.4", *RELEASES[1:], UNRELEASED], indirect=True)
 since_0_5 = pytest.mark.parametrize("files", ["added-in-0.5", *RELEASES[2:], UNRELEASED], indirect=True)
 released_since_0_5 = pytest.mark.parametrize("files", [*RELEASES[2:], UNRELEASED], indirect=True)
+since_0_6 = pytest.mark.parametrize("files", [*RELEASES[3:], UNRELEASED], indirect=True)
 
 
 def write_files(source, directory):
@@ -269,3 +271,14 @@ async def test_jobs_without_a_planned_run_resume(files):
         with trio.fail_after(30):
             await consumed.wait()
             await synced.wait()
+
+
+@since_0_6
+async def test_a_standby_key_keeps_the_failure_of_a_permanent_task(files):
+    restore(files / "standby.backup", files / "new", "e")
+    async with Cluster("e", data_dir=files / "new") as cluster:
+        await cluster.store.barrier()
+        prefix = JobKeys("consume").candidates
+        [standby] = [cluster.store[key] for key in cluster.store.keys(prefix) if "-standby" in key]
+        rank = Rank(*(standby[field] for field in Rank._fields))
+        assert (True, False, True) == (rank.node in "ab", rank.last_resort, rank.failed > 0)
