@@ -125,11 +125,19 @@ class Storage(abc.ABC):
         return False
 
     outdated: bool = False
-    """Whether :meth:`mark_outdated` has been called since the last :meth:`initialize`, even by an earlier process."""
+    """Whether :meth:`mark_outdated` was called, even by an earlier process, since the last :meth:`initialize` or
+    :meth:`reinstate`."""
 
     def mark_outdated(self) -> None:
         """Durably record that this storage has lost writes and that its peer must rejoin. Raises StorageError."""
         self.outdated = True
+
+    def reinstate(self) -> None:
+        """Reset :attr:`outdated` and :attr:`abandoned`, after a quorum recovery has replaced the log.
+
+        If that is not durable, the peer merely rejoins after its next restart. Raises StorageError.
+        """
+        self.outdated = False
 
     def clear(self) -> None:
         """Delete the identity and all other state. The storage ends up empty even if the process crashes midway.

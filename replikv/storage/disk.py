@@ -145,6 +145,13 @@ class DiskStorage(Storage):
             write_outdated(self._filesystem, self._directory, self.identity.incarnation)
             self.outdated = True
 
+    def reinstate(self) -> None:
+        """Implement :meth:`Storage.reinstate`."""
+        remove_incarnation(self._filesystem, self._directory)
+        remove_outdated(self._filesystem, self._directory)
+        self._filesystem.sync_directory(self._directory)
+        self.outdated = False
+
     def clear(self) -> None:
         """Implement :meth:`Storage.clear`.
 

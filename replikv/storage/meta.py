@@ -36,7 +36,7 @@ INCARNATION_NAME: Final = "incarnation"
 """The name of the file in which a joining peer keeps its incarnation (a random id) until ``meta`` is written."""
 OUTDATED_NAME: Final = "outdated"
 """The name of the file that marks the peer's state as outdated because a disk rollback has lost some writes. The file
-is kept until the peer rejoins the cluster."""
+is kept until the peer rejoins the cluster or recovers its quorum."""
 FORMAT: Final = 1
 """The format version of the whole directory. In every version, ``meta`` is a JSON line followed by a checksum line."""
 
@@ -106,7 +106,7 @@ def write_outdated(filesystem: FileSystem, directory: Path, incarnation: str) ->
 def remove_outdated(filesystem: FileSystem, directory: Path) -> None:
     """Delete the ``outdated`` file.
 
-    A failure to delete it is harmless, because the incarnation id in the file no longer matches the one in ``meta``.
+    A failure is harmless. After a rejoin, the file names a former incarnation. After a recovery, it causes a rejoin.
     """
     if OUTDATED_NAME in filesystem.list_directory(directory):
         with contextlib.suppress(StorageFullError):

@@ -247,6 +247,8 @@ def _quorum_obstacle(runtime: Runtime, survivors: Sequence[StrandedMember]) -> s
         # doubt, recovery must not run, whereas lease holders must expect that it will.
         if record.attributes and kind_of(record.attributes).is_durable:
             return f"{node_id} is durable, so its data may come back: start it, or recover manually"
+    if newest.rejoins and all(other.last_index < runtime.admission.recovery.log_index for other in survivors[1:]):
+        return ""  # a crash interrupted this peer's recovery, and it cannot pass on the new log while it is rejoining
     present = set(filter(runtime.address_book.connected, membership.ids))
     for survivor in survivors:
         known = membership.members.get(survivor.node_id)

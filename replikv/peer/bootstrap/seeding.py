@@ -303,14 +303,17 @@ async def _skip(state: Replica, numbers: int) -> None:
 async def _write(
     runtime: Runtime, state: Replica, index: int, term: int, voters: set[str], records: Mapping[str, MemberRecord]
 ) -> None:
-    """Replace the log in the runtime's storage with a snapshot of ``state``. May raise StorageError."""
+    """Replace the log in the runtime's storage with a snapshot of ``state``. May raise StorageError.
+
+    The storage may hold the only copy of the data, so nothing is deleted until the snapshot is durable. A peer whose
+    disk was rolled back therefore keeps its incarnation. It may vote again once the old log is gone, and no sooner:
+    whatever it has forgotten concerns that log, whose voters are either lost or in a term below ``term``.
+    """
     storage, identity = runtime.storage, runtime.identity
-    if storage.outdated and storage.identity is not None:
-        await call_storage(storage, storage.clear)  # that incarnation must never vote again
-    if storage.identity is None:  # also the case after an interrupted rejoin
+    if storage.identity is None:  # after an interrupted rejoin
         identity = dataclasses.replace(identity, incarnation=await call_storage(storage, storage.draw_incarnation))
     own = records[identity.node_id]
-    if own.incarnation != identity.incarnation:
+    if own.incarnation != identity.incarnation or storage.outdated:  # outranks any incarnation that it rejoined with
         own = dataclasses.replace(own, incarnation=identity.incarnation, bound_index=index)
     membership = Membership(voters=frozenset(voters), learners=frozenset(records.keys() - voters))
     metadata = SnapshotMetadata(index, term, membership.with_records({**records, identity.node_id: own}))
@@ -321,6 +324,7 @@ async def _write(
         return
     write = Write(hard_state=HardState(term, NO_NODE, index), snapshot=metadata)
     await call_storage(storage, storage.write, [write])
+    await call_storage(storage, storage.reinstate)
     await call_storage(storage, storage.release, index)
     # Update the image last, because the stopped runtime keeps reading it until a new runtime takes over.
     storage.image.apply(write)

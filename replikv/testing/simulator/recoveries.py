@@ -43,13 +43,17 @@ def check_recovery(site: Site, node: ObservedNode) -> None:
     hosts = {host.node_id: host for host in site.hosts if host.enabled or host.deleted}
     running = _nodes(hosts.values())
     alive = {one.incarnation for one in running if not one.driver.ended} | {node.incarnation}
+    alive -= {one.incarnation for one in running if one.driver.outdated}
     alive |= {host.volume.incarnation for host in hosts.values() if not host.processes}
     newest = max((node, *running), key=lambda one: one.raft.membership_index).raft.membership
     present = {name for name, record in newest.members.items() if record.incarnation in alive}
     quorum = all(2 * len(half & present) > len(half) for half in (newest.voters, newest.outgoing) if half)
     # A node with an empty log may start a recovery even if a quorum is alive. The initial members may be stuck waiting
     # for the member that was supposed to restore the backup.
-    if quorum and node.raft.log.last_index():
+    # Nor is a quorum of any use in a log that only a node that cannot vote has, after a crash interrupted its recovery.
+    began = node.driver.admission.recovery.log_index
+    is_known = any(one.raft.log.last_index() >= began for one in running if not one.driver.outdated)
+    if quorum and is_known and node.raft.log.last_index():
         violated(
             "recovery is the last resort",
             f"{node.node_id} started a recovery even though {sorted(present)} form a quorum",
