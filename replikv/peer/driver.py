@@ -498,6 +498,7 @@ class Driver:
             self._hooks.on_disk_rollback(message, evidence)
         if self.quiescence.sleep_scope is not None and message.sender in (leader, self.node.raft.leader):
             self.quiescence.on_leader_message()
+            self.leader_contact.tick()
 
     def successor(self, among: Collection[str] | None = None) -> str:
         """Return the connected voter that is best suited to take over as the leader.

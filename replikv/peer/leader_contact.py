@@ -67,7 +67,11 @@ class LeaderContact:
         self._found_at = trio.current_time()
 
     def tick(self) -> None:
-        """Record whether this peer still has a leader. Called once per heartbeat interval."""
+        """Record whether this peer still has a leader.
+
+        Called once per heartbeat interval. A quiescent follower has no ticks, so it calls this for each message from
+        the leader instead. Otherwise its sleep would count as a pause, during which it may have been removed.
+        """
         if self.has_leader and self._led_at is not None:
             now = trio.current_time()
             if now > self._led_at + self._settings.election_timeout_s:

@@ -73,3 +73,23 @@ async def test_a_demoted_leader_does_not_count_its_own_term_as_leaderless(autoju
         await trio.sleep(1)
 
         assert pytest.approx(1, abs=0.5) == contact_of(leader).named_for_s
+
+
+async def test_an_idle_follower_does_not_mistake_its_sleep_for_a_pause(autojump_clock):
+    async with running() as peers:
+        contact = contact_of((await peers.followers())[0])
+        await trio.sleep(5)
+        for _ in range(10):
+            await trio.sleep(0.5)
+            assert contact.leaderless_across_pause_s(confirm_s=2.5) < peers.settings.election_timeout_s
+
+
+async def test_a_pause_counts_even_if_a_heartbeat_ends_it_while_the_follower_is_quiescent(autojump_clock):
+    async with running() as peers:
+        leader, follower = await peers.leader(), (await peers.followers())[0]
+        driver = peer_of(follower).supervisor.driver
+        await until(lambda: driver.quiescence.sleep_scope is not None)
+        autojump_clock.jump(60)
+        peer_of(leader).supervisor.driver.tick()
+        await trio.sleep(0.5)
+        assert driver.leader_contact.leaderless_across_pause_s(confirm_s=2) > 60
