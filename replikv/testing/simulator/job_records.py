@@ -44,6 +44,8 @@ class Call:
     is_active: bool = True
     ignores_abort: bool = False
     duration_s: float = math.inf
+    recorded_running_s: float = -math.inf
+    """The duration in the last record that was made while the function was still running."""
 
     @property
     def remaining_s(self) -> float:
@@ -141,7 +143,12 @@ class JobRecords:
                 self._check_outcome(before)
             self._check_plan(before)
             call = job.calls.get(job.token)
-            is_known = call is not None and call.outcome == "done" and call.duration_s == state.duration_s
+            # After a pause, a run can be recorded as timed out and then return at the same instant.
+            is_known = (
+                call is not None
+                and call.outcome == "done"
+                and call.duration_s == state.duration_s != call.recorded_running_s
+            )
             if is_known and (state.retry_at or not state.completed):
                 violated("jobs run once", f"the last run of {job.name} returned, but is not complete: {state}")
 

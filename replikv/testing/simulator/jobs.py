@@ -107,7 +107,6 @@ class Jobs:
                 call.ignores_abort = True  # as a thread does
                 with trio.CancelScope(shield=True):
                     await trio.sleep(self._random.uniform(0.0, 4.0))
-                    await trio.sleep(_SLACK_S)  # so that the duration differs from one recorded right after a pause
                 if chance > 0.05 or not run.lost.is_set():
                     call.outcome = "done"
                 return

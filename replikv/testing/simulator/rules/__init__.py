@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.rules.admission import AdmissionChecks
+from replikv.testing.simulator.rules.jobs import JobChecks
 from replikv.testing.simulator.rules.leaders import LeaderChecks
 from replikv.testing.simulator.rules.lifecycle import LifecycleChecks
 from replikv.testing.simulator.rules.peer_state import PeerStateChecks
@@ -20,5 +21,13 @@ __all__ = ["check_rules"]
 
 def check_rules(world: World, patch: Patch) -> None:
     """Install the checks for all rules. They stay active until ``patch`` is undone."""
-    for checks in (AdmissionChecks, PeerStateChecks, LeaderChecks, LifecycleChecks, RecoveryChecks, VoterChecks):
+    for checks in (
+        AdmissionChecks,
+        PeerStateChecks,
+        LeaderChecks,
+        LifecycleChecks,
+        RecoveryChecks,
+        VoterChecks,
+        JobChecks,
+    ):
         checks(world, patch).install()

@@ -90,7 +90,7 @@ class AdmissionChecks(Checks):
     def _check_bootstrap(self, process: Process, runtime: Runtime, **_: object) -> None:
         """Check that with ``members=``, the first election waits until all initial members have started.
 
-        Once half of the bootstrap timeout has passed, a majority of them is enough.
+        Once half of the bootstrap timeout has passed on the peer's own clock, a majority of them is enough.
         """
         bootstrap, first, oracle = runtime.bootstrap, host_of(process).site.initial_hosts, process.oracle
         if bootstrap is None or runtime.driver.bootstrapping or self._options.start == "expect":
@@ -102,7 +102,8 @@ class AdmissionChecks(Checks):
         if any(node.raft.term for node in oracle.nodes.values()) or oracle.lost:
             return
         started = sum(host.starts > 0 for host in first)
-        may_guess = self._options.start == "members" and 2 * started > len(first) and self._world.now >= 1.5
+        is_late = process.current_time() >= bootstrap._since + runtime.settings.founding_timeout_s / 2
+        may_guess = self._options.start == "members" and 2 * started > len(first) and is_late
         if self._options.start == "both" and self._world.now < host_of(process).site.network.dns_down_until:
             violated("agreed bootstrap", f"{process.name} bootstrapped without contacting the join= addresses")
         if started < len(first) and not may_guess:
