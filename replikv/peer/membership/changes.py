@@ -5,7 +5,8 @@ of a request whose response was lost. The leader makes one change at a time, and
 quorum unless it is forced. An operator's change is rejected while another is in progress, whereas joins are queued.
 
 A voter with a hung disk still responds to heartbeats, and a change cannot be undone once it is in the log. Before
-changing the voters, the leader therefore appends an empty entry and counts only the voters that have persisted it.
+changing the voters, the leader therefore appends a probe and counts only the voters that have persisted it
+(``probes.py``). It does so even for a pod that gives up its vote, although that change is forced (``demotion.py``).
 """
 
 from __future__ import annotations
@@ -28,10 +29,12 @@ from replikv.peer.driver import Driver
 from replikv.peer.membership.admission import name_mismatch_reason
 from replikv.peer.membership.attributes import (
     LEARNER,
+    LEAVING,
     NAME,
     ORIGIN,
     PREVIOUS_INCARNATION,
     REPLACES,
+    RUN,
     SILENT,
     is_permanent_learner,
     kind_of,
@@ -51,6 +54,7 @@ from replikv.peer.membership.messages import (
     encode_answer,
     encode_request,
 )
+from replikv.peer.membership.probes import DemotionProbe, append_probe
 from replikv.peer.monitoring.unavailability import why_unavailable
 from replikv.peer.network.protocol import MalformedFrameError
 from replikv.process.logs import get_logger
@@ -67,6 +71,9 @@ from replikv.transport.refusals import Refused, with_force_flag
 __all__ = ["MembershipChanges"]
 
 T = TypeVar("T", JoinRequest, ChangeRequest)
+_Changes = tuple[MemberChange, ...]
+_Plan = tuple[_Changes, Membership]
+"""The changes to propose, and the membership that results from them."""
 
 GRACE_TIMEOUTS: Final = 2
 """The number of election timeouts that the leader waits before rejecting a change that would lose the quorum. In that
@@ -85,6 +92,7 @@ class MembershipChanges:
         self._change_lock = trio.Lock()
         # Whether an operator's change is pending. A second operator request fails instead of waiting.
         self._change_requested = False
+        self._demotion_probe: DemotionProbe | None = None
         self._log = get_logger("membership", node=identity.node_id)
 
     # -- requesting changes --------------------------------------------------------------------------------------------
@@ -407,16 +415,20 @@ class MembershipChanges:
             changes = with_final_attributes(membership, request.changes)
             changes += tuple(MemberChange(ChangeKind.REMOVE, each, attributes={SILENT: "yes"}) for each in evicted)
             try:
-                after = changer.apply_change(membership, MembershipChange(changes), 0)
-                if len(after.voters) < len(membership.voters):
-                    if request.forced and (dropped := driver.voter_manager.silent_voter_demotions(after)):
-                        changes += dropped
-                        after = changer.apply_change(membership, MembershipChange(changes), 0)
-                    changes += driver.voter_manager.replacements(after)
-                    after = changer.apply_change(membership, MembershipChange(changes), 0)
+                if not self._is_pod_demotion(membership, request):
+                    changes, after = self._plan(membership, changes, forced=request.forced)
+                elif any(map(self._is_from_earlier_run, request.changes)):
+                    return Denied(Denial.LATER, "the member has restarted since it asked to give up its vote")
+                elif plan := self._plan_demotion(membership, changes):
+                    changes, after = plan
+                elif in_grace:
+                    await trio.sleep(self._settings.heartbeat_interval_s / 10)  # a shutdown is waiting
+                    continue
+                else:
+                    return Denied(Denial.LATER, "too few of the remaining voters are storing new entries: try again")
                 rejection, probed = None, probe
                 if not request.forced and after.voters != membership.voters:
-                    probe = probe or self._probe()
+                    probe = probe or append_probe(driver)
                     rejection = self._rejection_reason(after, probe)
                 waits = in_grace and not request.forced and self._lacks_voter(membership, after)
                 if rejection is None and not waits:
@@ -438,6 +450,52 @@ class MembershipChanges:
                 pass  # temporary: the leader's own change is pending, a transfer is running, or the log is backed up
             await trio.sleep(self._settings.heartbeat_interval_s)
         return denied
+
+    def _plan(self, membership: Membership, changes: _Changes, *, forced: bool, stored: int = 0) -> _Plan:
+        """Extend the changes to make up for the voters that they take away. May raise InvalidChangeError."""
+        voter_manager = self._driver.voter_manager
+        after = changer.apply_change(membership, MembershipChange(changes), 0)
+        if len(after.voters) < len(membership.voters):
+            if forced and (dropped := voter_manager.silent_voter_demotions(after, stored=stored)):
+                changes += dropped
+                after = changer.apply_change(membership, MembershipChange(changes), 0)
+            changes += voter_manager.replacements(after, stored=stored)
+            after = changer.apply_change(membership, MembershipChange(changes), 0)
+        return changes, after
+
+    def _is_pod_demotion(self, membership: Membership, request: ChangeRequest) -> bool:
+        """Return whether an ephemeral voter is giving up its own vote. An operator cannot request a demotion."""
+        return request.forced and any(
+            change.kind is ChangeKind.ADD_LEARNER
+            and change.node_id in membership.voters
+            and self._driver.admission.presumed_kind(membership.members[change.node_id]).is_ephemeral
+            for change in request.changes
+        )
+
+    def _is_from_earlier_run(self, demotion: MemberChange) -> bool:
+        run = self._driver.admission.attributes_of(demotion.node_id).get(RUN)
+        return run is not None and (demotion.attributes or {}).get(LEARNER) != LEAVING + run
+
+    def _plan_demotion(self, membership: Membership, requested: _Changes) -> _Plan | None:
+        """Plan a pod's demotion, or return None if that has to wait. May raise what proposing a change raises.
+
+        Invariant: if the quorum would need another voter in place of this one, that voter has stored a probe.
+        """
+        driver = self._driver
+        changes, after = self._plan(membership, requested, forced=True)
+        if after.voters <= membership.voters and len(after.voters) // 2 < len(membership.voters) // 2:
+            return changes, after  # the quorum shrinks along with the voters
+        probe = self._demotion_probe
+        if probe is None or not probe.is_for(requested):
+            probe = self._demotion_probe = DemotionProbe(driver, requested)
+        if not driver.voter_manager.has_quorum(after.voters, stored=probe.index) and probe.is_overdue(after.voters):
+            working = driver.voter_manager.working(probe.index)
+            if self._identity.node_id not in working:  # a leader commits a change only once its own disk has it
+                driver.node.transfer_leadership(driver.successor(working & after.voters))
+                driver.wake()
+                return None
+            changes, after = self._plan(membership, requested, forced=True, stored=probe.index)
+        return (changes, after) if driver.voter_manager.has_quorum(after.voters, stored=probe.index) else None
 
     def _previous_address_owners(self, membership: Membership, request: JoinRequest) -> list[str]:
         """Return the pods and workers to remove because their address has been reassigned to the joining peer."""
@@ -492,14 +550,6 @@ class MembershipChanges:
         """Return whether the change leaves too few voters while a learner that could fill the gap is catching up."""
         wanted = min(len(membership.voters), self._settings.voters_max)
         return len(after.voters) < wanted and not after.ids.isdisjoint(self._driver.voter_manager.newcomers())
-
-    def _probe(self) -> int:
-        """Append an empty entry, which every member acknowledges at once, and return its index.
-
-        May raise ProposalDroppedError.
-        """
-        self._driver.wake()
-        return self._driver.node.propose(b"")
 
     def _rejection_reason(self, after: Membership, probe: int) -> str | None:
         """Return why a voter change must wait or be rejected, or None if it may be proposed."""

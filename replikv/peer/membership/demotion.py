@@ -10,8 +10,10 @@ only a worker is being replaced, so it always assumes the former.
 2.  A voter requests its own demotion. This is a normal membership change (thesis 4), committed by majorities of both
     the old and the new configuration. The voter keeps running until it has applied the final configuration and, if it
     is the leader, until another leader is elected. The remaining members then need neither its vote nor its log.
-3.  The change cannot lose the quorum: a majority of n - 1 voters is never larger than a majority of n, and this voter
-    is stopping anyway. The change is therefore forced.
+3.  A majority of n - 1 voters is never larger than a majority of n, and this voter is stopping anyway. The change is
+    therefore forced. An ephemeral voter may return, though, and cannot be promoted without a quorum. If the others
+    would lack one, the leader also demotes the pods that are dead or cannot write, even if that leaves a single voter.
+    If that does not help, this voter keeps its vote.
 4.  Caught-up learners replace the voter in the same change (``VoterManager.replacements``). If at most
     ``VOTERS_ENOUGH`` voters remain and a learner is about to be promoted, this peer spends part of the shutdown timeout
     waiting for that promotion.

@@ -95,7 +95,8 @@ class MemberState:
     silent_s: float = 0.0
     """The time since the member's last frame. This is 0 for the leader, and infinite if no frame has arrived."""
     caught_up: bool = True
-    """Whether the member has every entry that the leader had one election timeout ago."""
+    """Whether the member has every entry that the leader had one election timeout ago. A learner also needs the latest
+    membership change, or else a voter that was demoted for its stuck disk would be promoted again at once."""
     volatile: bool = False
     """Whether the member keeps its data in memory. This and ``ephemeral`` make up its presumed :attr:`kind`."""
     ephemeral: bool = False
@@ -385,6 +386,7 @@ class VoterManager:
             if not silent_learners and not own and progress.is_learner and silent_ticks > settings.election_ticks:
                 continue
             kind = self._admission.presumed_kind(record)
+            needed = max(enough, raft.membership_index) if progress.is_learner else enough
             states.append(
                 MemberState(
                     node_id=node_id,
@@ -396,7 +398,7 @@ class VoterManager:
                     volatile=kind.is_volatile,
                     ephemeral=kind.is_ephemeral,
                     silent_s=0.0 if own else silent_ticks * settings.heartbeat_interval_s,
-                    caught_up=progress.match >= enough and (own or progress.state is ProgressState.REPLICATE),
+                    caught_up=progress.match >= needed and (own or progress.state is ProgressState.REPLICATE),
                 )
             )
         return states
@@ -407,7 +409,19 @@ class VoterManager:
             self.member_states(stored=stored), voters_after, alive_within_s=self._settings.election_timeout_s
         )
 
-    def replacements(self, after: Membership) -> tuple[MemberChange, ...]:
+    def working(self, stored: int = 0) -> set[str]:
+        """Return the members that are alive and, if ``stored`` is given, have persisted the entry at that index."""
+        return {
+            state.node_id
+            for state in self.member_states(stored=stored)
+            if state.silent_s < self._settings.election_timeout_s and (state.caught_up or not stored)
+        }
+
+    def has_quorum(self, voters: Collection[str], *, stored: int) -> bool:
+        """Return whether a majority of these voters is alive and has persisted the entry at index ``stored``."""
+        return _is_majority(self.working(stored), voters)
+
+    def replacements(self, after: Membership, *, stored: int = 0) -> tuple[MemberChange, ...]:
         """Return the changes that promote learners to replace the voters missing from ``after``.
 
         The promotions are part of the same membership change, so the number of voters never dips. Learners are promoted
@@ -422,7 +436,7 @@ class VoterManager:
                 silent_s=0.0 if state.node_id in after.voters else state.silent_s,
                 promotable=state.promotable and state.node_id not in before.voters,
             )
-            for state in self.member_states()
+            for state in self.member_states(stored=stored)
             if state.node_id in after.ids
         ]
         return plan_role_changes(
@@ -433,13 +447,14 @@ class VoterManager:
             spread=False,
         )
 
-    def silent_voter_demotions(self, after: Membership) -> tuple[MemberChange, ...]:
+    def silent_voter_demotions(self, after: Membership, *, stored: int = 0) -> tuple[MemberChange, ...]:
         """Return changes that demote silent ephemeral voters, if ``after`` would otherwise lack a live majority.
 
-        This preserves the quorum when one pod shuts down gracefully soon after another was killed.
+        This preserves the quorum when one pod shuts down gracefully while another is dead or cannot write. If
+        ``stored`` is given, a voter that has not persisted the entry at that index counts as silent.
         """
         voters = [state for state in self.member_states() if state.node_id in after.voters]
-        alive = {voter.node_id for voter in voters if voter.silent_s < self._settings.election_timeout_s}
+        alive = self.working(stored) & after.voters
         if not alive or _is_majority(alive, after.voters):
             return ()
         silent = sorted(voter.node_id for voter in voters if voter.ephemeral and voter.node_id not in alive)

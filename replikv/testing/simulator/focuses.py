@@ -155,7 +155,7 @@ FOCUSES: Final = {
         voters_max=(3, 5),
         think_s=5.0,
         chaos_s=3.0,
-        outage=_OUTAGES[:2],
+        outage=_OUTAGES,
     ),
     "deploy": Focus(
         _PODS,

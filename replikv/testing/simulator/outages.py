@@ -71,6 +71,7 @@ class Outage:
         if not self._is_minority():
             return
         world.log(f"outage: {[host.name for host in self._faulty_hosts]} stay {kind}")
+        was_calm = self._is_settled() and all(host.ready for host in site.enabled_hosts())
         if kind == "partitioned":
             site.network.partition(between(self._faulty_hosts, site.hosts), math.inf, "outage")
         for host in self._faulty_hosts:
@@ -79,6 +80,8 @@ class Outage:
             elif kind == "crashed":
                 host.down = True
                 self._random.choice((host.kill, host.cut_power))()
+        if was_calm and world.options.pods and not world.options.in_memory and self._random.random() < 0.5:
+            self._restart_voter()  # before any write or timeout can reveal the fault
         if self._resumes():
             world.counts[f"outages survived: {kind}"] += 1
             pods = world.options.pods
@@ -207,25 +210,37 @@ class Outage:
             self._resumes()
 
     def _stop_voter(self) -> None:
-        """Shut down a healthy pod gracefully while another pod is dead, and check that the rest keep a quorum.
+        """Delete a healthy pod gracefully while another pod is broken, and check that the rest keep a quorum.
 
-        To keep a quorum, the cluster must demote both the dead pod and the pod that is shutting down.
+        To keep a quorum, the cluster must demote both pods. On a slow network, that may take longer than the shutdown
+        timeout, in which case the pod counts as killed. It is only restarted then.
         """
         hosts, options = self._working_voters(), self._world.options
-        if not options.fast or options.outage == "hung":
-            self._remove_voter()
-        elif len(hosts) >= 2 and self._world.advance_until(lambda: all(host.ready for host in hosts), 3.0):
-            self._world.counts["graceful shutdowns in an outage"] += 1
-            self._world.advance(1.2 * self._timeout_s)  # give the leader time to detect the dead pod
+        if len(hosts) < 2 or not self._world.advance_until(lambda: all(host.ready for host in hosts), 3.0):
+            return
+        if options.fast:
             self._random.choice(hosts).delete(gracefully=True)
-            self._world.advance(3 * self._timeout_s)
-            if not self._writes_within(_RESUME_S):
-                self._fail("a graceful shutdown caused a loss of quorum")
+            self._survives_shutdown()
+        elif not options.in_memory:
+            self._restart_voter()
+
+    def _restart_voter(self) -> None:
+        """Recycle the process that runs a healthy pod's peer, and check that writes resume."""
+        host = self._random.choice(self._working_voters())
+        host.stop(next(process for process in host.processes.values() if host.node_id in process.nodes))
+        self._survives_shutdown()
+
+    def _survives_shutdown(self) -> None:
+        self._world.counts["graceful shutdowns in an outage"] += 1
+        self._world.advance(3 * self._timeout_s)
+        if not self._writes_within(_RESUME_S):
+            self._fail("a graceful shutdown caused a loss of quorum")
 
     def _await_successors(self) -> None:
         """Check that a learner replaces an unresponsive voter.
 
-        If no learner is available, wait anyway, to expose any unsafe membership change that the leader might make.
+        A voter with a hung disk still responds, and keeps its vote. In that case, or if no learner is available, wait
+        anyway, to expose any unsafe membership change that the leader might make.
         """
         site, options = self._site, self._world.options
         after_s = 3.0 if options.pods else options.replace_after_s
@@ -237,7 +252,8 @@ class Outage:
             return not idle or membership.voters.isdisjoint(host.node_id for host in self._faulty_hosts)
 
         due_s = min(after_s, options.remove_after_s or math.inf)
-        if options.outage != "hung" and due_s < 10:
+        if due_s < 10:
             self._world.advance(max(0.0, self._began + max(due_s, 5 * self._timeout_s) + 1.5 - self._world.now))
-            if after_s < 10 and len(self._faulty_hosts) == 1 and not self._world.advance_until(replaced, _RESUME_S):
+            is_due = options.outage != "hung" and after_s < 10 and len(self._faulty_hosts) == 1
+            if is_due and not self._world.advance_until(replaced, _RESUME_S):
                 self._fail("no learner replaced the unresponsive voter")

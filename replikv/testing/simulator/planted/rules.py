@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import math
+from typing import Final
 
 from replikv.peer.bootstrap.static import StaticBootstrap
+from replikv.peer.membership import changes
 from replikv.peer.membership.admission import Admission
 from replikv.peer.membership.changes import MembershipChanges
 from replikv.peer.placement import LeaderPlacement
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import Original, bug, replaces
+from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, replaces
 from replikv.transport.base import Hello
+
+_IDLE_PODS: Final = {"start": "expect", "ephemeral": 1, "warm": 1, "clients": 0, "chaos_s": 1}
 
 
 @bug()
@@ -49,4 +53,10 @@ def count_a_voter_whose_disk_hangs(patch: Patch) -> None:
 
     The voter still answers heartbeats, but cannot persist entries.
     """
-    patch.set(MembershipChanges, "_probe", lambda self: 1)
+    patch.set(changes, "append_probe", lambda driver: 1)
+
+
+@bug(SMALL | _IDLE_PODS, outage="hung", seeds=30)
+def give_up_a_vote_beside_a_hung_disk(patch: Patch) -> None:
+    """Bug: a pod gives up its vote although the remaining voters then need one whose disk is hung."""
+    patch.set(MembershipChanges, "_is_pod_demotion", lambda self, membership, request: False)
