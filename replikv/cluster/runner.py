@@ -218,9 +218,13 @@ class Runner:
         peer, data_dir = (self if self.host is None else self.host.runner).stopped_peer, self.data_dir
         if self._worker is not None or peer is None or (departure := peer.supervisor.departure) is None:
             return
+
+        async def has_successor() -> bool:
+            return self.host is not None and data_dir is not None and await is_taken_over(data_dir)
+
         with trio.CancelScope(shield=True):
-            await departure.back_up()
-            if departure.holds_last_copy and not (self.host and data_dir and await is_taken_over(data_dir)):
+            await departure.back_up(has_successor)
+            if departure.holds_last_copy and not await has_successor():
                 departure.warn()
 
     async def _run_member(self, task_status: trio.TaskStatus[None]) -> None:

@@ -201,6 +201,8 @@ class Driver:
         """Decides which Raft messages may be handled while ``bootstrapping``."""
         self.outdated = False
         """Whether a disk rollback was detected, which excludes this peer from consensus (``disk_rollback.py``)."""
+        self.withdrawn = False
+        """Whether this peer is about to exit, and has promised to accept no more Raft messages (``shutdown.py``)."""
         self.leader_changes = 0
         """The number of terms in which this peer has known a leader."""
         self.failovers = 0
@@ -483,7 +485,7 @@ class Driver:
         return others
 
     def _step(self, message: Message) -> None:
-        if self.outdated:
+        if self.outdated or self.withdrawn:
             return
         if self.bootstrapping:
             if not self.accepts(message):

@@ -44,6 +44,8 @@ class LeaderContact:
         # The start and end of the last long gap between two ticks with a leader. A process pause is one cause.
         self._gap = _NEVER, _NEVER
         self._carried_s = 0.0
+        self.led_in_term = 0
+        """The last term in which this peer was the leader, or 0."""
         self._named = NO_NODE
         self.named_since = _NEVER
         """When Raft began to name its current leader, or no leader, as of :meth:`sample_named_leader`."""
@@ -65,6 +67,8 @@ class LeaderContact:
     def record_new_leader(self) -> None:
         """Record that this peer has just learned of a leader, or has become one."""
         self._found_at = trio.current_time()
+        if self._raft.role is Role.LEADER:
+            self.led_in_term = self._raft.term
 
     def tick(self) -> None:
         """Record whether this peer still has a leader.

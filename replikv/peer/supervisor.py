@@ -215,7 +215,8 @@ class Supervisor:
         """Return the hello attributes that report whether this peer is catching up or waiting for quorum recovery."""
         is_busy = self._is_seeding or self.shutdown_deadline.peer_is_stopping
         stranded = self._recovery.report() if self._recovery and not is_busy else ""
-        attributes = {CATCHING_UP: "" if self.caught_up else "yes", STRANDED: stranded}
+        stop_notice = self.departure.stop_notice if self.departure else ""
+        attributes = {CATCHING_UP: stop_notice or ("" if self.caught_up else "yes"), STRANDED: stranded}
         return {name: value for name, value in attributes.items() if value}
 
     def _new_runtime(self) -> Runtime:
@@ -361,8 +362,12 @@ class Supervisor:
             await self.lease_holders.cancel_all(deadline - (1 - HOLDERS_SHARE) * limit_s)
         if self.runtime.running and (self.backup or self.config.ephemeral):
             last_copy = self.config.ephemeral and is_last_copy(self.runtime)
-            self.departure = Departure(self.runtime, self.backup, leader=leader, last_copy=last_copy)
+            self.departure = Departure(
+                self.runtime, self.backup, leader=leader, last_copy=last_copy, taken_over=self.config.taken_over
+            )
         await self.runtime.step_down(transfer_deadline)
+        if self.departure is not None:
+            await self.departure.notify_voters(deadline)
         self.runtime.save_commit()
         self.driver.persister.stop_timeout_s = max(deadline - trio.current_time(), (1 - TRANSFER_SHARE) * limit_s)
 

@@ -85,6 +85,8 @@ class ContinuousBackup:
         self.last_created: datetime | None = None
         """When this cluster's newest backup was written, as of the last listing."""
         self._has_listed = self._has_warned = False
+        # The position of the backup that was marked as final until this peer removed the mark, if any.
+        self._withdrawn: int | None = None
         # Allow one call at a time, so that threads do not pile up behind a call that hangs.
         self._limiter = trio.CapacityLimiter(1)
         self._log = get_logger("backup", location=location.name)
@@ -114,21 +116,24 @@ class ContinuousBackup:
                 failing = False
                 wanted = await self._wait_due()
 
-    async def finish(self, *, cluster_continues: bool, has_every_write: bool) -> bool:
-        """Write a final backup after the peer has stopped, and return whether this replica's state is backed up.
+    @property
+    def is_large(self) -> bool:
+        """Whether the state is so large that backups are throttled."""
+        return self._interval_s() > self._settings.backup_interval_s
 
-        If the map is large and the cluster keeps running, the backup is left to the other members.
+    async def finish(self, *, is_final: bool, keeps_mark: bool) -> bool:
+        """Write a last backup after the peer has stopped, and return whether this replica's state is backed up.
+
+        ``is_final`` marks the backup as having every write. ``keeps_mark`` means that the cluster has not resumed since
+        this peer started, so a mark that was there at that time still holds.
         """
-        if cluster_continues and self._interval_s() > self._settings.backup_interval_s:
-            return False
-        self.finishing.add(self)
+        if keeps_mark:
+            is_final, self._has_listed = is_final or self._withdrawn == self._position(), True
         try:
-            await self._save(self._position(), is_final=has_every_write and not cluster_continues)
+            await self._save(self._position(), is_final=is_final)
         except StorageError as exc:
             self._log.error("backup failed", reason=str(exc), at="shutdown")
             return False
-        finally:
-            self.finishing.discard(self)
         return self._saved >= self._position()
 
     def _position(self) -> int:
@@ -229,6 +234,8 @@ class ContinuousBackup:
             await self._call(self.location.touch, listing.label(epoch, self._position()).name)
         # A follower may merely be slow to stop, unless it has only just started.
         if not is_final and (not self._has_listed or self._runtime().driver.node.raft.role is Role.LEADER):
+            if listing.label(epoch, self._saved, "stopped").name in listing.stopped:
+                self._withdrawn = self._saved
             await self._remove(listing.stopped)
         self._has_listed = True
         if listing.is_shared and not self._has_warned:

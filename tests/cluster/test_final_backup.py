@@ -1,0 +1,144 @@
+"""A graceful shutdown backs up every write, and a backup that may lack one is never marked as complete."""
+
+import itertools
+
+import pytest
+from support.simulated_backups import backed_up
+from support.tiers import slow
+
+from replikv.peer.snapshots.continuous import ContinuousBackup
+from replikv.testing.simulator.network import between
+
+LARGE = {"backup_bytes_per_s": 10}
+"""The map counts as large, so followers leave the final backup to the leader."""
+KINDS = {
+    "hosts": {},
+    "five hosts": {"peers": 5},
+    "two hosts": {"peers": 2},
+    "pods": {"start": "expect", "ephemeral": True},
+    "workers": {"start": "expect", "ephemeral": False, "workers": 2},
+}
+COMPLETE = [], True
+
+
+def peer_process(host):
+    return next(process for process in host.processes.values() if host.node_id in process.nodes)
+
+
+@pytest.mark.fast_cases(first=1)
+@pytest.mark.parametrize("kind", KINDS)
+def test_hosts_that_stop_together_leave_a_complete_backup(kind):
+    with backed_up(**KINDS[kind], **LARGE) as (cluster, hosts):
+        assert cluster.put(hosts[-1])
+        cluster.stop(*hosts)
+        assert COMPLETE == cluster.newest_backup()
+
+
+@pytest.mark.fast_cases(first=1)
+@pytest.mark.parametrize("order", ["012", "102", "120"])
+def test_hosts_that_stop_in_turn_leave_a_complete_backup(order):
+    with backed_up(**LARGE) as (cluster, hosts):
+        first, second, last = (hosts[int(number)] for number in order)
+        cluster.stop(first)
+        assert cluster.put(last)
+        cluster.stop(second)
+        assert not cluster.put(last, within_s=3.0)  # a write that was never acknowledged casts no doubt
+        cluster.stop(last)
+        assert COMPLETE == cluster.newest_backup()
+
+
+@pytest.mark.slow
+def test_a_voter_that_was_killed_earlier_casts_no_doubt():
+    with backed_up(**LARGE) as (cluster, (leader, *others)):
+        cluster.kill(leader)
+        assert cluster.put(others[0])
+        cluster.stop(*others)
+        assert COMPLETE == cluster.newest_backup()
+
+
+@pytest.mark.parametrize("hang_s", [0.3, slow(20.0)])
+@pytest.mark.parametrize("kind", ["hosts", slow("pods"), slow("workers")])
+def test_a_leader_backs_up_what_was_committed_while_its_disk_hung(kind, hang_s):
+    # The option tells the simulator's checks to expect hung disks, which can prevent a pod from giving up its vote.
+    with backed_up(**KINDS[kind], **LARGE, hanging_disks=0.2) as (cluster, (leader, *followers)):
+        leader.volume.hang(cluster.simulation.now, hang_s)
+        assert cluster.put(followers[0], within_s=0.2)
+        cluster.stop(*followers)
+        cluster.simulation.advance(0.02)
+        cluster.stop(leader)
+        assert [] == cluster.newest_backup()[0]
+
+
+def test_a_leader_that_hands_over_to_a_running_cluster_leaves_no_mark():
+    with backed_up() as (cluster, (leader, *others)):
+        cluster.stop(leader)
+        assert cluster.put(others[0])
+        cluster.kill(*others)
+        assert (["key/3"], False) == cluster.newest_backup()
+
+
+@pytest.mark.fast_cases(first=1)
+@pytest.mark.parametrize(("number", "how"), list(itertools.product([0, 1], ["dropped", "rejected"])))
+def test_a_partitioned_voter_leaves_no_mark(number, how):
+    """A firewall that rejects connections makes the other voters look as if they had exited."""
+    with backed_up() as (cluster, hosts):
+        alone = hosts.pop(number)
+        if how == "dropped":
+            cluster.cut_off(alone)
+        else:
+            cluster.site.network.reject(between([alone], hosts), 60.0)
+        cluster.simulation.advance(8.0)
+        cluster.stop(alone)
+        assert cluster.put(hosts[0])
+        cluster.kill(*hosts)
+        assert (["key/3"], False) == cluster.newest_backup()
+
+
+def test_a_voter_that_is_behind_another_leaves_no_mark():
+    """The follower with the put has a leader when it stops, and that leader is killed."""
+    with backed_up(**LARGE) as (cluster, (leader, follower, lagging)):
+        cluster.site.network.partition(between([lagging], [leader]), 60.0, "test")
+        cluster.simulation.advance(3.0)
+        assert cluster.put(follower)
+        cluster.stop(follower)
+        cluster.kill(leader)
+        cluster.stop(lagging)
+        assert (["key/3"], False) == cluster.newest_backup()
+
+
+def test_a_follower_that_has_a_write_without_knowing_that_it_is_committed_leaves_no_mark():
+    with backed_up(**LARGE) as (cluster, (leader, follower, other)):
+        cluster.stop(other)
+        follower.volume.hang(cluster.simulation.now, 0.1)
+        assert not cluster.put(leader, within_s=0.05)
+        cluster.site.network.partition([(leader.name, follower.name)], 60.0, "test")
+        cluster.wait(lambda: "key/3" in cluster.acknowledged)
+        cluster.kill(leader)
+        cluster.simulation.advance(3.0)
+        cluster.stop(follower)
+        assert (["key/3"], False) == cluster.newest_backup()
+
+
+def test_a_recycled_worker_on_the_only_host_leaves_no_mark():
+    """The worker is paused before its final backup, so its successor finds no mark to withdraw."""
+    with backed_up(peers=1, workers=2) as (cluster, (host,)):
+        host.down, recycled = True, peer_process(host)
+        recycled.stop()
+        cluster.wait(lambda: ContinuousBackup.finishing, step_s=0.0001)
+        recycled.stalled_until = cluster.simulation.now + 0.4
+        cluster.wait(lambda: recycled.exited)
+        assert cluster.put(host)
+        cluster.kill(host)
+        assert (["key/3"], False) == cluster.newest_backup()
+
+
+@pytest.mark.slow
+def test_a_worker_that_takes_over_after_the_cluster_has_stopped_keeps_the_mark():
+    with backed_up(**KINDS["workers"]) as (cluster, (leader, *followers)):
+        cluster.stop(*followers)
+        leader.down, first = True, peer_process(leader)
+        first.stop()
+        cluster.wait(lambda: first.exited)
+        cluster.simulation.advance(3.0)
+        cluster.stop(leader)
+        assert COMPLETE == cluster.newest_backup()
