@@ -194,6 +194,10 @@ class Oracle:
         The incarnations in ``without`` are treated as if they had lost their data.
         """
         gone = self.lost.union(without)
+        # A peer that replaces an outgoing voter needs a leader to get its first snapshot, and cannot vote until then.
+        for one in membership.learners_next:
+            if (incarnation := membership.members[one].incarnation) and incarnation not in self._logs.get(one, ()):
+                gone.add(incarnation)
         for voters in filter(None, (membership.voters, membership.outgoing)):
             bound = [membership.members[one].incarnation or next(iter(self._logs.get(one, ())), "") for one in voters]
             if 2 * sum(incarnation not in gone for incarnation in bound) <= len(voters):
