@@ -57,6 +57,7 @@ class ControlClient:
     """
 
     def __init__(self, path: Path, *, answer_s: float = ANSWER_TIMEOUT_S) -> None:
+        self.path = path
         self._answer_s = answer_s
         self._id = 0
         self.attribute()

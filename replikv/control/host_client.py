@@ -63,7 +63,6 @@ class HostClient(ControlClient):
     """A connection to the host's peer that redirects calls about settings which only other processes have bound."""
 
     def __init__(self, path: Path, *, answer_s: float = ANSWER_TIMEOUT_S) -> None:
-        self._path = path
         # Kept from a ``doctor`` call for the ``notices`` call that follows, so that each worker is asked only once.
         self._findings: list[WorkerFindings] = []
         try:
@@ -76,14 +75,14 @@ class HostClient(ControlClient):
     def call(self, name: str, /, **arguments: Any) -> Any:
         """Implement :meth:`ControlClient.call`."""
         if name == "doctor":
-            found = [*read_notices(self._path.parent), *super().call(name, **arguments)]
-            self._findings = ask_workers(self._path.parent, arguments, WORKER_TIMEOUT_S)
+            found = [*read_notices(self.path.parent), *super().call(name, **arguments)]
+            self._findings = ask_workers(self.path.parent, arguments, WORKER_TIMEOUT_S)
             return merge_problems(found, self._findings)
         if name == "notices":
             found = []
             with contextlib.suppress(ConfigurationError):  # an earlier release, whose findings are all problems
                 found = super().call(name)
-            workers, self._findings = self._findings or ask_workers(self._path.parent, {}, WORKER_TIMEOUT_S), []
+            workers, self._findings = self._findings or ask_workers(self.path.parent, {}, WORKER_TIMEOUT_S), []
             return list(dict.fromkeys(found + [notice for worker in workers for notice in worker.notices]))
         if not self._worker_sockets:
             return super().call(name, **arguments)
@@ -184,11 +183,11 @@ class HostClient(ControlClient):
 
     @functools.cached_property
     def _worker_sockets(self) -> list[Path]:
-        return worker_sockets(self._path.parent)
+        return worker_sockets(self.path.parent)
 
     @functools.cached_property
     def _host(self) -> _Process:
-        return _Process.ask(self._path, self)
+        return _Process.ask(self.path, self)
 
     @functools.cached_property
     def _processes(self) -> list[_Process]:

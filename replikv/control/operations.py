@@ -14,7 +14,6 @@ import contextlib
 import dataclasses
 import glob
 import inspect
-import math
 import os
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -23,24 +22,17 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from replikv.control.inspection import describe_record, holders, node_of, recent_changes, search
+from replikv.control.claims import Caller, ClientClaim
+from replikv.control.inspection import describe_record, holders, recent_changes, search
 from replikv.control.jobs import describe_job, describe_jobs, steer_job
 from replikv.control.leases import describe_leases
 from replikv.control.nested_settings import find_secrets
 from replikv.control.notices import read_notices
 from replikv.control.rendering import is_large, render
 from replikv.control.settings import LiveSettings
-from replikv.errors import (
-    ClusterClosedError,
-    ConfigurationError,
-    LeaseExpiredError,
-    OutcomeUnknownError,
-    ReplikvError,
-    UnavailableError,
-)
+from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.jobs.status import collect_job_findings, collect_job_notices
 from replikv.machine.json_values import from_json, to_json
-from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.peer.monitoring.full_disks import full_voters
 from replikv.peer.snapshots.backup import capture_backup
 from replikv.peer.snapshots.slices import chunks_in_slices
@@ -51,7 +43,6 @@ from replikv.storage.volumes import may_be_ephemeral
 from replikv.store.bound.secrecy import IsSecret, always
 from replikv.store.bound.secrets import HIDDEN
 from replikv.store.change import Change, Kind
-from replikv.store.contenders import Contenders
 from replikv.store.entry import Entry
 from replikv.store.inspection import versions
 from replikv.store.leadership import candidates
@@ -73,11 +64,14 @@ PROGRESS_INTERVAL_S: Final = 0.2
 class Operations:
     """The operations that a control socket client can call. Streaming calls use ``send`` to emit each item."""
 
-    def __init__(self, cluster: Cluster, send: Callable[[object], Awaitable[None]]) -> None:
+    def __init__(
+        self, cluster: Cluster, send: Callable[[object], Awaitable[None]], caller: Caller | None = None
+    ) -> None:
         self._cluster = cluster
         self._lifecycle = cluster._lifecycle
         self._bindings = self._lifecycle.registrations.bindings
         self._send = send
+        self._caller = caller or Caller()
 
     # -- the map -------------------------------------------------------------------------------------------------------
 
@@ -388,7 +382,13 @@ class Operations:
     # -- locks and leaderships -----------------------------------------------------------------------------------------
 
     async def lock(
-        self, name: str, ttl_s: float = 10.0, owner: Any = None, wait: bool = True, heartbeat_s: float | None = None
+        self,
+        name: str,
+        ttl_s: float = 10.0,
+        owner: Any = None,
+        wait: bool = True,
+        heartbeat_s: float | None = None,
+        resumable: bool = False,
     ) -> None:
         """Acquire the ``replikv.recipes.Lock`` with this name and hold it until the call is cancelled.
 
@@ -396,44 +396,44 @@ class Operations:
         items follow at that interval, whose ``remaining_s`` states how much longer the lock is guaranteed to be held.
         If the heartbeats stop, the client can tell that this peer is unresponsive, and when another process might
         acquire the lock.
+
+        A ``resumable`` lock outlives this peer, until it expires or a client passes it to ``resume``. The first item
+        then comes at once, and says whether ``workers`` share this peer, so that another one may take over. The others
+        come once the lock is held and after each renewal. They have ``token``, ``key`` and ``until_s``, which states
+        how long after the start of the call the lock is guaranteed to be held. ``heartbeat_s`` is ignored.
         """
         if not name or "/" in name:
             raise ConfigurationError(f"a lock name must be non-empty and must not contain '/', got {name!r:.100}")
-        await self._hold(name, f"locks/{name}/", ttl_s, from_json(owner), wait, heartbeat_s)
+        claim = await self._client_claim(resumable=resumable)
+        await claim.hold(name, f"locks/{name}/", ttl_s, from_json(owner), wait, heartbeat_s, resumable)
 
-    async def lead(self, name: str, ttl_s: float = 10.0, wait: bool = True, heartbeat_s: float | None = None) -> None:
-        """Like ``lock``, but become the leader for ``name``, as ``cluster.leading(name)`` does."""
-        await self._hold(name, candidates(name), ttl_s, self._cluster.status().node_id, wait, heartbeat_s)
-
-    async def _hold(
-        self, name: str, prefix: str, ttl_s: float, value: Any, wait: bool, heartbeat_s: float | None
+    async def lead(
+        self,
+        name: str,
+        ttl_s: float = 10.0,
+        wait: bool = True,
+        heartbeat_s: float | None = None,
+        resumable: bool = False,
     ) -> None:
-        contenders = Contenders(self._cluster.store, prefix, ttl_s, joined_only=not prefix.startswith(RESERVED_PREFIX))
-        held = False
-        while True:
-            try:
-                async with contenders.join(value) as claim:
-                    if not wait and (ahead := contenders.ahead_of(claim)):
-                        raise trio.WouldBlock(
-                            f"{name!r} is held by {self._describe_holder(ahead[0].value, ahead[0].lease)}"
-                        )
-                    await contenders.wait_turn(claim)
-                    held = True
-                    await self._send({"token": claim.token, "key": claim.key})
-                    while True:
-                        await trio.sleep(math.inf if heartbeat_s is None else heartbeat_s)
-                        await self._send({"remaining_s": claim.lease.remaining_s})
-            except (LeaseExpiredError, UnavailableError, OutcomeUnknownError):
-                if held or not wait:
-                    raise
-                # The cluster was unreachable, so our queue position is lost. Rejoin at the back of the queue.
+        """Like ``lock``, but become the leader for ``name``, as ``cluster.leading(name)`` does."""
+        prefix, node_id = candidates(name), self._cluster.status().node_id
+        claim = await self._client_claim(resumable=resumable)
+        await claim.hold(name, prefix, ttl_s, node_id, wait, heartbeat_s, resumable)
 
-    def _describe_holder(self, owner: Any, lease: int | None) -> str:
-        if owner not in (None, ""):  # an etcd client's lock has an empty value
-            return f"{owner!r:.200}"
-        if (node := node_of(self._cluster.store, lease or 0)) is None:
-            return "an unknown process"
-        return repr(node) if owner is None else f"a client of {node!r}"
+    async def resume(self, key: str, token: int, tied: bool = False) -> None:
+        """Renew a resumable lock or leadership until the call is cancelled, which releases it.
+
+        An item follows each renewal, as in ``lock``. Closing the connection leaves the lock to expire, or releases it
+        if it is ``tied`` to the connection. Raise LeaseExpiredError if the lock is no longer held with this token.
+        """
+        claim = await self._client_claim(resumable=False)
+        await claim.resume(key, token, tied=tied)
+
+    async def _client_claim(self, *, resumable: bool) -> ClientClaim:
+        claim = ClientClaim(self._cluster.store._pinned(), self._send, self._caller)
+        if resumable:
+            await self._send({"workers": self._lifecycle.runner._worker is not None})
+        return claim
 
     # -- the cluster ---------------------------------------------------------------------------------------------------
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
+from replikv.control.claims import Caller
 from replikv.control.listener import Handshakes, listen
 from replikv.control.operations import Operations, call
 from replikv.control.protocol import LINE_BYTES_MAX, VERSION
@@ -155,8 +156,8 @@ class ClientConnection:
         self._requests = _LineReader(stream)
         self._sending = trio.Lock()
         self._call_limit = trio.Semaphore(CALLS_MAX)
-        # Maps each call id to the call's cancel scope.
-        self._calls: dict[int, trio.CancelScope] = {}
+        # Maps each call id to the call's cancel scope, and to what the call knows about its client.
+        self._calls: dict[int, tuple[trio.CancelScope, Caller]] = {}
 
     async def serve(self, *, refused: bool) -> None:
         """Serve the client until it disconnects or violates the protocol."""
@@ -171,7 +172,12 @@ class ClientConnection:
                 except (ValueError, RecursionError) as exc:  # a ConfigurationError, or invalid JSON
                     reason = "the request is nested too deeply" if isinstance(exc, RecursionError) else str(exc)
                     await self._send({"id": None, "error": "ConfigurationError", "message": reason})
+            self._record_disconnect()
             nursery.cancel_scope.cancel()
+
+    def _record_disconnect(self) -> None:
+        for _, caller in self._calls.values():
+            caller.has_disconnected = True
 
     async def _start(self, line: bytes, nursery: trio.Nursery) -> None:
         request = json.loads(line) if len(line) < LARGE_LINE_BYTES else await run_in_thread(json.loads, line)
@@ -180,12 +186,14 @@ class ClientConnection:
             raise ConfigurationError('a request must be a JSON object with an integer "id"')
         if request.get("cancel"):
             if call_id in self._calls:
-                self._calls[call_id].cancel()
+                scope, caller = self._calls[call_id]
+                caller.has_cancelled = True
+                scope.cancel()
             return
         if call_id in self._calls:
             raise ConfigurationError(f"call {call_id} is still running; give each call a unique id")
         await self._call_limit.acquire()
-        self._calls[call_id] = trio.CancelScope()
+        self._calls[call_id] = trio.CancelScope(), Caller()
         nursery.start_soon(self._run, call_id, request, nursery.cancel_scope)
 
     @trio.lowlevel.enable_ki_protection
@@ -196,10 +204,11 @@ class ClientConnection:
             await self._send({"id": call_id, "item": item})
 
         answer: dict[str, Any] = {"result": None}
+        scope, caller = self._calls[call_id]
         try:
             origin = Attribution(request.get("author"), request.get("via", "cli"), request.get("comment"))
-            with self._calls[call_id], attributed(origin):
-                operations = Operations(self._cluster, send)
+            with scope, attributed(origin):
+                operations = Operations(self._cluster, send, caller)
                 answer["result"] = await call(operations, request.get("call"), request.get("arguments", {}))
         except DISCONNECT_ERRORS:
             connection.cancel()
@@ -222,4 +231,8 @@ class ClientConnection:
         data = json.dumps(answer, ensure_ascii=False).encode(errors="surrogatepass") + b"\n"
         async with self._sending:
             with trio.fail_after(SEND_TIMEOUT_S):
-                await self._stream.send_all(data)
+                try:
+                    await self._stream.send_all(data)
+                except trio.BrokenResourceError:
+                    self._record_disconnect()
+                    raise

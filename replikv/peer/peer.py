@@ -180,6 +180,10 @@ class Peer:
         in_use = ChainMap[int, Any](self.lease_holders.ungranted, self.replica.map.leases.table)
         await self.supervisor.notes.add(lease, in_use)
 
+    async def disown_lease(self, lease: int) -> None:
+        """Implement :meth:`Replicator.disown_lease`."""
+        await self.supervisor.notes.erase(lease)
+
     def lease_revoked(self, lease: int) -> None:
         """Implement :meth:`Replicator.lease_revoked`."""
         self.supervisor.notes.discard(lease)

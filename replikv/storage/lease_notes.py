@@ -32,6 +32,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
+from replikv.errors import StorageError
 from replikv.storage.ownership import write_file
 
 __all__ = ["NAME", "LeaseNotes", "NoteFiles"]
@@ -84,8 +85,8 @@ class NoteFiles:
 class LeaseNotes:
     """The leases recorded by this process and by its predecessor. Use this only while the directory is locked.
 
-    All methods except ``discard`` do blocking I/O, so they are called in a thread, one at a time. They
-    never raise OSError. Records that cannot be written are skipped.
+    All methods except ``discard`` do blocking I/O, so they are called in a thread, one at a time. Only
+    ``erase`` can raise an error. Records that cannot be written are skipped.
     """
 
     def __init__(self, directory: Path, incarnation: str, files: NoteFiles | None = None) -> None:
@@ -157,6 +158,21 @@ class LeaseNotes:
         slot = self._slots.pop(lease, None)
         if slot is not None:
             self._free.append(slot)
+
+    def erase(self, lease: int) -> None:
+        """Remove a lease from the file, because it has to outlive this process. Raises StorageError."""
+        if (slot := self._slots.get(lease)) is None:
+            return
+        try:
+            try:
+                self._files.write_at(self._path, _HEADER_BYTES + slot * _LEASE.size, _LEASE.pack(0))
+            except OSError:  # a full disk may refuse even an overwrite; the other leases can do without their records
+                self._files.remove(self._path)
+        except FileNotFoundError:
+            pass
+        except OSError as exc:
+            raise StorageError(f"cannot update {self._path} ({exc.strerror}); check the disk") from exc
+        self.discard(lease)
 
     def close(self, running: Collection[int]) -> None:
         """Write the file one last time, when the peer stops.

@@ -9,7 +9,7 @@ from replikv.machine.record import unpack_record
 from replikv.machine.replica import Replica
 from replikv.machine.values import encode_value
 
-__all__ = ["is_claim", "is_named_after", "survives_clear"]
+__all__ = ["is_claim", "is_named_after", "named_lease", "survives_clear"]
 
 _LEASE_ID: Final = re.compile("[0-9a-f]{16}")
 _IN_RECIPE: Final = re.compile(r"(?<![A-Za-z])(locks|semaphores|barriers|elections)/[^/]+/[^/]+$")
@@ -60,10 +60,13 @@ def is_named_after(key: str, lease: int) -> bool:
     return key.endswith(f"{lease:016x}") or _has_etcd_form(key, lease)
 
 
+def named_lease(key: str) -> int:
+    """Return the lease ID at the end of a key that replikv named after a lease, or 0 for a key of any other form."""
+    return int(key[-16:], 16) if _LEASE_ID.fullmatch(key[-16:]) else 0
+
+
 def _has_replikv_form(replica: Replica, key: str, version: int, lease: int) -> bool:
-    if not _LEASE_ID.fullmatch(key[-16:]):
-        return False
-    named = int(key[-16:], 16)
+    named = named_lease(key)
     return named in replica.map.leases.table and (named == lease or version > 1)
 
 

@@ -115,6 +115,10 @@ class Replicator(Protocol):
         """Record that a context manager in this process holds the lease, so that it is revoked even after a crash."""
         ...
 
+    async def disown_lease(self, lease: int) -> None:
+        """Undo :meth:`hold_lease`, so that the lease is not revoked after a crash. Raises StorageError."""
+        ...
+
     def lease_revoked(self, lease: int) -> None:
         """Record that the lease no longer exists."""
         ...

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import random
 import shutil
 import struct
@@ -12,9 +13,9 @@ from pathlib import Path
 import pytest
 from support.releases import check_out, releases_since
 
-from replikv import Cluster
+from replikv import Cluster, StorageError
 from replikv.peer.leases.blocks import PEER_CHOSEN_IDS
-from replikv.storage.lease_notes import NAME, PRUNE_THRESHOLD, LeaseNotes
+from replikv.storage.lease_notes import NAME, PRUNE_THRESHOLD, LeaseNotes, NoteFiles
 
 CHOSEN = PEER_CHOSEN_IDS.start
 
@@ -45,6 +46,25 @@ def test_the_next_process_reads_the_noted_leases(directory: Path) -> None:
     second.add(9, ())
 
     assert {7, 8, 9} == set(LeaseNotes(directory, "one").previous)
+
+
+def test_an_erased_lease_is_hidden_from_the_next_process_or_else_an_error_is_raised(directory: Path) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    files = NoteFiles()
+    notes = LeaseNotes(directory, "one", files)
+    for lease in (5, 6, 7):
+        notes.add(lease, ())
+    notes.erase(7)
+    assert (5, 6) == LeaseNotes(directory, "one").previous
+
+    files.write_at = files.remove = refuse
+    with pytest.raises(StorageError, match="No space"):
+        notes.erase(6)
+    del files.remove
+    notes.erase(6)
+    assert () == LeaseNotes(directory, "one").previous
 
 
 def test_notes_in_a_copied_directory_are_ignored(directory: Path, tmp_path: Path) -> None:

@@ -4,34 +4,27 @@ from __future__ import annotations
 
 import contextlib
 import os
-import queue
 import signal
 import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any, Final
 
 import click
 
 from replikv.cli.client.command import Exit, command, seconds
+from replikv.cli.client.held_lock import GRACE_S, HeldLock
 from replikv.cli.client.output import print_if_tty, printable, write_json
 from replikv.control.client import ControlClient, HeldError
-from replikv.errors import ReplikvError
 from replikv.process.expiring import STEP_S
 
 __all__ = ["lead", "lock"]
 
-HEARTBEATS_PER_TTL: Final = 5
-"""The number of heartbeats that the peer sends per TTL period to confirm that the lock is still held."""
-
 NOTICE_S: Final = 1.0
 """How long to wait for the lock before printing a "waiting for" notice to the terminal."""
-
-GRACE_S: Final = 5.0
-"""The grace period between SIGTERM and SIGKILL for a command that has lost its lock."""
 
 WATCHDOG_SCRIPT: Final = """
 read -r whom || exit
@@ -90,9 +83,8 @@ def lock(peer: ControlClient, name: str, words: tuple[str, ...], no_wait: bool, 
 
     This is the same lock as a replikv.recipes.Lock with the same name.
     """
-    owner = f"{socket.gethostname()}:{os.getpid()}"
-    held = peer.items("lock", name=name, owner=owner, wait=not no_wait, ttl_s=ttl, heartbeat_s=ttl / HEARTBEATS_PER_TTL)
-    return _while_held(peer, held, f"the lock {name}", words, ttl, as_json)
+    arguments = {"name": name, "owner": f"{socket.gethostname()}:{os.getpid()}", "wait": not no_wait, "ttl_s": ttl}
+    return _while_held(peer, "lock", arguments, f"the lock {name}", words, as_json)
 
 
 @command("lead", "lead scheduler -- ./scheduler", "lead nightly --no-wait -- ./nightly-job")
@@ -107,43 +99,42 @@ def lead(peer: ControlClient, name: str, words: tuple[str, ...], no_wait: bool, 
 
     This is the same leadership as cluster.leading() with the same name.
     """
-    held = peer.items("lead", name=name, wait=not no_wait, ttl_s=ttl, heartbeat_s=ttl / HEARTBEATS_PER_TTL)
-    return _while_held(peer, held, f"the leadership {name}", words, ttl, as_json)
+    arguments = {"name": name, "wait": not no_wait, "ttl_s": ttl}
+    return _while_held(peer, "lead", arguments, f"the leadership {name}", words, as_json)
 
 
 def _while_held(
-    peer: ControlClient,
-    items: Generator[Any, None, Any],
-    what: str,
-    words: tuple[str, ...],
-    ttl_s: float,
-    as_json: bool,
+    peer: ControlClient, call: str, arguments: dict[str, Any], what: str, words: tuple[str, ...], as_json: bool
 ) -> int:
+    context = click.get_current_context()
     if sys.platform == "win32":  # Python's handler cannot run during a blocking read, so let Ctrl-C end the process
         previous = signal.signal(signal.SIGINT, signal.SIG_DFL)
-        click.get_current_context().call_on_close(lambda: signal.signal(signal.SIGINT, previous))
+        context.call_on_close(lambda: signal.signal(signal.SIGINT, previous))
     notice = threading.Timer(NOTICE_S, print_if_tty, [f"waiting for {what}", sys.stderr])
     notice.start()
     try:
-        claim = next(items)
+        connections = context.with_resource(contextlib.ExitStack())
+        outlived = bool(words) and sys.platform != "win32"  # Windows kills the command together with this process
+        held_lock = HeldLock(peer, connections, call, arguments, outlived=outlived)
     except HeldError as exc:
         print_if_tty(str(exc), sys.stderr)
         return Exit.NOT_HELD
     finally:
         notice.cancel()
-    held_lock = _HeldLock(peer, items, ttl_s)
     if words:
-        code = _ChildProcess(words, claim["token"], held_lock).run()
-    else:
-        if as_json:
-            write_json(claim)
-        else:
-            print(f"holding {printable(what)}, token {claim['token']}")
-        sys.stdout.flush()
-        code = 0
-        held_lock.wait_lost()
-    if held_lock.loss_reason is None:
+        code = _ChildProcess(words, held_lock).run()
         held_lock.release()
+    else:
+        try:
+            if as_json:
+                write_json({"token": held_lock.token, "key": held_lock.key})
+            else:
+                print(f"holding {printable(what)}, token {held_lock.token}")
+            sys.stdout.flush()
+            code = 0
+            held_lock.wait_lost()
+        finally:
+            held_lock.release()
     if held_lock.loss_reason is None:
         return code
     print(f"replikv: {printable(what)} was lost: {printable(held_lock.loss_reason)}", file=sys.stderr)
@@ -153,57 +144,12 @@ def _while_held(
     return Exit.NOT_HELD
 
 
-class _HeldLock:
-    """A lock that the peer holds on behalf of this process."""
-
-    def __init__(self, peer: ControlClient, items: Generator[Any, None, Any], ttl_s: float) -> None:
-        self._peer = peer
-        self.connection = peer.fileno()
-        """The connection's file descriptor. The peer holds the lock until every duplicate of it is closed."""
-        self._remaining_s = ttl_s
-        # On each heartbeat from the peer, this queue receives the number of seconds for which the lock is guaranteed to
-        # remain held. The last item is the reason the lock was lost, or None if it was released.
-        self._updates: queue.SimpleQueue[float | str | None] = queue.SimpleQueue()
-        self._listener = threading.Thread(target=self._listen, args=(items,), daemon=True)
-        self._listener.start()
-        self.loss_reason: str | None = None
-        """Why the lock was lost."""
-        self.timed_out = False
-        """Whether the lock was lost because the heartbeats stopped."""
-
-    def _listen(self, items: Generator[Any, None, Any]) -> None:
-        try:
-            for item in items:
-                self._updates.put(float(item["remaining_s"]))
-            self._updates.put(None)
-        except ReplikvError as exc:
-            self._updates.put(str(exc))
-
-    def wait_lost(self) -> None:
-        """Block until the lock is released or can no longer be assumed to be held. Only one thread may call this."""
-        while True:
-            try:
-                update = self._updates.get(timeout=self._remaining_s)
-            except queue.Empty:
-                self.timed_out = True
-                update = "the peer is not responding or cannot reach the cluster"
-            if not isinstance(update, float):
-                self.loss_reason = update
-                return
-            self._remaining_s = update
-
-    def release(self) -> None:
-        """Release the lock, and block until the peer confirms the release or the wait times out."""
-        self._peer.end()
-        self._listener.join(GRACE_S)
-
-
 class _ChildProcess:
     """A child process that runs until it exits or the lock is lost."""
 
-    def __init__(self, words: tuple[str, ...], token: int, held_lock: _HeldLock) -> None:
+    def __init__(self, words: tuple[str, ...], held_lock: HeldLock) -> None:
         self._words = words
-        self._environment = os.environ | {"REPLIKV_TOKEN": str(token)}
+        self._environment = os.environ | {"REPLIKV_TOKEN": str(held_lock.token)}
         self._held_lock = held_lock
         self._process: subprocess.Popen[bytes] | None = None
         self._ended = threading.Event()
@@ -245,7 +191,8 @@ class _ChildProcess:
         """Start a watchdog process, and yield a function that registers the command's PID with it.
 
         If this process is killed, the watchdog terminates the command. The watchdog inherits the connection, so the
-        peer keeps holding the lock until then. On Windows, a job object takes the place of the watchdog.
+        peer keeps holding the lock until then. After a takeover, the lock is left to expire instead. On Windows, a job
+        object takes the place of the watchdog.
         """
         if sys.platform == "win32":
             from replikv.cli.client.job_object import kill_descendants_at_exit  # noqa: PLC0415 - imports ctypes

@@ -48,6 +48,11 @@ class NoteKeeper:
             await self.claim()
             await run_in_thread(self._notes.add, lease, granted, limiter=self._limiter)
 
+    async def erase(self, lease: int) -> None:
+        """See :meth:`LeaseNotes.erase`."""
+        if self._notes is not None:
+            await run_in_thread(self._notes.erase, lease, limiter=self._limiter)
+
     @trio.lowlevel.enable_ki_protection
     async def pass_to(self, incarnation: str) -> None:
         """See :meth:`LeaseNotes.pass_to`. This is a no-op for a worker, whose notes are not tied to an incarnation."""
