@@ -63,6 +63,7 @@ from replikv.peer.membership.attributes import (
     is_permanent_learner,
 )
 from replikv.peer.membership.demotion import demote_self, is_last_copy, reclaim_vote
+from replikv.peer.membership.restoring import awaited_learners, restorer
 from replikv.peer.monitoring.dns_listing import ListingCheck
 from replikv.peer.monitoring.doctor import diagnose
 from replikv.peer.monitoring.health import HealthTracker
@@ -326,7 +327,7 @@ class Supervisor:
             self.start_soon(partial(check.run, self.announcements), "DNS listing check")
 
     async def _wait_bootstrap(self) -> None:
-        """Wait until any backup has been restored and the cluster has been assigned an origin.
+        """Wait until any backup has been restored, the cluster accepts writes, and it has been assigned an origin.
 
         The origin is the cluster's unique id, which appears in the names of its backups.
         """
@@ -334,6 +335,12 @@ class Supervisor:
             await self.wait_leader()
         except ClusterClosedError:
             await trio.sleep_forever()  # another task raises the error that closed the cluster
+        while restorer(self.runtime.admission.membership) and not self.driver.ended:
+            with trio.move_on_after(self._settings.request_timeout_s) as waiting:
+                await self.driver.membership_changed.wait()
+            awaited = awaited_learners(self.runtime.admission.membership)
+            if waiting.cancelled_caught and not all(map(self.runtime.address_book.connected, awaited)):
+                return  # the operator may have to remove a member, which needs a running peer
         # The wait needs a timeout because the cluster never gets an origin if its voters run an earlier release.
         with trio.move_on_after(self._settings.request_timeout_s):
             while not self.runtime.admission.origin and not self.driver.ended:

@@ -3,9 +3,13 @@
 import itertools
 
 import pytest
+import trio
+from support.polling import until
+from support.ports import free_ports
 from support.simulated_backups import backed_up
 from support.tiers import slow
 
+from replikv import Cluster, Settings
 from replikv.peer.snapshots.continuous import ContinuousBackup
 from replikv.testing.simulator.network import between
 
@@ -142,3 +146,23 @@ def test_a_worker_that_takes_over_after_the_cluster_has_stopped_keeps_the_mark()
         cluster.simulation.advance(3.0)
         cluster.stop(leader)
         assert COMPLETE == cluster.newest_backup()
+
+
+@pytest.mark.slow
+async def test_stop_notices_arrive_over_tcp(tmp_path):
+    members = {name: f"127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True)}
+    location = tmp_path / "backups"
+    settings = Settings(election_timeout_s=4.0, shutdown_timeout_s=10.0)  # a notice may take a second under load
+    clusters = [
+        Cluster(name, members=members, data_dir=tmp_path / name, backup=location, settings=settings) for name in members
+    ]
+    async with trio.open_nursery() as nursery:
+        for cluster in clusters:
+            nursery.start_soon(cluster.run)
+        await until(lambda: all(cluster.ready() for cluster in clusters), 60)
+        await clusters[1].store.put("last", 1)
+        for cluster in clusters:
+            await cluster.shutdown()
+    async with Cluster("a", backup=location) as restored:
+        assert 1 == restored.store["last"]
+        assert not any("restored" in finding for finding in restored.doctor())

@@ -11,6 +11,7 @@ import trio
 
 from replikv.errors import AuthenticationError, ConfigurationError
 from replikv.peer.membership.attributes import CATCHING_UP, is_permanent_learner
+from replikv.peer.membership.restoring import restorer
 from replikv.peer.membership.zones import is_spare
 from replikv.raft.membership import Membership
 from replikv.settings import Settings
@@ -42,6 +43,8 @@ def unready_reason(node_id: str, membership: Membership, missing: Sequence[str],
         return "a membership change is in progress"
     if node_id not in membership.members:
         return f"{node_id} is not a member of the cluster"
+    if restorer(membership):
+        return "the cluster accepts no writes until a majority of its initial members has the restored backup"
     voters = len(membership.voters)
     promotable = node_id in membership.learners and not is_permanent_learner(membership.members[node_id].attributes)
     if promotable and voters < settings.voters_max and not is_spare(membership, node_id):

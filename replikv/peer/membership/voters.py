@@ -50,6 +50,7 @@ from typing import Final
 
 from replikv.peer.membership.admission import Admission
 from replikv.peer.membership.attributes import SILENT, SPREADS, ZONE, MemberKind
+from replikv.peer.membership.restoring import awaited_learners, plan_restore, restorer
 from replikv.peer.membership.zones import Zone, is_spread, zone_key
 from replikv.process.logs import get_logger
 from replikv.raft.errors import ProposalDroppedError
@@ -479,6 +480,9 @@ class VoterManager:
             ephemeral_after_s=settings.ephemeral_voter_replace_after_s,
             alive_within_s=settings.election_timeout_s,
         )
+        if restorer(membership := self._node.raft.membership):
+            promotable = set(filter(self._admission.is_promotable, membership.learners))
+            changes = plan_restore(membership, changes, promotable, settings.voters_max)
         if not changes:
             return None
         self._log.info("changing voters", changes={change.node_id: str(change.kind) for change in changes})
@@ -491,7 +495,7 @@ class VoterManager:
         self._removals_at = ticks + settings.election_ticks
         joining_s = self._state_bytes() / min(JOINING_BYTES_PER_S, settings.snapshot_send_bytes_per_s)
         seen, self._seen = self._seen, {}
-        states = []
+        states, awaited = [], awaited_learners(raft.membership)
         for state in self.member_states():
             node_id, record = state.node_id, raft.membership.members[state.node_id]
             bound_index, since = seen.get(node_id, (0, ticks))
@@ -502,6 +506,7 @@ class VoterManager:
             if hello is None or hello.incarnation != record.incarnation:
                 silent_s -= joining_s
             gone = silent_s >= removal_after_s(settings, self._admission.presumed_kind(record))
+            gone &= not (node_id in awaited and state.kind.is_durable)  # or a timeout would leave writes on one disk
             states.append(dataclasses.replace(state, gone=True) if gone else state)
         changes = plan_removals(states, alive_within_s=settings.election_timeout_s)
         if not changes:

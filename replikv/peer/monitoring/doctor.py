@@ -89,7 +89,7 @@ def worker_notices(observations: Observations) -> list[str]:
 
 
 def _no_leader(seen: Observations) -> Iterator[str]:
-    if seen.leader is not None:
+    if seen.leader is not None or seen.unfinished_restore:
         return
     lost = _lost_majorities(seen)
     if lost and seen.leader_since_s < START_TIMEOUTS * seen.election_timeout_s:
@@ -123,6 +123,11 @@ def _no_leader(seen: Observations) -> Iterator[str]:
             f" {seen.node_id}{port}; call cluster.doctor() on the others, and if disks or event loops are slow, raise"
             f" Settings.election_timeout_s ({seen.election_timeout_s:.1f}) on every peer"
         )
+
+
+def _unfinished_restore(seen: Observations) -> Iterator[str]:
+    if seen.unfinished_restore and seen.leader_since_s >= START_TIMEOUTS * seen.election_timeout_s:
+        yield seen.unfinished_restore
 
 
 def _no_quorum(seen: Observations) -> Iterator[str]:
@@ -449,6 +454,7 @@ def _snapshot_failed(seen: Observations) -> Iterator[str]:
 
 _RULES: Final[tuple[Callable[[Observations], Iterable[str]], ...]] = (
     _misconfigured,
+    _unfinished_restore,
     _no_leader,
     _no_quorum,
     _lease_clock,

@@ -103,6 +103,8 @@ class Observations:
     restored_ago_s: float = math.inf
     restore_notice: str = ""
     """What may be wrong with the backup that the cluster was restored from, or an empty string."""
+    unfinished_restore: str = ""
+    """The finding for a restore that has not reached enough members for the cluster to accept writes, if any."""
     unlisted: Collection[str] = ()
     """The ephemeral members, possibly including this peer, that the DNS name in their ``join=`` does not list."""
 

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import math
+
 from replikv.peer.driver import Driver
+from replikv.peer.membership.restoring import awaited_learners, restorer
 from replikv.peer.monitoring.full_disks import full_voters
 from replikv.process.stalls import recent_stall
 from replikv.raft.elections import lacks_log
 from replikv.raft.entries import NO_NODE
 
-__all__ = ["unreachable_voters", "why_unavailable"]
+__all__ = ["unfinished_restore", "unreachable_voters", "why_unavailable"]
 
 
 def why_unavailable(driver: Driver) -> str:
@@ -19,6 +22,26 @@ def why_unavailable(driver: Driver) -> str:
     return "; ".join(causes) or (
         f"{leader} is the leader and every voter is connected: either the cluster is overloaded, or a link delivers"
         f" heartbeats but drops large frames, which cluster.doctor() on {leader} would report"
+    )
+
+
+def unfinished_restore(driver: Driver) -> str:
+    """Return why a restore from the backup location has not finished, and what to do, or else an empty string."""
+    raft, membership = driver.node.raft, driver.admission.membership
+    if raft.leader != NO_NODE:
+        awaited = ", ".join(awaited_learners(membership))
+        return awaited and (
+            f"{raft.leader} has restored the backup, and accepts no writes until a majority of the initial members has"
+            f" it: wait for {awaited}, start those that are down, or remove those that will not return"
+        )
+    # An empty peer has a term once it has heard from the member that restored the backup.
+    first = restorer(membership) or (min(membership.voters, default="") if lacks_log(raft) and raft.term else "")
+    if first in ("", driver.node_id) or driver.admission.recovers_after_s() < math.inf:
+        return ""
+    return (
+        f"no leader: {first} stopped before the other members had its restored backup; start {first} if it is down; if"
+        " it has lost its disk, all members are running and none advises 'replikv recover', stop all peers, move their"
+        " data directories aside and start them, which restores the backup again"
     )
 
 
@@ -36,6 +59,8 @@ def _obstacle(driver: Driver) -> str:
         return persister.no_descriptor or f"the disk of {node_id} is full"
     if driver.write_pending_ticks >= driver.settings.election_ticks:
         return f"the disk of {node_id} is not responding"
+    if reason := unfinished_restore(driver):
+        return reason
     if raft.leader == NO_NODE and missing:
         return f"no leader; {absent}"
     if is_idle_learner and not lacks_log(raft):

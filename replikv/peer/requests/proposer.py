@@ -24,6 +24,7 @@ from replikv.machine.keyspace import Keyspace
 from replikv.machine.replica import Replica
 from replikv.peer.leases.revocations import revoke_operands
 from replikv.peer.leases.server import LeaseServer
+from replikv.peer.membership.restoring import RESTORING
 from replikv.peer.network.fragments import FragmentSender
 from replikv.peer.network.protocol import Forwarded, Refusal, encode_forwarded, encode_refusal
 from replikv.peer.network.sizes import SizeLimits
@@ -177,7 +178,8 @@ class Proposer:
         def refuse() -> None:
             self._sender.send(sender, encode_refusal(forwarded.batch, self._node.raft.leader))
 
-        if self._node.raft.role is Role.LEADER and len(packed) <= self._sizes.accepted_bytes_max:
+        leads = self._node.raft.role is Role.LEADER
+        if leads and len(packed) <= self._sizes.accepted_bytes_max and not self._is_restoring():
             self._forwarded.append(Batch(packed, refuse))
             self.last_forwarder = sender
         else:
@@ -189,6 +191,12 @@ class Proposer:
         if found is not None:
             found[1]()
             self.pause()
+
+    def _is_restoring(self) -> bool:
+        """Return whether this leader must hold back the application's commands (``membership/restoring.py``)."""
+        raft = self._node.raft
+        record = raft.membership.members.get(raft.id)
+        return record is not None and RESTORING in record.attributes
 
     def _local_batch(self) -> Batch | None:
         """Return the next batch of this peer's own commands, or None if there are none. A batch fits in one log
@@ -212,7 +220,7 @@ class Proposer:
             batches.append(self._floor_command(floor))
         if revocations := self._lease_server.take_revocations(1 + entry_bytes_max // REVOKE_BYTES):
             self._add_revocations(revocations, batches)
-        if self._ticks >= self._paused_until_ticks:
+        if self._ticks >= self._paused_until_ticks and not self._is_restoring():
             while self._proposals.waiting and (local := self._local_batch()) is not None:
                 batches.append(local)
         if self._lease_server.has_command(piggyback=bool(batches)) and not self._node.raft.transferee:

@@ -1,0 +1,62 @@
+"""Gives a cluster that was restored from a backup location its initial voters before it accepts any write.
+
+One member restores the backup, and starts as the only voter (``bootstrap/seeding.py``). The others cannot vote from the
+start, because a majority of empty voters could elect one of themselves and discard the restored data. A write at that
+stage would be on a single disk, so the member accepts no commands while it has the ``RESTORING`` attribute.
+
+Once a majority of the intended voters has the data, the leader promotes all of them at once, and then drops the
+attribute. The cluster is then in the same state as after any bootstrap, even if some members are slow or down.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from replikv.peer.membership.attributes import is_permanent_learner
+from replikv.raft.membership import ChangeKind, MemberChange, Membership
+from replikv.settings import Settings
+
+__all__ = ["RESTORING", "awaited_learners", "plan_restore", "restorer", "restoring_attributes"]
+
+RESTORING: Final = "restoring"
+
+
+def restoring_attributes(initial: Membership, settings: Settings) -> dict[str, str]:
+    """Return the additional attributes of the member that restores a backup for this initial membership."""
+    return {RESTORING: str(len(initial.voters))} if min(len(initial.voters), settings.voters_max) > 1 else {}
+
+
+def restorer(membership: Membership) -> str:
+    """Return the voter that has restored a backup, or an empty string if the cluster accepts writes."""
+    return min((each for each in membership.voters if RESTORING in membership.members[each].attributes), default="")
+
+
+def awaited_learners(membership: Membership) -> list[str]:
+    """Return the members that may still become the first voters besides the :func:`restorer`."""
+    if len(membership.voters) > 1 or not restorer(membership):
+        return []
+    return sorted(each for each in membership.learners if not is_permanent_learner(membership.members[each].attributes))
+
+
+def plan_restore(
+    membership: Membership, promotions: tuple[MemberChange, ...], promotable: set[str], voters_max: int
+) -> tuple[MemberChange, ...]:
+    """Return the next change for a membership that has a :func:`restorer`, if one is due.
+
+    ``promotions`` is what the leader would normally propose, which promotes the learners that have caught up.
+    """
+    node_id, awaited = restorer(membership), awaited_learners(membership)
+    attributes = dict(membership.members[node_id].attributes)
+    count = attributes.pop(RESTORING)
+    wanted = min(int(count) if re.fullmatch(r"[0-9]{1,9}", count) else 1, voters_max, 1 + len(awaited))
+    if wanted <= 1:
+        return (MemberChange(ChangeKind.UPDATE, node_id, attributes=attributes),)
+    if 1 + len(promotions) >= wanted:
+        return promotions
+    # An empty member still has the initial membership, so the empty members must not be a majority of that either.
+    lagging = [each for each in awaited if all(each != change.node_id for change in promotions)]
+    if 2 * len(lagging) >= wanted:
+        return ()
+    promotions += tuple(MemberChange(ChangeKind.ADD_VOTER, each) for each in lagging if each in promotable)
+    return promotions[: wanted - 1]
