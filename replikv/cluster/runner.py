@@ -165,7 +165,7 @@ class Runner:
 
     def _for_workers(self, config: ClusterConfig) -> tuple[WorkerSlots, Lifecycle]:
         """Create the worker slots and the host's peer. This is done each time the cluster starts."""
-        slots = WorkerSlots(config, self.data_dir)
+        slots = WorkerSlots(config, self.data_dir, waits=self._mode is not Mode.CONNECTION)
         host = self._new_host(variants.for_host(config, self.data_dir), self)
         host.runner.startup.must_exist = self._mode is Mode.CONNECTION
         host.runner.startup.seen_by_worker = slots.host_peer
@@ -292,7 +292,8 @@ class Runner:
             if ConnectivityCheck.supports(config):
                 host = self.host
                 self._connectivity = ConnectivityCheck(config, data_dir, slot, lambda: host.is_running)
-            hosted = HostedPeer(partial(self._run_host, config), self.host.open_peer, self._wait_disconnected)
+            run_host, when_released = partial(self._run_host, config), self.host.runner.when_released
+            hosted = HostedPeer(run_host, self.host.open_peer, self._wait_disconnected, when_released)
             async with slots.work(slot, hosted) as startup:
                 try:
                     await self._open_and_run(startup, task_status)
@@ -307,6 +308,14 @@ class Runner:
             port = parse_address(config.address).port
             await run_in_thread(remove_host_socket, self.data_dir, port, self._settings.control_socket)
         await self.host.run(trio.TASK_STATUS_IGNORED)
+
+    def when_released(self, callback: Callable[[], None]) -> None:
+        """Implement :attr:`HostedPeer.when_released`."""
+        runtime = None if self.stopped_peer is None else self.stopped_peer.supervisor.current
+        if runtime is not None and runtime.driver.persister.abandoned:
+            runtime.driver.persister.storage_unused.add_done_callback(lambda _: callback())
+        else:
+            callback()
 
     async def _wait_disconnected(self, node_id: str) -> None:
         if self.created_peer is not None:

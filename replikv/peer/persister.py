@@ -7,6 +7,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 
 import trio
 
@@ -69,6 +70,8 @@ class Persister:
         self._thread_scope = trio.CancelScope(shield=True)
         self.abandoned = False
         """Whether the disk hung during shutdown, in which case the writer thread is still using the storage."""
+        self.storage_unused: Future[None] = Future()
+        """Done when the writer thread ends. Callbacks run in that thread, so they work after the event loop is gone."""
         self._log = get_logger("persister")
 
     @property
@@ -172,6 +175,7 @@ class Persister:
                     token.run_sync_soon(self._released, len(released))
         finally:
             self._thread_ended.set()
+            self.storage_unused.set_result(None)
 
     def _next_batch(self) -> tuple[list[Write], list[int], bool]:
         """Wait for queued items, and return a tuple of (writes, log indexes to release, whether to keep running).

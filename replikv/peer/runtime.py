@@ -322,13 +322,14 @@ class Runtime:
             self.driver.save_commit()
 
     async def close_storage(self) -> None:
-        """Release the data directory, unless a thread is still blocked on the disk."""
-        if self.driver.persister.abandoned:
-            # The thread is still using the storage, so the directory stays locked until it or the process exits.
-            self._log.error("disk hangs", seconds=self.settings.shutdown_timeout_s)
-            return
+        """Release the data directory. If a write is still blocked on the disk, that happens once it has ended."""
+        storage, persister = self.storage, self.driver.persister
         with trio.CancelScope(shield=True):
-            await call_storage(self.storage, self.storage.close)
+            if persister.abandoned:
+                self._log.error("disk hangs", seconds=self.settings.shutdown_timeout_s)
+                await call_storage(storage, persister.storage_unused.add_done_callback, lambda _: storage.close())
+            else:
+                await call_storage(storage, storage.close)
 
     @trio.lowlevel.enable_ki_protection
     async def _tick(self) -> None:

@@ -288,8 +288,8 @@ class Supervisor:
                 self._transport.check_address(address)
 
     async def _close_storage(self) -> None:
-        # Abandoned storage stays locked until the process exits, and a successor may then revoke all of its leases.
-        if self.current is None or not self.driver.persister.abandoned:
+        # A successor revokes the recorded leases, so a hung disk is worth waiting for only while a holder runs.
+        if self.current is None or not self.driver.persister.abandoned or self.lease_holders.running:
             await self.notes.close(self.lease_holders.running)
         if self.current is not None:
             await self.current.close_storage()

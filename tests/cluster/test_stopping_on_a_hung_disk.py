@@ -10,8 +10,17 @@ from support.disks import use_disk
 from support.polling import until
 from support.simulated import machines, start
 
-from replikv import Cluster, DataDirInUseError, Settings
+from replikv import (
+    Cluster,
+    ClusterClosedError,
+    DataDirInUseError,
+    LeaseExpiredError,
+    MemoryNetwork,
+    MemoryTransport,
+    Settings,
+)
 from replikv.storage.disk import DiskStorage
+from replikv.storage.filesystem import OsFileSystem
 
 LIMIT_S = Settings().shutdown_timeout_s
 
@@ -119,3 +128,80 @@ async def test_a_peer_that_gives_up_on_a_log_write_leaves_its_lease_records_for_
     finally:
         disk.close()
         disk.resume.set()
+
+
+@pytest.fixture
+def stalling_disk():
+    """A storage class whose writes block while its ``responds`` event is clear."""
+
+    class StallingDisk(DiskStorage):
+        responds, is_stuck = threading.Event(), threading.Event()
+
+        def write(self, writes):
+            if not self.responds.is_set():
+                self.is_stuck.set()
+                self.responds.wait()
+            super().write(writes)
+
+    StallingDisk.responds.set()
+    yield StallingDisk
+    StallingDisk.responds.set()
+
+
+async def stall(cluster, disk):
+    disk.responds.clear()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(cluster.store.put, "key", 1)
+        await until(disk.is_stuck.is_set)
+        nursery.cancel_scope.cancel()
+
+
+def is_unlocked(directory):
+    with contextlib.closing(OsFileSystem().open(directory / "lock")) as lock:
+        return lock.try_lock()
+
+
+def worker(directory, network, **settings):
+    transport, settings = MemoryTransport(network), Settings(shutdown_timeout_s=0.05, **settings)
+    return Cluster("a", address="a:7000", data_dir=directory, workers=True, transport=transport, settings=settings)
+
+
+async def test_a_worker_frees_its_own_slot_at_once_and_the_hosts_when_the_write_ends(tmp_path, stalling_disk):
+    use_disk(stalling_disk)
+    async with worker(tmp_path, MemoryNetwork()) as cluster:
+        await stall(cluster, stalling_disk)
+    directories = [tmp_path, tmp_path / "workers/0", tmp_path / "workers/1"]
+    assert [False, False, True] == list(map(is_unlocked, directories))
+
+    stalling_disk.responds.set()
+
+    await until(lambda: all(map(is_unlocked, directories)))
+
+
+async def test_a_successor_keeps_the_lease_of_a_holder_that_outlives_a_stalled_peer(tmp_path, stalling_disk, nursery):
+    async def hold(task_status):
+        with contextlib.suppress(ClusterClosedError, LeaseExpiredError):
+            async with cluster.store.lease(ttl_s=600):
+                task_status.started()
+                with trio.CancelScope(shield=True):
+                    await done.wait()
+
+    use_disk(stalling_disk)
+    done = trio.Event()
+    async with Cluster("a", data_dir=tmp_path, settings=Settings(shutdown_timeout_s=0.05)) as cluster:
+        await nursery.start(hold)
+        await stall(cluster, stalling_disk)
+    try:
+        assert not (tmp_path / "leases").exists()
+    finally:
+        done.set()
+        stalling_disk.responds.set()
+    await until(lambda: is_unlocked(tmp_path))
+
+
+async def test_a_starting_worker_waits_for_a_locked_directory_but_not_forever(tmp_path):
+    with contextlib.closing(DiskStorage(tmp_path)):
+        began = trio.current_time()
+        with pytest.raises(DataDirInUseError):
+            await worker(tmp_path, MemoryNetwork(), connect_timeout_s=0.1).run()
+        assert trio.current_time() >= began + 0.3

@@ -162,6 +162,7 @@ EVENTS = [
     "upgrade proposed",
     "waiting for a leader",
     "waiting for a lock that the caller holds",
+    "waiting for the disk",
     "waiting for the own address",
     "waiting thread ended with the program",
     "waiting to be ready",

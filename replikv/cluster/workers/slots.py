@@ -7,7 +7,7 @@ Instead, each host has two kinds of peers:
 -   The *host's peer* uses the configured node id, address and data directory, and is usually a voter. Whichever worker
     holds the lock on slot 0 runs it alongside its own peer. When that process exits for any reason, the operating
     system releases the lock and another worker takes over the same data directory, unless the peer was removed from
-    the cluster (``removal.py``).
+    the cluster (``removal.py``). If a write outlasts the shutdown, the directory and the slot are released after it.
 -   Each worker also has its own peer, an in-memory learner. Its *slot* number, counting from 1, determines its node id
     and port. A slot belongs to the process that holds its lock, so no two processes share one. A new worker takes the
     first free slot, which is usually that of the worker it replaces, and revokes any leases that a killed predecessor
@@ -42,13 +42,14 @@ from replikv.cluster.startup import Startup
 from replikv.cluster.variants import for_learner
 from replikv.cluster.workers.removal import RemovalNote
 from replikv.errors import ClusterClosedError, ConfigurationError, RemovedError, ReplikvError
-from replikv.peer.membership.readiness import HostPeer
+from replikv.peer.membership.readiness import STARTING_TIMEOUTS, HostPeer
 from replikv.peer.peer import Peer
 from replikv.peer.system import SYSTEM
 from replikv.process.exception_groups import sole_error
+from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
 from replikv.raft.membership import ChangeKind, MemberChange
-from replikv.storage.exclusion import try_exclusive_lock
+from replikv.storage.exclusion import peer_answers, try_exclusive_lock
 from replikv.storage.filesystem import File
 from replikv.storage.lease_notes import LeaseNotes
 from replikv.transport.addresses import Address
@@ -90,12 +91,15 @@ class HostedPeer:
     """Return the host's peer. Raises ClusterClosedError unless it is running in this process."""
     wait_disconnected: Callable[[str], Awaitable[None]]
     """Wait until the worker's own peer has no connection to the given node."""
+    when_released: Callable[[Callable[[], None]], None] = lambda callback: callback()
+    """Call a function, in any thread, once the stopped peer no longer writes to the data directory."""
 
 
 class WorkerSlots:
     """The worker slots of one host. Raises ConfigurationError if the host's configuration is incomplete."""
 
-    def __init__(self, config: ClusterConfig, data_dir: Path | None) -> None:
+    def __init__(self, config: ClusterConfig, data_dir: Path | None, *, waits: bool = True) -> None:
+        """``waits`` is false for a command, which joins as a guest instead of waiting for a locked directory."""
         address = config.address or (config.members or {}).get(config.node_id or "", "")
         if config.node_id is None or data_dir is None or not address:
             raise ConfigurationError(
@@ -103,6 +107,8 @@ class WorkerSlots:
             )
         host_and_port(address, config.transport)
         self._config = config
+        self._waits = waits
+        self._log = get_logger("startup")
         self._node_id = config.node_id
         self._address = address
         self._directory = data_dir / "workers"
@@ -176,7 +182,7 @@ class WorkerSlots:
                     nursery.start_soon(self._remove_vacant, hosted)
                     await self._run_unless_removed(hosted, removal)
             finally:
-                slot.close()
+                hosted.when_released(slot.close)
 
     @trio.lowlevel.enable_ki_protection
     async def _stop_hosting_when_cancelled(self, hosting: trio.CancelScope, watching: trio.CancelScope) -> None:
@@ -196,6 +202,7 @@ class WorkerSlots:
 
     async def _run_unless_removed(self, hosted: HostedPeer, removal: RemovalNote) -> None:
         """Run the host's peer. Raises RemovedError if it is removed, or was removed while another worker ran it."""
+        await self._wait_for_directory()
         await run_in_thread(removal.check, self._node_id)
         try:
             await hosted.run()
@@ -206,6 +213,24 @@ class WorkerSlots:
                 with trio.CancelScope(shield=True):
                     await run_in_thread(removal.write)
             raise
+
+    async def _wait_for_directory(self) -> None:
+        """Wait until the previous holder of slot 0 has unlocked the data directory.
+
+        The slot can be free first: a dying process loses its locks one by one, and on a hung disk, 0.6.0 keeps the
+        directory until it exits. A worker that is still starting waits only for a while, because the directory
+        may belong to some other program. Opening it then raises DataDirInUseError.
+        """
+        settings, began = self._config.settings, trio.current_time()
+        limit_s = STARTING_TIMEOUTS * settings.connect_timeout_s if self._waits else 0.0
+        while await run_in_thread(_is_locked_without_peer, self._directory.parent, settings.control_socket):
+            waited_s = trio.current_time() - began
+            if waited_s >= limit_s and not (self.host_peer.was_member or self.host_peer.is_needed()):
+                return
+            if waited_s >= settings.shutdown_timeout_s:
+                reason = "another process still has the data directory locked; check for a hung or very slow disk"
+                self._log.warning("waiting for the disk", data_dir=str(self._directory.parent), reason=reason)
+            await trio.sleep(TAKEOVER_S)
 
     async def _remove_vacant(self, hosted: HostedPeer) -> None:
         """Periodically remove from the cluster any workers whose slots have stayed unoccupied."""
@@ -244,6 +269,11 @@ def open_lock(slot: Path) -> File:
     return files.open(slot / "lock", create=True)
 
 
+def _is_locked_without_peer(data_dir: Path, control_socket: str) -> bool:
+    with contextlib.closing(open_lock(data_dir)) as lock:
+        return not lock.try_lock() and not peer_answers(data_dir, control_socket)
+
+
 def acquire_slot(data_dir: Path, held: contextlib.ExitStack, first: int = 1) -> int:
     """Lock the first free slot, counting from ``first``, and return its number. Closing ``held`` releases the lock.
 
@@ -274,5 +304,6 @@ async def is_taken_over(data_dir: Path) -> bool:
         contextlib.suppress(OSError),
         contextlib.closing(await run_in_thread(open_lock, data_dir / "workers" / "0")) as lock,
     ):
-        return not lock.try_lock()
+        # After a write that outlasted the shutdown, it may be this process that holds slot 0.
+        return not lock.try_lock() and not await run_in_thread(all_slots_free, data_dir)
     return False
