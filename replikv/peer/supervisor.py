@@ -83,7 +83,7 @@ from replikv.process.forks import register_at_fork
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import LoopThread
 from replikv.raft.entries import NO_NODE
-from replikv.storage.base import Identity, Storage
+from replikv.storage.base import Identity, Storage, StorageFullError
 from replikv.storage.lease_notes import LeaseNotes
 from replikv.storage.memory import VolatileStorage
 from replikv.transport.base import Transport
@@ -488,7 +488,7 @@ class Supervisor:
                     nursery.cancel_scope.cancel()
             finally:
                 if runtime.driver.outdated and not runtime.driver.persister.abandoned:
-                    with trio.CancelScope(shield=True):
+                    with trio.CancelScope(shield=True), contextlib.suppress(StorageFullError):  # the rejoin retries
                         await call_storage(self.storage, self.storage.mark_outdated)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._expire_pending)

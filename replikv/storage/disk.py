@@ -24,6 +24,7 @@ from replikv.storage.filesystem import TEMPORARY_SUFFIX, File, FileSystem, OsFil
 from replikv.storage.meta import (
     INCARNATION_NAME,
     META_NAME,
+    ROLLBACK_NAME,
     read_incarnation,
     read_meta,
     read_outdated,
@@ -83,7 +84,7 @@ class DiskStorage(Storage):
                 self._filesystem.make_directory(part)
                 self._check_writable(part)
             self._filesystem.sync_directory(self._directory)
-            remove_temporaries(self._filesystem, self._directory)
+            remove_temporaries(self._filesystem, self._directory, keep=ROLLBACK_NAME)
             self._snapshots = Snapshotter(self._filesystem, self._directory / "snapshots", kept=snapshots_kept)
             self._open()
         except BaseException:
@@ -149,7 +150,6 @@ class DiskStorage(Storage):
         """Implement :meth:`Storage.reinstate`."""
         remove_incarnation(self._filesystem, self._directory)
         remove_outdated(self._filesystem, self._directory)
-        self._filesystem.sync_directory(self._directory)
         self.outdated = False
 
     def clear(self) -> None:
@@ -278,6 +278,7 @@ class DiskStorage(Storage):
         identity = find_owner(self._directory, meta, drawn, replay, frames_written)
         outdated = read_outdated(self._filesystem, self._directory)
         self.outdated = outdated is not None and (identity is None or identity.incarnation == outdated)
+        self.outdated |= ROLLBACK_NAME in self._filesystem.list_directory(self._directory)
         if identity is None or replay is None:
             wal, self._wal = self._wal, None
             if wal is not None:

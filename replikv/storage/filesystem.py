@@ -326,10 +326,10 @@ class ReadOnlyFileSystem(OsFileSystem):
         raise InternalError(f"cannot sync {path}: this file system is read-only")
 
 
-def remove_temporaries(filesystem: FileSystem, directory: Path) -> None:
+def remove_temporaries(filesystem: FileSystem, directory: Path, *, keep: str = "") -> None:
     """Remove the unfinished files that a crash left in the directory."""
     for name in filesystem.list_directory(directory):
-        if name.endswith(TEMPORARY_SUFFIX):
+        if name.endswith(TEMPORARY_SUFFIX) and name != keep:
             filesystem.unlink(directory / name)
 
 

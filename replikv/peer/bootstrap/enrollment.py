@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Mapping, Sequence
 from random import Random
+from typing import NamedTuple
 
 import trio
 
@@ -16,11 +17,13 @@ from replikv.peer.bootstrap.rejoining import Rejoin
 from replikv.peer.config import Joining, PeerConfig
 from replikv.peer.membership.attributes import LEARNER, REPLACES
 from replikv.peer.membership.initial_members import initial_cluster_id
+from replikv.peer.persister import FULL_RETRY_S
 from replikv.peer.runtime import Runtime
 from replikv.peer.snapshots.references import ReferenceLoader
 from replikv.peer.snapshots.taking import call_storage
+from replikv.process.logs import get_logger
 from replikv.raft.entries import SnapshotMetadata
-from replikv.storage.base import Identity, Storage
+from replikv.storage.base import Identity, Storage, StorageFullError
 from replikv.transport.base import Hello, Transport
 
 __all__ = ["Enrollment", "NoClusterError"]
@@ -28,6 +31,14 @@ __all__ = ["Enrollment", "NoClusterError"]
 
 class NoClusterError(ClusterClosedError):
     """There is no cluster, and this peer is not allowed to create one. ``Cluster.connect`` handles this error."""
+
+
+class _FullDisk(NamedTuple):
+    reason: str
+    is_slow: bool = True
+
+    def diagnosis(self) -> str:
+        return self.reason
 
 
 class Enrollment:
@@ -46,7 +57,8 @@ class Enrollment:
         self._transport = transport
         self._attributes = attributes
         self._random = random
-        self.step: Joiner | ExpectBootstrap | None = None
+        self._log = get_logger("joining")
+        self.step: Joiner | ExpectBootstrap | _FullDisk | None = None
         """The step in progress, which can explain what the peer is waiting for."""
 
     async def join(self, storage: Storage, joining: Joining) -> Replica | None:
@@ -78,6 +90,7 @@ class Enrollment:
         def members() -> Sequence[str]:
             return list(dict.fromkeys([*config.addresses, *previous.address_book.addresses()]))
 
+        await self._prepare_rejoin(storage, rejoin)
         self.step = joiner = self._joiner(joining, rejoin, None if rejoin.other_cluster else previous)
         # All in-memory members may be restarting at once. The member that refused this peer would then be about to stop
         # too, leaving no cluster to wait for.
@@ -85,6 +98,20 @@ class Enrollment:
         await joiner.join(storage, members, wait_for_cluster=not may_bootstrap or bool(config.expect))
         self.step = None
         return joiner.loaded
+
+    async def _prepare_rejoin(self, storage: Storage, rejoin: Rejoin) -> None:
+        """Record the rollback and the new incarnation. As on any full disk, the application keeps running meanwhile."""
+        while storage.identity is not None:
+            try:
+                if rejoin.outdated and not storage.outdated:
+                    await call_storage(storage, storage.mark_outdated)
+                await call_storage(storage, storage.draw_incarnation)
+            except StorageFullError as exc:
+                self.step = _FullDisk(f"cannot rejoin the cluster ({rejoin.reason}): {exc}")
+                self._log.warning("disk full", reason=self.step.reason)
+            else:
+                return
+            await trio.sleep(FULL_RETRY_S)
 
     def _joiner(self, joining: Joining, rejoin: Rejoin | None = None, previous: Runtime | None = None) -> Joiner:
         """Create a Joiner. To rejoin the same cluster as before, pass the peer's old runtime as ``previous``."""
