@@ -48,6 +48,7 @@ from replikv.peer.membership.attributes import (
     CATCHING_UP,
     COMMANDS,
     EPHEMERAL,
+    HOLDS_LEASE,
     LEASE,
     MACHINE,
     NAME,
@@ -217,6 +218,9 @@ class Supervisor:
         is_busy = self._is_seeding or self.shutdown_deadline.peer_is_stopping
         stranded = self._recovery.report() if self._recovery and not is_busy else ""
         stop_notice = self.departure.stop_notice if self.departure else ""
+        if self.config.host is not None and self.lease_holders.running:
+            relies = self.driver.leader_contact.leaderless_s < self.lease_holders.reliance_max_s() < math.inf
+            stranded = HOLDS_LEASE if relies else ""
         attributes = {CATCHING_UP: stop_notice or ("" if self.caught_up else "yes"), STRANDED: stranded}
         return {name: value for name, value in attributes.items() if value}
 

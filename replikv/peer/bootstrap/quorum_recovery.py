@@ -10,6 +10,7 @@ response can be stale. A stranded peer probes every listed address, and recovers
 3.  Every responding process that has data is a stranded member of this cluster. These are the *survivors*.
 4.  The survivors do not form a quorum of the latest committed membership, and no member is durable.
 5.  This peer's log is the most up to date among the survivors (paper 5.4.1), with the node id breaking ties.
+6.  No worker on a responding host relies on a lease. It may have reached a leader while its host's peer could not.
 
 *The missing voters are gone.* They were running when this peer last had a leader, and the DNS response is more recent
 than that. It would therefore list any of them that is still running, as well as any process that has joined them since,
@@ -27,6 +28,7 @@ may come back with data, so in this case every member must respond, if only with
 from __future__ import annotations
 
 import contextlib
+import math
 import re
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
@@ -37,7 +39,7 @@ import trio
 from replikv.errors import StorageError
 from replikv.peer.bootstrap.discovery import call_all
 from replikv.peer.bootstrap.expect import dns_staleness_max_s
-from replikv.peer.membership.attributes import REJOINS, STRANDED, is_permanent_learner, kind_of
+from replikv.peer.membership.attributes import HOLDS_LEASE, REJOINS, STRANDED, is_permanent_learner, kind_of
 from replikv.peer.runtime import Runtime
 from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
@@ -109,12 +111,23 @@ class QuorumRecovery:
         self._directory = directory if ephemeral else None
         # The time without a leader that is saved on disk. None until it is loaded, for this process's first runtime.
         self._saved_s: float | None = None
+        # The last result of _leaderless_s, and when it was computed.
+        self._counted_s, self._counted_at = 0.0, -math.inf
+        # When rules 1 to 5 began to hold. There has been no leader since, so no lease has been renewed.
+        self._lost_at: float | None = None
         self.obstacle = ""
         """What prevented recovery in the last round, or an empty string if no check has run yet."""
         self._log = get_logger("recovery")
 
     def _leaderless_s(self) -> float:
-        return self._runtime().driver.leader_contact.leaderless_across_restarts_s
+        """Return the time without a leader, except for stalls, in which there may have been one.
+
+        :meth:`wait` calls this once per election timeout, so a longer gap is a stall.
+        """
+        now, contact = trio.current_time(), self._runtime().driver.leader_contact
+        watched_s = min(now - self._counted_at, 2 * self._settings.election_timeout_s)
+        self._counted_s, self._counted_at = min(self._counted_s + watched_s, contact.leaderless_across_restarts_s), now
+        return self._counted_s
 
     def report(self) -> str:
         """Return the log state to announce in the ``STRANDED`` hello attribute.
@@ -124,7 +137,7 @@ class QuorumRecovery:
         if not (self._ephemeral or (self._runtime().unused and self._runtime().awaits_restore)):
             return ""
         driver = self._runtime().driver
-        if driver.leader_contact.has_leader or self._leaderless_s() < dns_staleness_max_s(self._settings):
+        if self._leaderless_s() < dns_staleness_max_s(self._settings) or driver.leader_contact.has_leader:
             return ""
         raft = driver.node.raft
         last_index, last_term = raft.log.last_entry_id()
@@ -135,6 +148,7 @@ class QuorumRecovery:
         if self._saved_s is None:
             self._saved_s = await self._load_timer()
             self._runtime().driver.leader_contact.carry_over(self._saved_s)
+            self._counted_s += self._saved_s
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._keep_timer_saved)
             while not (survivors := await self._survey()):  # noqa: ASYNC110  # each round polls the other peers
@@ -145,6 +159,7 @@ class QuorumRecovery:
     async def _survey(self) -> list[StrandedMember]:
         """Probe the listed addresses once. Return the survivors if all rules hold, or else an empty list."""
         runtime, own = self._runtime(), self._hello()
+        lost_at, self._lost_at = self._lost_at, None
         if STRANDED not in own.attributes:
             self.obstacle = ""
             return []
@@ -168,9 +183,25 @@ class QuorumRecovery:
             self.obstacle = f"{min(absent)} may come back with data: start it, even if it has lost its disk"
         else:
             self.obstacle = _member_obstacle(runtime, members) or _quorum_obstacle(runtime, survivors)
+        if not self.obstacle:
+            self._lost_at = trio.current_time() if lost_at is None else lost_at
+            if trio.current_time() < self._lost_at + dns_staleness_max_s(self._settings):
+                self.obstacle = await self._worker_obstacle(runtime, {hello.node_id for hello in (*hellos, own)})
+            if self._runtime() is not runtime or not self.report():
+                return []
         if self.obstacle:
             self._log.warning("waiting to recover the quorum", node=own.node_id, reason=self.obstacle)
         return [] if self.obstacle else survivors
+
+    async def _worker_obstacle(self, runtime: Runtime, hosts: Collection[str]) -> str:
+        """Return why the workers of these hosts violate rule 6, or an empty string. One that refuses has exited."""
+        members = membership_at(runtime, runtime.driver.node.raft.log.last_index()).members
+        workers = [record.address for name, record in members.items() if name.rpartition(".")[0] in hosts]
+        with trio.move_on_after(self._settings.election_timeout_s):
+            hellos, _ = await call_all(self._transport, self._settings, workers, self._hello)
+            holders = [hello.node_id for hello in hellos if hello.attributes.get(STRANDED) == HOLDS_LEASE]
+            return f"{min(holders)} still relies on a lease; wait for it to expire" if holders else ""
+        return "a worker does not answer, and may still rely on a lease; wait for it to expire"
 
     # -- the persisted timer -------------------------------------------------------------------------------------------
 

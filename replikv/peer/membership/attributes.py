@@ -17,6 +17,7 @@ __all__ = [
     "EMPTY",
     "EPHEMERAL",
     "GRANTED",
+    "HOLDS_LEASE",
     "INITIAL_MEMBERS",
     "LEARNER",
     "LEASE",
@@ -59,6 +60,8 @@ RECOVERS: Final = "recovers"
 """The attribute that holds how many seconds a member waits without a leader before taking part in quorum recovery."""
 STRANDED: Final = "stranded"
 """The attribute that holds the log position of a member that is ready for quorum recovery. Sent in hellos only."""
+HOLDS_LEASE: Final = "no"
+"""The ``STRANDED`` value of a worker that may still rely on a lease, which a quorum recovery would revoke."""
 RECOVERED: Final = "recovered"
 """The attribute that marks a quorum recovery survivor. It holds the index where the log restarted and the Unix time."""
 BACKUP: Final = "backup"

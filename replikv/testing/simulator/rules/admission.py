@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from replikv.peer.bootstrap.expect import VIEW, ExpectBootstrap, dns_staleness_max_s
 from replikv.peer.bootstrap.joining import Joiner
 from replikv.peer.driver import Driver
-from replikv.peer.membership.attributes import EMPTY, ORIGIN, PARTNER, REJOINS, STRANDED
+from replikv.peer.membership.attributes import EMPTY, HOLDS_LEASE, ORIGIN, PARTNER, REJOINS, STRANDED
 from replikv.peer.network.connections import Connections
 from replikv.peer.runtime import Runtime
 from replikv.raft.membership import ChangeKind, Membership
@@ -133,11 +133,12 @@ class AdmissionChecks(Checks):
         commit = attributes.get(REJOINS, "").partition(" ")[0]
         settings, leaderless_s = node.driver.settings, process.oracle.leaderless_s(node)
         stranded_s = (dns_staleness_max_s(settings) - settings.election_timeout_s) / (1 + self._options.drift)
+        is_stranded = attributes.get(STRANDED, HOLDS_LEASE) != HOLDS_LEASE
         wrong = {
             EMPTY: (EMPTY in attributes) != (node.raft.term == log.last_index() == 0),
             PARTNER: PARTNER in attributes and (membership.joint or not self._is_one_of_two(node, attributes[PARTNER])),
             REJOINS: commit.isdecimal() and int(commit) > log.committed,
-            STRANDED: STRANDED in attributes and leaderless_s < stranded_s and not self._options.clock_jumps,
+            STRANDED: is_stranded and leaderless_s < stranded_s and not self._options.clock_jumps,
         }
         record = membership.members.get(node.node_id)
         if record and record.incarnation == node.incarnation and result.bound_index != record.bound_index:
