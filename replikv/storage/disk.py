@@ -159,8 +159,9 @@ class DiskStorage(Storage):
         :meth:`initialize` deletes the remaining files.
         """
         self.draw_incarnation()
-        self._filesystem.unlink(self._directory / META_NAME)
-        self._filesystem.sync_directory(self._directory)
+        if self.identity is not None:  # a joining peer may have only a snapshot to discard
+            self._filesystem.unlink(self._directory / META_NAME)
+            self._filesystem.sync_directory(self._directory)
         if self._wal is not None:
             self._wal.close()
         self._wal = None

@@ -54,6 +54,11 @@ REGRESSION_SEEDS = [
     600529,  # the simulator expected a peer to remember a leader whose term a power cut had erased
     601948,  # a peer that was killed as it detected a disk rollback deposed the leader, and kept its vote
     7963822,  # a joining worker waited for a hung disk before it let the host's peer shut down
+    9101092,  # a dead process's join request replaced its successor, which carried on under the wrong incarnation
+    9102174,  # with the next seed: a removed follower counted its quiescence as an absence, and rejoined
+    9200541,
+    9102416,  # the simulator mistook the record of a job's timeout for the record of its return
+    9200529,  # the simulator did not measure the bootstrap timeout on the peer's own clock
 ]
 """Seeds that led to fixes. A change in timing sends a seed down another path, so each fix also has its own test."""
 SHORT = {"chaos_s": "3", "clients": "3", "think_s": "0.2", "disaster": "none", "late_starts": "0"}

@@ -21,7 +21,7 @@ import trio
 
 from replikv.errors import AuthenticationError, ConfigurationError, UpgradeRequiredError, WrongClusterError
 from replikv.machine.replica import Replica
-from replikv.peer.membership.admission import name_mismatch_reason
+from replikv.peer.membership.admission import may_be_member, name_mismatch_reason
 from replikv.peer.membership.attributes import (
     EMPTY,
     LEARNER,
@@ -338,10 +338,11 @@ class Joiner:
                 # The old data is no longer needed, because the cluster has committed this peer as a new member.
                 await call_storage(storage, storage.clear)
             snapshot = await receive_initial_snapshot(channel, storage)
-            if self._node_id not in snapshot.membership.ids:
-                # A joining peer is silent, so the leader removes it if the snapshot is delayed for long enough.
+            if not may_be_member(snapshot.membership, self._node_id, incarnation):
+                # A joining peer is silent, so the leader removes it if the snapshot is delayed for long enough. It may
+                # also have been replaced, even by a delayed request from an earlier process that is long gone.
                 await call_storage(storage, storage.clear)
-                raise TransferError("this peer was removed before its snapshot was taken")
+                raise TransferError("this peer was removed or replaced before its snapshot was taken")
             if loader is not None:
                 self.loaded = await _resolve(loader, storage, snapshot.index, position)
             identity = Identity(answer.cluster_id, self._node_id, incarnation, self._address, self._listen)

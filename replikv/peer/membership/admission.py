@@ -49,7 +49,7 @@ from replikv.storage.base import Identity
 from replikv.transport.base import Hello
 from replikv.transport.refusals import FOR_SILENCE, FORGOTTEN, Refused, not_incarnation
 
-__all__ = ["Admission", "cluster_id_of", "name_mismatch_reason"]
+__all__ = ["Admission", "cluster_id_of", "may_be_member", "name_mismatch_reason"]
 
 REMOVED_MAX: Final = 1024
 """The number of removals whose cause is remembered. A member that was removed longer ago has to infer the cause from
@@ -74,6 +74,12 @@ def name_mismatch_reason(node_id: str, name: str, theirs: str) -> str:
         f"{Refused.CLUSTER}: {node_id!r} has cluster_name={name!r}, but the cluster it contacted has"
         f" cluster_name={theirs!r}: check join= and Settings.cluster_name"
     )
+
+
+def may_be_member(membership: Membership, node_id: str, incarnation: str) -> bool:
+    """Return whether the node id is a member, and is not bound to a different incarnation."""
+    record = membership.members.get(node_id)
+    return record is not None and record.incarnation in ("", incarnation)
 
 
 def _origin_in(membership: Membership) -> str:
@@ -126,8 +132,9 @@ class Admission:
         self.applied_index = applied_index
         """The log index up to which the membership is known."""
         # The applied index at startup, if this node was a member at that point. A node that was added by name is
-        # already a member before the membership records its incarnation.
-        self._member_as_of = applied_index if identity.node_id in membership.members else 0
+        # already a member before the membership records its incarnation. A replaced peer must claim no index, or it
+        # would pass for newer than its replacement.
+        self._member_as_of = applied_index if may_be_member(membership, identity.node_id, identity.incarnation) else 0
         # Each node's last hello. A member with a new address is dialed there immediately, and the leader records it.
         self._hellos: dict[str, Hello] = {}
         # Maps each node id to the (log index, incarnation) claimed in its latest hello since this peer started. The

@@ -99,13 +99,19 @@ def test_a_former_member_is_refused(bound: int, refused: Refused | None) -> None
 
 @pytest.mark.parametrize(
     ("applied_index", "bindings", "bound"),
-    [(7, {}, 7), (0, {}, 0), (7, {"a": ("a1", 3)}, 3), (7, {"a": ("other", 3)}, 7)],
+    [(7, {}, 7), (0, {}, 0), (7, {"a": ("a1", 3)}, 3), (7, {"a": ("other", 3)}, 0)],
 )
 def test_an_unbound_member_claims_the_index_of_its_first_snapshot(
     applied_index: int, bindings: dict[str, tuple[str, int]], bound: int
 ) -> None:
     """Unbound, it was a member as of the snapshot that it begins with; others may not know that yet."""
     assert bound == Admission(US, membership(**bindings), applied_index).hello().bound_index
+
+
+def test_a_replaced_peer_is_refused_even_if_its_snapshot_is_newer_than_its_replacement() -> None:
+    replaced = membership(a=("other", 3), b=("b1", 2))
+    member = Admission(dataclasses.replace(US, node_id="b", incarnation="b1"), replaced, 9)
+    assert Refused.INCARNATION == word(member.admit(Admission(US, replaced, 7).hello()))
 
 
 def test_a_peer_outside_its_first_membership_claims_no_index() -> None:
