@@ -127,8 +127,9 @@ def test_a_recycled_worker_on_the_only_host_leaves_no_mark():
     """The worker is paused before its final backup, so its successor finds no mark to withdraw."""
     with backed_up(peers=1, workers=2) as (cluster, (host,)):
         host.down, recycled = True, peer_process(host)
+        earlier = set(ContinuousBackup.finishing)  # left by processes that other simulations killed
         recycled.stop()
-        cluster.wait(lambda: ContinuousBackup.finishing, step_s=0.0001)
+        cluster.wait(lambda: ContinuousBackup.finishing - earlier, step_s=0.0001)
         recycled.stalled_until = cluster.simulation.now + 0.4
         cluster.wait(lambda: recycled.exited)
         assert cluster.put(host)

@@ -29,6 +29,7 @@ its keys and values with that peer. A state machine, however, is duplicated with
 from __future__ import annotations
 
 import contextlib
+import fnmatch
 import itertools
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass
@@ -290,8 +291,9 @@ def acquire_slot(data_dir: Path, held: contextlib.ExitStack, first: int = 1) -> 
 
 def all_slots_free(data_dir: Path) -> bool:
     """Return whether no worker process holds a slot. Raises DataDirInUseError if locks do not exclude."""
-    for path in (data_dir / "workers").glob("[1-9]*"):
-        with contextlib.closing(open_lock(path)) as slot:
+    files, directory = SYSTEM.get().filesystem(), data_dir / "workers"
+    for name in fnmatch.filter(files.list_directory(directory) if files.exists(directory) else [], "[1-9]*"):
+        with contextlib.closing(open_lock(directory / name)) as slot:
             if not try_exclusive_lock(slot):
                 return False
     return True
