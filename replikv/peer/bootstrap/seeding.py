@@ -11,7 +11,7 @@ This would break Raft's guarantees if the old log could ever grow again. It cann
     is committed until a majority of them has stored the jump in numbering.
 -   During bootstrap, all logs are empty, and initial members with a backup location do not campaign
     (``Raft.awaits_log``). Only the member whose name sorts first reads the location. If there is a backup, that member
-    seeds the log as the only voter and promotes the others as they catch up. Otherwise, it campaigns.
+    seeds the log as the only voter and later promotes the others (``restoring.py``). Otherwise, it campaigns.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from replikv.machine.replica import NUMBERS_LEFT_OUT, Replica
 from replikv.peer.bootstrap.expect import dns_staleness_max_s
 from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery, StrandedMember, membership_at
 from replikv.peer.membership.attributes import LEARNER, ORIGIN, RECOVERED, is_permanent_learner, recorded_attributes
+from replikv.peer.membership.restoring import restoring_attributes
 from replikv.peer.monitoring.restores import RestoreMark
 from replikv.peer.runtime import Runtime
 from replikv.peer.snapshots.continuous import ContinuousBackup, RestoredBackup
@@ -132,7 +133,7 @@ class Seeder:
         age_s = max(0, int(now - restored.created.timestamp()))
         mark = RestoreMark(int(now), age_s, restored.is_final, restored.is_shared)
         attributes = recorded_attributes(runtime.admission.hello().attributes)
-        attributes |= {ORIGIN: origin, RECOVERED: mark.encode()}
+        attributes |= {ORIGIN: origin, RECOVERED: mark.encode()} | restoring_attributes(first, runtime.settings)
         record = dataclasses.replace(first.members[own], address=runtime.identity.address, attributes=attributes)
         await _write(runtime, restored.state, 1, 1, {own}, {**first.members, own: record})
 
@@ -163,6 +164,7 @@ class Seeder:
     ) -> None:
         index = survivors[0].last_index + NUMBERS_LEFT_OUT
         before = membership_at(runtime, index)
+        restoring = {} if state is None else restoring_attributes(before, runtime.settings)
         if state is None:
             state = await self._newest_state(runtime)
             await _revoke_leases(state)
@@ -175,7 +177,7 @@ class Seeder:
             record = before.members.get(hello.node_id, MemberRecord(""))
             if is_own or (record.incarnation == hello.incarnation and not survivor.rejoins):
                 attributes = recorded_attributes(hello.attributes)
-                attributes |= {ORIGIN: origin, RECOVERED: f"{index} {int(time.time())}"}
+                attributes |= {ORIGIN: origin, RECOVERED: f"{index} {int(time.time())}"} | (restoring if is_own else {})
                 records[hello.node_id] = dataclasses.replace(record, address=hello.address, attributes=attributes)
                 if is_own or (survivor.last_index and LEARNER not in attributes):
                     voters.append(hello.node_id)

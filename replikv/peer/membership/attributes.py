@@ -31,6 +31,7 @@ __all__ = [
     "RECOVERS",
     "REJOINS",
     "REPLACES",
+    "RESTORING",
     "RUN",
     "SILENT",
     "SPREADS",
@@ -64,6 +65,9 @@ HOLDS_LEASE: Final = "no"
 """The ``STRANDED`` value of a worker that may still rely on a lease, which a quorum recovery would revoke."""
 RECOVERED: Final = "recovered"
 """The attribute that marks a quorum recovery survivor. It holds the index where the log restarted and the Unix time."""
+RESTORING: Final = "restoring"
+"""The attribute that holds the number of initial voters, on the member that has restored a backup for them. The cluster
+accepts no writes until it is removed (see ``restoring.py``). A leader of an earlier release removes it at once."""
 BACKUP: Final = "backup"
 """The attribute that marks a member as having a backup location."""
 CATCHING_UP: Final = "catching-up"
@@ -119,7 +123,7 @@ UNRECORDED: Final = frozenset(
     {CATCHING_UP, EMPTY, PREVIOUS_INCARNATION, INITIAL_MEMBERS, PARTNER, REJOINS, REPLACES, RUN, STRANDED}
 )
 """The attributes that are never stored in the membership."""
-GRANTED: Final = frozenset({LEARNER, RECOVERED})
+GRANTED: Final = frozenset({LEARNER, RECOVERED, RESTORING})
 """The attributes that are set by the cluster rather than by the member."""
 
 

@@ -11,15 +11,12 @@ attribute. The cluster is then in the same state as after any bootstrap, even if
 from __future__ import annotations
 
 import re
-from typing import Final
 
-from replikv.peer.membership.attributes import is_permanent_learner
+from replikv.peer.membership.attributes import RESTORING, is_permanent_learner
 from replikv.raft.membership import ChangeKind, MemberChange, Membership
 from replikv.settings import Settings
 
-__all__ = ["RESTORING", "awaited_learners", "plan_restore", "restorer", "restoring_attributes"]
-
-RESTORING: Final = "restoring"
+__all__ = ["awaited_learners", "plan_restore", "restorer", "restoring_attributes"]
 
 
 def restoring_attributes(initial: Membership, settings: Settings) -> dict[str, str]:

@@ -24,7 +24,7 @@ from replikv.machine.keyspace import Keyspace
 from replikv.machine.replica import Replica
 from replikv.peer.leases.revocations import revoke_operands
 from replikv.peer.leases.server import LeaseServer
-from replikv.peer.membership.restoring import RESTORING
+from replikv.peer.membership.attributes import RESTORING
 from replikv.peer.network.fragments import FragmentSender
 from replikv.peer.network.protocol import Forwarded, Refusal, encode_forwarded, encode_refusal
 from replikv.peer.network.sizes import SizeLimits
