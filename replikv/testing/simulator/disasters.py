@@ -302,9 +302,13 @@ class Disasters:
         while not self._written.get(process):
             with contextlib.suppress(UnavailableError, OutcomeUnknownError):
                 await process.cluster.store.delete("r0")
+                self._check_acknowledged(process)
                 if process.cluster.ready():
                     self._written[process] = process.cluster.status().origin
             await trio.sleep(0.2)
+
+    def _check_acknowledged(self, process: Process) -> None:
+        """Check the cluster at the moment when it has acknowledged a write of this process."""
 
     def _expect_writable(self, hosts: list[Host], origin: str | None) -> str:
         """Check that a single cluster acknowledges the writes of every process, and return that cluster's origin."""

@@ -88,6 +88,8 @@ class Recoveries(Disasters):
     def __init__(self, sites: list[Site]) -> None:
         super().__init__(sites)
         self._intervals_behind = 1.5
+        self._has_restored = False
+        self._shutdown_random = self._world.random("last shutdown")
         self._numbers = itertools.count()
         # Maps each key to the time and revision at which its put was acknowledged.
         self._acknowledged: dict[str, tuple[float, int]] = {}
@@ -238,7 +240,11 @@ class Recoveries(Disasters):
                 violated("liveness", "the first backup was never written")
             gracefully = options.fast and not stepping_in and random.random() < 0.5
             kept |= set(self._acknowledged) if gracefully else self._backed_up(world.now)
+            if options.fast and self._shutdown_random.random() < 0.5:
+                self._disturb_leader(hangs=gracefully)
+                kept |= set(self._acknowledged) if gracefully else set()
             self._replace_all(gracefully=gracefully)
+            self._has_restored = True
             if options.start == "expect" and options.pods and random.random() < 0.4:
                 self._delete_first_initial_member()
             elif random.random() < 0.5:
@@ -249,6 +255,30 @@ class Recoveries(Disasters):
             self._check_loss_is_reported()
             self._acknowledged = {key: one for key, one in self._acknowledged.items() if key in kept}
         return True
+
+    def _disturb_leader(self, *, hangs: bool) -> None:
+        """Let the other hosts acknowledge writes that the leader lacks, because its disk hangs or it has shut down."""
+        world, hosts = self._world, self._site.enabled_hosts()
+        host = next((one for one in hosts for node in _nodes([one]) if node.raft.leader == node.node_id), None)
+        others = [one for one in hosts if one is not host and one.ready]
+        if host is None or not others:
+            return
+        if hangs:
+            host.volume.hang(world.now, self._shutdown_random.choice((0.6, 4.0)))
+        else:
+            leader = next(process for process in host.processes.values() if host.node_id in process.nodes)
+            leader.stop()
+            world.advance_until(lambda: leader.exited, self._options.calm_s, 0.01)
+        stop_writing = self._spawn(others, self._keep_writing)
+        world.advance(0.3)
+        stop_writing()
+
+    def _check_acknowledged(self, process: Process) -> None:
+        """Check that a restored cluster with several voters does not rely on a single disk."""
+        if self._has_restored and self._options.peers >= 3 and self._options.voters_max > 1:
+            index, nodes = process.node.driver.applier.index, _nodes(self._site.enabled_hosts())
+            if len(holders := [node.node_id for node in nodes if node.durable.last_index() >= index]) < 2:
+                violated("recovery keeps the newest data", f"a write after a restore is stored only by {holders}")
 
     def _check_loss_is_reported(self) -> None:
         """Check that a restore which has lost an acknowledged write carries a warning."""
