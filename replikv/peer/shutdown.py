@@ -87,11 +87,10 @@ class Departure:
             get_logger("backup", location=backup.location.name).error("backup failed", reason=str(exc), at="shutdown")
             return
         is_final = not follows and self._has_every_write()
-        if is_final and raft.membership.voters == {raft.id} and await is_taken_over():
-            is_final = False  # the successor needs nobody else to accept writes
+        has_resumed = is_taken_over if raft.membership.voters == {raft.id} else None  # a successor needs nobody else
         # Workers stop one after another, so one may take over the peer of a cluster that has already stopped.
         keeps_mark = self._taken_over and not driver.leader_contact.has_known_leader
-        if await backup.finish(is_final=is_final, keeps_mark=keeps_mark):
+        if await backup.finish(is_final=is_final, keeps_mark=keeps_mark, has_resumed=has_resumed):
             self.holds_last_copy = False
 
     async def _apply_committed(self) -> None:

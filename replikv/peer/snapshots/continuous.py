@@ -121,16 +121,21 @@ class ContinuousBackup:
         """Whether the state is so large that backups are throttled."""
         return self._interval_s() > self._settings.backup_interval_s
 
-    async def finish(self, *, is_final: bool, keeps_mark: bool) -> bool:
+    async def finish(
+        self, *, is_final: bool, keeps_mark: bool, has_resumed: Callable[[], Awaitable[bool]] | None
+    ) -> bool:
         """Write a last backup after the peer has stopped, and return whether this replica's state is backed up.
 
         ``is_final`` marks the backup as having every write. ``keeps_mark`` means that the cluster has not resumed since
-        this peer started, so a mark that was there at that time still holds.
+        this peer started, so a mark that was there at that time still holds. ``has_resumed`` can veto the mark. It is
+        called after the upload, which may take long enough for another process to resume the cluster.
         """
         if keeps_mark:
             is_final, self._has_listed = is_final or self._withdrawn == self._position(), True
         try:
-            await self._save(self._position(), is_final=is_final)
+            mark = await self._save(self._position(), is_final=is_final)
+            if mark and not (has_resumed and await has_resumed()):
+                await self._call(self.location.touch, mark)
         except StorageError as exc:
             self._log.error("backup failed", reason=str(exc), at="shutdown")
             return False
@@ -191,16 +196,17 @@ class ContinuousBackup:
         cluster_name = self._settings.cluster_name or max(self._runtime().admission.names(), default="")
         return Listing(names, hash_name(cluster_name), origin)
 
-    async def _save(self, wanted: int, *, is_final: bool = False) -> None:
+    async def _save(self, wanted: int, *, is_final: bool = False) -> str:
         """Write a backup, unless an existing backup of this cluster already covers the replica position ``wanted``.
 
-        ``is_final`` records that the cluster has shut down gracefully. Raises StorageError on failure.
+        With ``is_final``, return the name of the file that would mark the backup as final, if the location needs one.
+        Otherwise, return an empty string. Raises StorageError on failure.
         """
         listing = await self._list(origin := self._runtime().admission.origin)
         if not origin:
             if wanted:
                 raise StorageError("the cluster has no origin yet: upgrade all voters to this version of replikv")
-            return
+            return ""
         if (epoch := listing.epoch_to_write()) is None:
             if listing.has_label:
                 # This cluster was displaced, but has outlived its successor, whose final backup thus misses writes.
@@ -225,8 +231,7 @@ class ContinuousBackup:
         if is_due:
             await self._write(listing, epoch, origin)
         stopped = listing.label(epoch, self._saved, "stopped").name
-        if is_final and self._saved == self._position() > 0 and stopped not in listing.stopped:
-            await self._call(self.location.touch, stopped)
+        return stopped if is_final and self._saved == self._position() > 0 and stopped not in listing.stopped else ""
 
     async def _update_labels(self, listing: Listing, epoch: int, *, is_final: bool) -> None:
         """Record this cluster's name, and that the cluster is running again if it had shut down."""
