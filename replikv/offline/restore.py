@@ -238,6 +238,7 @@ _KNOWN_FILES: Final = frozenset(
         "meta",
         "incarnation",
         "outdated",
+        "outdated.tmp",
         "leaderless",
         "leases",
         "wal",

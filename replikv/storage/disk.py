@@ -24,7 +24,7 @@ from replikv.storage.filesystem import TEMPORARY_SUFFIX, File, FileSystem, OsFil
 from replikv.storage.meta import (
     INCARNATION_NAME,
     META_NAME,
-    ROLLBACK_NAME,
+    UNFINISHED_OUTDATED_NAME,
     read_incarnation,
     read_meta,
     read_outdated,
@@ -84,7 +84,7 @@ class DiskStorage(Storage):
                 self._filesystem.make_directory(part)
                 self._check_writable(part)
             self._filesystem.sync_directory(self._directory)
-            remove_temporaries(self._filesystem, self._directory, keep=ROLLBACK_NAME)
+            remove_temporaries(self._filesystem, self._directory, keep=UNFINISHED_OUTDATED_NAME)
             self._snapshots = Snapshotter(self._filesystem, self._directory / "snapshots", kept=snapshots_kept)
             self._open()
         except BaseException:
@@ -279,7 +279,7 @@ class DiskStorage(Storage):
         identity = find_owner(self._directory, meta, drawn, replay, frames_written)
         outdated = read_outdated(self._filesystem, self._directory)
         self.outdated = outdated is not None and (identity is None or identity.incarnation == outdated)
-        self.outdated |= ROLLBACK_NAME in self._filesystem.list_directory(self._directory)
+        self.outdated |= UNFINISHED_OUTDATED_NAME in self._filesystem.list_directory(self._directory)
         if identity is None or replay is None:
             wal, self._wal = self._wal, None
             if wal is not None:

@@ -21,7 +21,7 @@ __all__ = [
     "FORMAT",
     "INCARNATION_NAME",
     "META_NAME",
-    "ROLLBACK_NAME",
+    "UNFINISHED_OUTDATED_NAME",
     "read_incarnation",
     "read_meta",
     "read_outdated",
@@ -38,8 +38,8 @@ INCARNATION_NAME: Final = "incarnation"
 OUTDATED_NAME: Final = "outdated"
 """The name of the file that marks the peer's state as outdated because a disk rollback has lost some writes. The file
 is kept until the peer rejoins the cluster or recovers its quorum."""
-ROLLBACK_NAME: Final = f"rollback{TEMPORARY_SUFFIX}"
-"""The name of the empty file that stands in for ``outdated`` on a full disk. Earlier releases delete it."""
+UNFINISHED_OUTDATED_NAME: Final = f"{OUTDATED_NAME}{TEMPORARY_SUFFIX}"
+"""What a full disk or a crash leaves of the ``outdated`` file. It counts as the mark; 0.6.0 deletes it."""
 FORMAT: Final = 1
 """The format version of the whole directory. In every version, ``meta`` is a JSON line followed by a checksum line."""
 
@@ -102,18 +102,18 @@ def read_outdated(filesystem: FileSystem, directory: Path) -> str | None:
 
 
 def write_outdated(filesystem: FileSystem, directory: Path, incarnation: str) -> None:
-    """Write the ``outdated`` file durably and atomically, or else its stand-in, which needs no data block."""
+    """Write the ``outdated`` file durably and atomically. On a full disk, an empty temporary file has to do."""
     try:
         _write(filesystem, directory, OUTDATED_NAME, incarnation.encode())
     except StorageFullError:
-        filesystem.open(directory / ROLLBACK_NAME, create=True).close()
+        filesystem.open(directory / UNFINISHED_OUTDATED_NAME, create=True).close()
         filesystem.sync_directory(directory)
 
 
 def remove_outdated(filesystem: FileSystem, directory: Path) -> None:
-    """Durably delete the ``outdated`` file and its stand-in. At worst, a failure causes a needless rejoin."""
+    """Durably delete the ``outdated`` file, finished or not. At worst, a failure causes a needless rejoin."""
     for name in filesystem.list_directory(directory):
-        if name in (OUTDATED_NAME, ROLLBACK_NAME):
+        if name in (OUTDATED_NAME, UNFINISHED_OUTDATED_NAME):
             with contextlib.suppress(StorageFullError):
                 filesystem.unlink(directory / name)
                 filesystem.sync_directory(directory)

@@ -25,7 +25,7 @@ def test_the_release_opens_the_directory(tmp_path, state, is_outdated, for_relea
     with contextlib.closing(DiskStorage(tmp_path, segment_bytes=4096)) as storage:
         storage.initialize(Identity("cluster", "a", "first", "a:1", "a:1"), SnapshotMetadata(0, 0, MEMBERSHIP))
         if state == "full disk":
-            (tmp_path / "rollback.tmp").touch()
+            (tmp_path / "outdated.tmp").touch()
         else:
             storage.mark_outdated()
         storage.draw_incarnation()

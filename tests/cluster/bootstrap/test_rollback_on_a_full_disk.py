@@ -29,7 +29,7 @@ def rolled_back(failing):
         host.volume.disk.heal()
         assert can_write(simulation, host, 30.0)
         assert node.incarnation != host.node.incarnation
-        assert {"outdated", "rollback.tmp"}.isdisjoint(path.name for path in host.volume.disk.files())
+        assert {"outdated", "outdated.tmp"}.isdisjoint(path.name for path in host.volume.disk.files())
 
 
 @pytest.mark.parametrize("failing", ["pwrite", "create"])

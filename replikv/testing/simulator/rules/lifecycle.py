@@ -15,7 +15,7 @@ from replikv.peer.supervisor import Supervisor
 from replikv.raft.core import Raft
 from replikv.raft.messages import Heartbeat, Message
 from replikv.raft.roles import Role
-from replikv.storage.meta import ROLLBACK_NAME
+from replikv.storage.meta import UNFINISHED_OUTDATED_NAME
 from replikv.store.leases import Lease
 from replikv.testing.simulator.lease_invariants import ManagedLease
 from replikv.testing.simulator.oracle import ObservedNode, describe
@@ -139,8 +139,8 @@ class LifecycleChecks(Checks):
     def _check_rejoin(self, process: Process, supervisor: Supervisor, rejoin: Rejoin) -> None:
         node = node_of(supervisor.driver)
         if rejoin.outdated and node.volume is not None:
-            if not any(path.name in ("outdated", ROLLBACK_NAME) for path in node.volume.disk.files()):
-                if node.volume.disk.calls[-1] == ("create", ROLLBACK_NAME):
+            if not any(path.name in ("outdated", UNFINISHED_OUTDATED_NAME) for path in node.volume.disk.files()):
+                if node.volume.disk.calls[-1] == ("create", UNFINISHED_OUTDATED_NAME):
                     return  # the disk has no room even for an empty file, so the peer is about to try again
                 violated(
                     "old disks do not vote",
