@@ -248,15 +248,8 @@ class Chaos:
         """Return a random fault duration."""
         return self.random.choice((0.3, 1.0, 3.0)) * self.random.uniform(0.5, 1.5)
 
-    def _can_lose_data(self, host: Host) -> bool:
-        """Return whether a host's data may be destroyed.
-
-        The first host always keeps its data, because the hosts might bootstrap a new cluster if all of them lost it.
-        """
-        return host is not self.site.hosts[0] and self.site.oracle.can_spare(host.node)
-
     def _can_kill(self, host: Host) -> bool:
-        return not self.world.options.in_memory or self._can_lose_data(host)
+        return not self.world.options.in_memory or self.site.can_spare(host)
 
     # -- the network ---------------------------------------------------------------------------------------------------
 
@@ -342,7 +335,8 @@ class Chaos:
         if host.old and not self.world.options.stays_old:
             self.world.counts["programs upgraded"] += 1
             host.old = False
-            host.kill()
+            if self._can_kill(host):
+                host.kill()
 
     def _cuts_in_writes(self, host: Host) -> None:
         host.cut_power_soon()
@@ -357,7 +351,7 @@ class Chaos:
         process.stalled_until = self.world.now + seconds
         options = self.world.options
         holds_leases = options.holders or options.users or options.applications or options.jobs
-        if options.lease_reads and not (holds_leases or host.workers or options.disposable):
+        if options.lease_reads and not holds_leases:
             # Simulate suspending the host. Runs with ordinary leases skip this, as their holders cannot detect it.
             self.world.counts["hosts suspended"] += 1
             host.offset_s -= seconds * host.rate
@@ -407,7 +401,7 @@ class Chaos:
 
     def _bit_flips(self, host: Host) -> None:
         volume = host.volume
-        if not volume.incarnation or not self._can_lose_data(host):
+        if not volume.incarnation or not self.site.can_spare(host):
             return
         host.cut_power() if self.random.random() < 0.5 else host.kill()
         files = [
@@ -422,14 +416,14 @@ class Chaos:
     def _lost_disks(self, host: Host) -> None:
         if self.world.options.in_memory:
             self._restart(host)
-        elif host.volume.incarnation and self._can_lose_data(host):
+        elif host.volume.incarnation and self.site.can_spare(host):
             host.lose_disk()
             lagging = self.random.choice(self.site.hosts)
             if self.world.options.start == "both" and lagging.processes and self.random.random() < 0.6:
                 self.world.play(self._interrupt_join(host, lagging))
 
     def _late_mounts(self, host: Host) -> None:
-        if self.world.options.start != "members" and host.volume.incarnation and self._can_lose_data(host):
+        if host.volume.incarnation and self.site.can_spare(host):
             self.world.play(self.mount_late(host, self._draw_duration_s()))
 
     def mount_late(self, host: Host, seconds: float) -> Script:
@@ -445,7 +439,8 @@ class Chaos:
         yield seconds
 
         def unneeded() -> bool:
-            return not (host.node and oracle.is_member(host.node)) or oracle.can_spare(host.node)
+            node = host.node
+            return not (node and node.volume is empty and oracle.is_member(node)) or oracle.can_spare(node)
 
         yield from self.world.until(unneeded, 1.0)
         is_too_late = host.deleted or oracle.closed or self.world.faults_ended != was_calm

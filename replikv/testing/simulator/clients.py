@@ -11,6 +11,7 @@ from replikv.errors import OutcomeUnknownError, UnavailableError
 from replikv.machine import commands, txn
 from replikv.machine.envelope import CommandKind, ResultStatus
 from replikv.machine.values import decode_value, encode_value
+from replikv.settings import Settings
 from replikv.store.entry import ABSENT
 from replikv.testing.linearizability import Operation
 from replikv.testing.simulator.actors import Actor
@@ -102,7 +103,8 @@ class Client(Actor):
                 return
             # Client load alone can saturate a small replication window, so that a lagging follower never catches up.
             # Reduce the load if recovery is slow.
-            recovers_slowly = self.world.now > options.chaos_s + options.calm_s / 2
+            is_narrow = options.inflight_messages_max < Settings().inflight_messages_max
+            recovers_slowly = is_narrow and self.world.now > options.chaos_s + options.calm_s / 2
             think_s = max(options.think_s, 1.0) if recovers_slowly else options.think_s
             await trio.sleep(min(random.expovariate(1 / think_s), _PAUSE_MAX_S))
 

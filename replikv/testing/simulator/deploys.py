@@ -24,18 +24,20 @@ class Deployer:
         self._busy = False
 
     def may_stop(self, hosts: list[Host]) -> bool:
-        """Return whether the processes on these hosts may shut down simultaneously.
+        """Return whether these hosts may restart simultaneously, which is always the case if they have disks."""
+        return not self._world.options.in_memory or self._may_delete(hosts)
+
+    def _may_delete(self, hosts: list[Host]) -> bool:
+        """Return whether these hosts may shut down simultaneously and lose their data.
 
         If no other faults are injected, it is enough for one other host to be ready. Otherwise the rule is stricter,
         because a fault can prevent a voter from demoting itself to a learner before it exits.
         """
         site, options = self._site, self._world.options
-        if not options.disposable:
-            return True
         if options.undisturbed:
             begun = all(record.attributes for record in site.oracle.membership.members.values())
             return begun and any(host.ready for host in site.hosts if host not in hosts)
-        return len(hosts) == 1 and hosts[0] is not site.hosts[0] and site.oracle.can_spare(hosts[0].node)
+        return len(hosts) == 1 and site.can_spare(hosts[0])
 
     def deploy(self, host: Host) -> None:
         """Start a random deployment that is applicable to this cluster, unless one is already in progress."""
@@ -82,7 +84,7 @@ class Deployer:
             new.enable()
             if surges:
                 yield from self._world.until(lambda: new.ready, _READY_S)  # noqa: B023
-            if self.may_stop([old]) and old.enabled:
+            if self._may_delete([old]) and old.enabled:
                 self._world.counts["pods rolled"] += 1
                 old.delete(gracefully=True)
             yield from self._world.until(lambda: new.ready, _READY_S)  # noqa: B023
@@ -91,7 +93,7 @@ class Deployer:
         """Delete several pods in quick succession, and later add the same number of new pods."""
         hosts, deleted = self._sample_hosts(), 0
         for host in hosts:
-            if self.may_stop([host]) and host.enabled:
+            if self._may_delete([host]) and host.enabled:
                 host.delete(gracefully=True)
                 deleted += 1
                 yield self._random.choice((0.0, 0.01, 0.3)) * self._random.random()

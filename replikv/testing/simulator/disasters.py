@@ -1,7 +1,7 @@
 """Disasters that hit the cluster one at a time at the end of a run, after it has recovered from the other faults.
 
-The invariants that assume a single log do not hold in a disaster. The outcome is instead judged from an application's
-point of view: by acknowledged writes, errors and ``doctor()`` findings.
+The outcome is judged from an application's point of view: by acknowledged writes, errors and ``doctor()`` findings. The
+invariants that assume a single log are checked too, until a disaster may replace that log.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from replikv.testing.simulated_disk import SimulatedDisk
 from replikv.testing.simulator.disks import DIRECTORY, Volume
 from replikv.testing.simulator.host import Host, Site
 from replikv.testing.simulator.network import between
+from replikv.testing.simulator.oracle import Oracle
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.transport import SimulatedTransport
 from replikv.testing.simulator.world import violated
@@ -99,8 +100,6 @@ class Disasters:
 
         The process must join the existing cluster that ``join=`` points to.
         """
-        if self._options.old_peers or self._options.backup:
-            return False
         volume, settings = Volume(SimulatedDisk(self._random)), self._site.settings
         self._world.advance(self._options.name_age_s)
         arguments = {"members": {"n0": "n0-0:7001"}, "join": [self._site.service], "settings": settings}
@@ -133,11 +132,14 @@ class Disasters:
         """Run a process on a new host for a while. Return whether its cluster opened, and the error it exited with."""
         site, errors = self._site, list[BaseException | None]()
         host, partitioned = Host(site, 0), any("n0" in link for link in site.network.cut)
-        process = Process(host, "n0", volume, site.oracle, core={}, old=False)
+        oracle = Oracle(self._world, None)  # the site's oracle knows only one process for each node id
+        oracle.closed = True
+        process = Process(host, "n0", volume, oracle, core={}, old=False)
         process.cluster = Cluster(
             **arguments,
             address=host.address,
             data_dir=DIRECTORY,
+            backup=site.backup_location(process),
             transport=SimulatedTransport(site.network, process),
             machine=None if site.machine_factory is None else site.machine_factory.make(),
         )
@@ -200,8 +202,7 @@ class Disasters:
 
     def rolled(self) -> bool:
         """Perform a graceful rolling restart. No data may be lost, even in an in-memory cluster."""
-        slow = 30 * (self._options.delay_s + self._options.jitter_s) > self._site.settings.election_timeout_s
-        if self._options.disposable and (len(self._hosts) < 3 or slow or self._options.voters_max < 3):
+        if self._options.in_memory and len(self._hosts) < 2:
             return False
         for host in self._hosts:
             self._expect_writable(self._hosts, self._origin)
@@ -215,8 +216,8 @@ class Disasters:
 
     def neighbour(self) -> bool:
         """Bootstrap a second cluster with the same node ids, then swap the addresses of one host from each cluster."""
-        if self._options.in_memory or self._options.start == "expect" or self._options.peers not in (3, 4):
-            return False
+        if self._options.in_memory or self._options.peers < 2:
+            return False  # an empty peer may join the other cluster, and a lone one may stop
         other = Site(self._site.network, "x")
         other.oracle.closed = True
         self._sites.append(other)
@@ -231,7 +232,6 @@ class Disasters:
             host.kill()
             host.move(address)
             host.site.publish()
-            host.may_reach_other_cluster = True
         self._written.clear()
         self._expect_writable(self._hosts, self._origin)
         self._expect_writable(other.initial_hosts, theirs)
@@ -245,7 +245,7 @@ class Disasters:
         options, site, world = self._options, self._site, self._world
         timeout_s = site.settings.election_timeout_s
         slow = 12 * (options.delay_s + options.jitter_s + options.turn_s + options.write_s) > timeout_s
-        if slow or options.lease_reads or options.busy or options.workers or options.own_timing:
+        if slow or options.lease_reads or options.busy or options.own_timing:
             return False
         world.advance(_SETTLED_S)
         leader, voters = site.leader(), site.oracle.membership.voters
@@ -301,7 +301,7 @@ class Disasters:
     async def _write(self, process: Process) -> None:
         while not self._written.get(process):
             with contextlib.suppress(UnavailableError, OutcomeUnknownError):
-                await process.cluster.store.delete("r0")
+                await process.cluster.store.delete("disaster")
                 self._check_acknowledged(process)
                 if process.cluster.ready():
                     self._written[process] = process.cluster.status().origin

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import itertools
+import math
+from collections.abc import Collection
 from functools import partial
 from random import Random
 from typing import Any, Final, Literal
@@ -23,6 +25,7 @@ from replikv.errors import (
 from replikv.peer.membership.attributes import is_permanent_learner
 from replikv.raft.roles import Role
 from replikv.settings import Settings
+from replikv.storage.base import StorageFullError
 from replikv.store.leases import Lease
 from replikv.testing.simulated_disk import SimulatedDisk
 from replikv.testing.simulator.base_process import BaseProcess
@@ -117,6 +120,32 @@ class Site:
         """Return the processes that currently have their ``Cluster`` open."""
         return [process for host in self.hosts for process in host.processes.values() if process.is_open]
 
+    def backup_location(self, process: Process) -> Any:
+        """Return the ``backup`` argument for a process."""
+        return SimulatedBackupLocation(Mount(self.backups, process)) if self.world.options.backup else None
+
+    def can_spare(self, host: Host) -> bool:
+        """Return whether the guarantees still apply if a host loses its data."""
+        return self.prevents_bootstrap([host.node_id]) and self.oracle.can_spare(host.node)
+
+    def prevents_bootstrap(self, without: Collection[str]) -> bool:
+        """Return whether a second bootstrap stays impossible if the nodes in ``without`` lose their data.
+
+        Empty peers wait only for the listed hosts, so one of those must keep its data. With ``members=`` alone, they do
+        not wait for all of them, so the first host is singled out.
+        """
+        start = self.world.options.start
+        if start == "members":
+            return self.hosts[0].node_id not in without
+        return not self.oracle.committed_index or any(
+            host.node_id not in without
+            and host.node is not None
+            and host.node.incarnation not in self.oracle.lost
+            and host.node.durable.last_index()
+            and host.node_id not in self.removals
+            for host in (self.initial_hosts if start == "both" else self.enabled_hosts())
+        )
+
     def crowded_zone(self) -> str:
         """Return a zone that holds half of the votes or more although the running hosts could avoid that, if any."""
         membership = self.oracle.membership
@@ -142,8 +171,8 @@ class Host(BaseHost):
         self.site = site
         self.node_id = f"n{number}"
         self.processes: dict[int, Process] = {}
-        has_workers = (number == 1 or options.start == "expect") and not (options.in_memory or options.drills)
-        self.workers = options.workers if has_workers else 0
+        has_workers = number == 1 or options.start == "expect" or options.workers_everywhere
+        self.workers = options.workers if has_workers and not (options.in_memory or options.drills) else 0
         self.ephemeral = options.pods
         self.settings = _randomize_timing(site.settings, self.random) if options.own_timing else site.settings
         self.zone = f"z{self.random.randrange(options.zones)}" if options.zones and not options.drills else ""
@@ -166,12 +195,8 @@ class Host(BaseHost):
         """If a scenario expects processes to exit with errors, the list that collects those errors. Otherwise None."""
         self.has_lost_disk = False
         """Whether the host has ever lost a disk."""
-        self.may_reach_other_cluster = False
-        """Whether DNS may direct this host to a different cluster."""
-        self.old = (
-            options.old_peers
-            and not (self.joins or options.in_memory)
-            and (self.random.random() < _OLD_VERSION_PROBABILITY or (options.stays_old and number == 1))
+        self.old = options.old_peers and (
+            self.random.random() < _OLD_VERSION_PROBABILITY or (options.stays_old and number == 1)
         )
         self.starts = 0
         self.listed: set[str] = set()
@@ -243,7 +268,7 @@ class Host(BaseHost):
             **arguments,
             data_dir=None if options.in_memory else DIRECTORY,
             ephemeral=self.ephemeral,
-            backup=SimulatedBackupLocation(Mount(site.backups, process)) if options.backup else None,  # type: ignore[arg-type]
+            backup=site.backup_location(process),
             workers=bool(self.workers),
             transport=SimulatedTransport(site.network, process),
             machine=None if site.machine_factory is None or lacks_machine else site.machine_factory.make(),
@@ -384,9 +409,7 @@ class Host(BaseHost):
             if not self.volume.flipped:
                 violated("torn is not damaged", f"{self.name} reported corruption on an intact disk: {error}")
             self.lose_disk()
-        elif isinstance(error, StorageError) and (
-            options.full_disks or options.failing_syncs or options.failing_writes
-        ):
+        elif isinstance(error, StorageError) and self._may_fail(process, error):
             if self.random.random() < 0.5:
                 self.cut_power()
         elif isinstance(error, UpgradeRequiredError) and process.old:
@@ -395,12 +418,17 @@ class Host(BaseHost):
             self.joins, self.enabled = True, not options.plain
         elif isinstance(error, WrongClusterError) and self.has_lost_disk and options.start == "members":
             self.joins = True  # the operator removes the former member
-        elif not (
-            isinstance(error, WrongClusterError)
-            and self.may_reach_other_cluster
-            and "join= leads to another" in str(error)
-        ):
+        else:
             violated("ends for a reason", f"{process.name} exited unexpectedly with {type(error).__name__}: {error}")
+
+    def _may_fail(self, process: Process, error: StorageError) -> bool:
+        """Return whether an injected fault explains the error. A full disk stops only a peer that has no log yet."""
+        options = self.world.options
+        if not isinstance(error, StorageFullError):
+            return bool(options.failing_syncs or options.failing_writes)
+        has_log = self.volume.incarnation and self.volume.durable.last_index()
+        # An outage also refuses to overwrite files, as btrfs does, which may prevent a start.
+        return not has_log or (options.outage == "full" and process.left_at == math.inf)
 
     # -- disks ---------------------------------------------------------------------------------------------------------
 

@@ -40,7 +40,6 @@ class Jobs:
         self._world = world = oracle.world
         self._random = random = world.random("jobs")
         kinds: list[Missed] = random.sample(("once", "all", "skip"), 3)
-        count = 0 if world.options.own_limits else world.options.jobs  # low per-peer limits could starve the jobs
         self.jobs = [
             SimulatedJob(
                 f"j{number}",
@@ -51,7 +50,7 @@ class Jobs:
                 retries=random.choice((0, 1, 1, 2)),
                 grace_s=random.choice((0.0, 0.3)),
             )
-            for number in range(count)
+            for number in range(world.options.jobs)
         ]
         self._is_focus = world.options.focus == "jobs"
         sets_back = self._is_focus and random.random() < 0.3
@@ -93,6 +92,8 @@ class Jobs:
 
     def idle(self, since: float) -> str | None:
         """Return the name of a job that should have run since ``since`` but has not, or None."""
+        if self._world.options.own_limits:
+            return None  # a full map stops jobs
         is_set_back = self._set_back_at < math.inf
         expected = (job for job in self.jobs if not job.state.paused and not (is_set_back and job.missed == "all"))
         return next((job.name for job in expected if job.called_at < since), None)

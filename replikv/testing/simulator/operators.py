@@ -144,10 +144,9 @@ class Operator:
     def _may_remove(self, node_ids: list[str]) -> bool:
         """Return whether these members may be removed, and record the request if so.
 
-        If stopped members might never return, the first host must remain a member. Otherwise, the other hosts might
-        bootstrap a new cluster.
+        A removed member loses its data if it is in-memory or ephemeral.
         """
-        if self.world.options.disposable and self.site.hosts[0].node_id in node_ids:
+        if self.world.options.disposable and node_ids and not self.site.prevents_bootstrap(node_ids):
             return False
         self.site.removals.update(node_ids)
         self._removal_requests.update(node_ids)

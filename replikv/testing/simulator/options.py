@@ -30,7 +30,7 @@ _CHOICES: Final = {
         *("none", "moved", "copied", "intruder", "majority", "together"),
         *("rolled", "neighbour", "failover", "isolated", "relisted", "outnumbered", "recreated"),
     ),
-    "outage": ("none", "crashed", "partitioned", "hung"),
+    "outage": ("none", "crashed", "partitioned", "hung", "full"),
     "focus": ("none", *FOCUSES),
 }
 
@@ -96,14 +96,19 @@ class Options:
     This is ignored with ``in_memory``, because workers share a directory, and with ``drills``, whose scripts assume one
     process per host.
     """
+    workers_everywhere: bool = False
+    """Whether every host has workers, whatever ``start`` is. This is true in a third of the seeds."""
     ephemeral: bool = _sometimes(0.5)
     """Whether disks are deleted along with their pods, so that the cluster relies on quorum recovery.
 
     This applies only if ``start`` is ``expect``.
     """
     backup: bool = _sometimes(0.2)
-    outage: str = _one_of(["none", "none", *_CHOICES["outage"]], default="none")
-    """The kind of failure that keeps a minority of the voters down after the other faults stop. See ``outages.py``."""
+    outage: str = _one_of(["none", "none", "none", "crashed", "partitioned", "hung"], default="none")
+    """The kind of failure that keeps a minority of the voters down after the other faults stop. See ``outages.py``.
+
+    A third of the seeds that draw ``hung`` use ``full`` instead.
+    """
     disaster: str = _one_of(_CHOICES["disaster"], default="none")
     """The disasters that end the run, separated by ``+``. See ``disasters.py`` and ``recoveries.py``."""
     drills: int = 0
@@ -270,6 +275,7 @@ class Options:
         drawn = cls(seed=seed, focus=focus, **{name: draw(random) for name, draw in draws.items()})
         if Random(f"snapshots of {seed}").random() < 1 / 3:  # noqa: S311  # as above
             drawn = dataclasses.replace(drawn, bulk_snapshot_keys=2)
+        drawn = dataclasses.replace(drawn, workers_everywhere=Random(f"workers of {seed}").random() < 1 / 3)  # noqa: S311
         drawn = dataclasses.replace(drawn, zones=Random(f"zones of {seed}").choice((*[0] * 12, 3, 3, 4)))  # noqa: S311
         drawn = dataclasses.replace(drawn, old_version=Random(f"versions of {seed}").randrange(KNOWN_VERSION))  # noqa: S311
         if focus != "none":
@@ -279,6 +285,8 @@ class Options:
             drawn = dataclasses.replace(drawn, clients=1, think_s=5.0, holders=0, users=0, jobs=0)
         else:
             drawn = dataclasses.replace(drawn, ttl_writers=Random(f"TTLs of {seed}").randrange(2))  # noqa: S311
+        if drawn.outage == "hung" and Random(f"disks of {seed}").random() < 1 / 3:  # noqa: S311
+            drawn = dataclasses.replace(drawn, outage="full")
         return drawn._with_safe_drift(random.random())
 
     def _with_safe_drift(self, chance: float) -> Options:

@@ -219,23 +219,19 @@ class Oracle:
     def can_spare(self, node: ObservedNode | None) -> bool:
         """Return whether the cluster can tolerate the loss of a node's data.
 
-        This is true if the node has no data. It is also true if the other members have recorded the node's incarnation
-        (the id of its data directory) and can form a quorum without the node.
+        This is true if the node has no data, or if the other members can form a quorum without it. Without ``join=``,
+        an empty peer relies on being refused, so every member must also have recorded the node's incarnation.
         """
         if node is None or not node.raft.term:
             return True
-        record = self.membership.members.get(node.node_id)
-        if record is None or record.incarnation != node.incarnation:
-            return False
-        members = [self.nodes.get(node_id) for node_id in self.membership.ids]
-        waits = self.world.options.start == "both"  # in this mode, peers with no data do not vote for each other
-
-        def knows(one: ObservedNode | None) -> bool:
-            if waits and (one is None or not one.durable.last_index()):
-                return True
-            return bool(one and (one.durable.hard_state.commit >= record.bound_index or one.incarnation in self.lost))
-
-        return all(map(knows, members)) and self.has_majority(node.incarnation)
+        if self.world.options.start == "members":
+            if not self.is_member(node):
+                return False
+            bound_index = self.membership.members[node.node_id].bound_index
+            for one in map(self.nodes.get, self.membership.ids):
+                if one is None or (one.durable.hard_state.commit < bound_index and one.incarnation not in self.lost):
+                    return False
+        return self.has_majority(node.incarnation)
 
     def leaderless_s(self, node: ObservedNode) -> float:
         """Return the time since the node's incarnation last had a leader."""

@@ -1,13 +1,14 @@
 """Liveness checks while a minority stays broken, modeled on the liveness mode of TigerBeetle's simulator.
 
-After the other faults stop, a minority of the voters remains crashed, partitioned or stuck on a hung disk. If the votes
-are spread over zones, that minority is a whole zone. The rest of the cluster must keep accepting writes without long or
-repeated stalls, regardless of what the operator requests during the outage.
+After the other faults stop, a minority of the voters remains crashed, partitioned or stuck on a hung or full disk. If
+the votes are spread over zones, that minority is a whole zone. The rest of the cluster must keep accepting writes
+without long or repeated stalls, regardless of what the operator requests during the outage.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import itertools
 import math
 from typing import Final
@@ -29,6 +30,7 @@ _RESUME_S: Final = 30.0
 
 This allows for the restarts, elections and snapshots that earlier faults caused.
 """
+_BAD_DISKS: Final = ("hung", "full")
 _OBSERVED_TIMEOUTS: Final = 6
 _STALL_TIMEOUTS_MAX: Final = 5
 """The maximum duration of a write stall after writes have resumed, measured in election timeouts.
@@ -61,7 +63,9 @@ class Outage:
             world.advance_until(lambda: not site.crowded_zone() and self._is_settled(), _RESUME_S)
         membership = site.oracle.membership
         voters = [host for host in site.enabled_hosts() if host.node_id in membership.voters and host.node is not None]
-        kind = "partitioned" if world.options.in_memory else world.options.outage
+        kind = world.options.outage
+        if world.options.in_memory and kind in _BAD_DISKS:
+            kind = "partitioned"
         if len(voters) < 3 or not all(membership.members[voter].incarnation for voter in membership.voters):
             return
         self._faulty_hosts = self._random.sample(voters, self._random.randint(1, (len(voters) - 1) // 2))
@@ -77,6 +81,8 @@ class Outage:
         for host in self._faulty_hosts:
             if kind == "hung":
                 host.volume.hang(world.now, math.inf)
+            elif kind == "full":
+                host.volume.disk.fail(errno.ENOSPC, "pwrite")
             elif kind == "crashed":
                 host.down = True
                 self._random.choice((host.kill, host.cut_power))()
@@ -94,6 +100,7 @@ class Outage:
         site.network.heal()
         for host in self._faulty_hosts:
             host.down, host.volume.hangs_until = False, min(host.volume.hangs_until, world.now)
+            host.volume.disk.heal()
             host.start()
 
     def _is_minority(self) -> bool:
@@ -157,11 +164,14 @@ class Outage:
             return
         paused = [process.stalled_until for host in hosts for process in host.processes.values()]
         world.advance(max(0.0, max([*paused, *(host.volume.hangs_until for host in hosts)], default=0.0) - world.now))
-        if not (world.advance_until(lambda: all(host.ready for host in hosts), 5.0) and self._resumes()):
+        is_ready = world.advance_until(lambda: all(host.ready for host in self._working_voters()), _RESUME_S)
+        if not is_ready and self._is_minority():
+            self._fail("a healthy voter did not become ready")
+        if not self._resumes():
             return
         began = world.now
         for process in self._site.processes():
-            if process.host in hosts and world.options.outage != "hung":
+            if process.host in hosts:
                 process.spawn(self._wait_ready)
         world.advance_until(lambda: self._count_writes() < 0, _OBSERVED_TIMEOUTS * self._timeout_s)
         times = [began, *(time for time in self._writes if time > began), world.now]
@@ -204,7 +214,7 @@ class Outage:
     def _mount_late(self) -> None:
         """Restart a healthy voter with an empty data directory, and then again with its original directory."""
         hosts, options = self._working_voters(), self._world.options
-        if hosts and not options.in_memory and options.start != "members":
+        if hosts and not options.in_memory:
             for seconds in self._chaos.mount_late(self._random.choice(hosts), 3 * self._timeout_s):
                 self._world.advance(seconds)
             self._resumes()
@@ -239,8 +249,8 @@ class Outage:
     def _await_successors(self) -> None:
         """Check that a learner replaces an unresponsive voter.
 
-        A voter with a hung disk still responds, and keeps its vote. In that case, or if no learner is available, wait
-        anyway, to expose any unsafe membership change that the leader might make.
+        A voter with a hung or full disk still responds, and keeps its vote. In that case, or if no learner is
+        available, wait anyway, to expose any unsafe membership change that the leader might make.
         """
         site, options = self._site, self._world.options
         after_s = 3.0 if options.pods else options.replace_after_s
@@ -254,6 +264,6 @@ class Outage:
         due_s = min(after_s, options.remove_after_s or math.inf)
         if due_s < 10:
             self._world.advance(max(0.0, self._began + max(due_s, 5 * self._timeout_s) + 1.5 - self._world.now))
-            is_due = options.outage != "hung" and after_s < 10 and len(self._faulty_hosts) == 1
+            is_due = options.outage not in _BAD_DISKS and after_s < 10 and len(self._faulty_hosts) == 1
             if is_due and not self._world.advance_until(replaced, _RESUME_S):
                 self._fail("no learner replaced the unresponsive voter")

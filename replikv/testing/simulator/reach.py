@@ -64,7 +64,7 @@ RULES: Final = frozenset(
             "pods rolled",
             "simultaneous scale-downs",
         ),
-        *("outages survived: crashed", "outages survived: hung", "outages survived: partitioned"),
+        *(f"outages survived: {kind}" for kind in ("crashed", "partitioned", "hung", "full")),
         *("followers quiesced", "read leases extended", "hosts suspended", "leases expired"),
         *("keys expired", "leases renewed late", "waits for more commands"),
         *(f"TTL writes at command version {version}" for version in range(1, KNOWN_VERSION)),

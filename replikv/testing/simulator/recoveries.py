@@ -16,7 +16,13 @@ from typing import Final
 
 import trio
 
-from replikv.errors import ConfigurationError, LeaseExpiredError, OutcomeUnknownError, UnavailableError
+from replikv.errors import (
+    ConfigurationError,
+    LeaseExpiredError,
+    OutcomeUnknownError,
+    QuotaExceededError,
+    UnavailableError,
+)
 from replikv.machine.record import mod_revision_of
 from replikv.peer.bootstrap.expect import dns_staleness_max_s
 from replikv.peer.monitoring.restores import RestoreMark
@@ -34,6 +40,7 @@ from replikv.testing.simulator.world import EPOCH, Script, violated
 
 __all__ = ["Recoveries", "check_recovery"]
 
+_WRITE_ERRORS: Final = (OutcomeUnknownError, QuotaExceededError, UnavailableError)
 _LEASE_TTL_S: Final = 120.0
 """A lease TTL that is longer than the waiting period before any quorum recovery."""
 
@@ -99,7 +106,7 @@ class Recoveries(Disasters):
     def outnumbered(self) -> bool:
         """Delete a majority of the pods simultaneously. The survivors must recover all data that any of them holds."""
         site, world, random, options = self._site, self._world, self._random, self._options
-        if not options.pods or options.own_limits or options.old_peers or site.durable:
+        if not options.pods or site.durable:
             return False
         self._scale_up(max(2, options.peers))
         self._expect_writable(site.enabled_hosts(), self._origin)
@@ -212,7 +219,7 @@ class Recoveries(Disasters):
     def recreated(self) -> bool:
         """Replace all hosts, once or twice, and check that the new hosts restore the backup."""
         site, world, random, options = self._site, self._world, self._random, self._options
-        if not options.backup or options.own_limits or options.old_peers or options.start == "members":
+        if not options.backup:
             return False
         kept: set[str] = set()
         for again in range(random.choice((1, 2, 2))):
@@ -339,7 +346,7 @@ class Recoveries(Disasters):
             violated("liveness", "a graceful shutdown did not finish")
         for host in hosts:
             host.lose_disk()
-            host.down = False
+            host.down, host.joins = False, host not in site.initial_hosts
             if self._options.start == "expect":
                 host.delete(gracefully=False)
                 site.add_host().enable()
@@ -370,7 +377,7 @@ class Recoveries(Disasters):
         process, scope = self._random.choice(processes), trio.CancelScope()
 
         async def run(process: Process) -> None:
-            with scope, contextlib.suppress(ConfigurationError, OutcomeUnknownError, UnavailableError):
+            with scope, contextlib.suppress(ConfigurationError, *_WRITE_ERRORS):
                 await task(process)
 
         process.spawn(run)
@@ -387,7 +394,7 @@ class Recoveries(Disasters):
     async def _keep_writing(self, process: Process) -> None:
         while True:
             key = f"kept/{self._world.counts['quorum recoveries']}/{next(self._numbers):04}"
-            with contextlib.suppress(OutcomeUnknownError, UnavailableError):
+            with contextlib.suppress(*_WRITE_ERRORS):
                 revision = await process.cluster.store.put(key, 1)
                 self._acknowledged[key] = self._world.now, revision
                 self._entry_ids[key] = _committed_in(process.node, key)

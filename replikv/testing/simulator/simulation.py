@@ -62,6 +62,8 @@ The simulator's oracle produces this stream, not a simulated process.
 
 _CHECK_S: Final = 60.0
 """The wall-clock time limit for each linearizability check. Nothing else in a run depends on the wall clock."""
+_ONE_LOG_DISASTERS: Final = frozenset({"moved", "copied", "intruder", "rolled", "neighbour", "failover", "isolated"})
+"""The disasters in which all invariants apply. The others replace the log, or add a member that is not observed."""
 _WARM_UP_S: Final = 5.0
 _QUIET_S: Final = 1.5
 _PENDING_EVENTS_MAX: Final = 200_000
@@ -76,7 +78,7 @@ are reordered, each response to a full window of frames may trigger another full
 class _RecoveredError(Exception):
     """Raised to stop the run when faults destroyed a majority and a survivor legitimately starts a new log.
 
-    The invariants do not apply beyond that point.
+    The invariants do not apply beyond that point, but everything recorded so far is checked.
     """
 
 
@@ -136,23 +138,31 @@ class Simulation(World):
 
     def run(self) -> None:
         """Inject faults, let the cluster recover, and check the results. Any violation raises an exception."""
-        with self.running(), contextlib.suppress(_RecoveredError):
-            chaos = self._chaos = Chaos(self.site)
-            if self.options.warm:
-                self.advance_until(lambda: all(host.ready for host in self.site.initial_hosts), _WARM_UP_S)
-            chaos.begin()
-            self.advance(self.options.chaos_s)
-            chaos.end()
-            if self.options.outage != "none":
-                Outage(chaos).run()
-            recovered = self.recover()
-            if recovered and self.options.drills:
-                run_drills(self.site)
+        with self.running():
+            recovered = False
+            with contextlib.suppress(_RecoveredError):
+                recovered = self._survives_faults()
             self._check_final_state(recovered)
-            self.oracle.closed = True
             for name in self.options.disaster.split("+") if recovered and self.options.disaster != "none" else ():
+                self.oracle.closed |= name not in _ONE_LOG_DISASTERS
                 self.log(f"disaster: {name}")
                 self.counts[f"disasters: {name}"] += getattr(Recoveries(self._sites), name)()
+                if not self.oracle.closed:
+                    self._check_history()
+
+    def _survives_faults(self) -> bool:
+        chaos = self._chaos = Chaos(self.site)
+        if self.options.warm:
+            self.advance_until(lambda: all(host.ready for host in self.site.initial_hosts), _WARM_UP_S)
+        chaos.begin()
+        self.advance(self.options.chaos_s)
+        chaos.end()
+        if self.options.outage != "none":
+            Outage(chaos).run()
+        recovered = self.recover()
+        if recovered and self.options.drills:
+            run_drills(self.site)
+        return recovered
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -255,12 +265,15 @@ class Simulation(World):
         lease_bound_s = ttl_max_s + 2 * self.site.settings.election_timeout_s + 4.0
         suspects: set[int] | None = None  # the leases that looked abandoned in the previous check
         self.advance(min(_QUIET_S, options.calm_s))
+        hopeful_at = self.now  # when the cluster last had a leader, or a majority with intact data
         while self.now < began + options.calm_s:
             committed = self.oracle.committed_index
             self.advance(0.5)
             leader = self.site.leader()
             reason = "there is no leader" if leader is None else self._unhealthy_reason(leader, answered, committed)
-            if leader is None and not self.oracle.has_majority():
+            if leader is not None or self.oracle.has_majority():
+                hopeful_at = self.now
+            elif self.now > hopeful_at + 5 * self.site.settings.election_timeout_s:  # a bootstrap may still succeed
                 if all(host.doctor_findings() for host in self.site.hosts if host.processes):
                     self._record_lost_majority()
                     return False
@@ -344,12 +357,15 @@ class Simulation(World):
                 violated("leases last", f"{node.node_id} has keys attached to the nonexistent leases {sorted(stray)}")
         self.oracle.lease_invariants.check_fenced_writes()
         self._check_watchers()
-        history = self.whole_history()
         if recovered:
             newest = max(self.site.processes(), key=lambda process: process.node.replica.position)
-            self._check_increments(history, newest.node)
+            self._check_increments(self.whole_history(), newest.node)
             if not self._abandoned_leases(newest.node):
                 newest.do(self._ledger.check_final_state, newest.cluster.store)
+        self._check_history()
+
+    def _check_history(self) -> None:
+        history = self.whole_history()
         verdict = check(history, timeout_s=_CHECK_S)
         if verdict.outcome == "violation":
             violated("linearizable", str(verdict))

@@ -32,7 +32,7 @@ class ExpiryDrill:
         """Run every step, which takes about two simulated minutes."""
         self._cluster.resize()
         steps = [self._restart_leader, self._pause, self._install_snapshot, self._renew_recorded, self._renew_in_flight]
-        if not self._cluster.options.disposable:
+        if not self._cluster.options.in_memory:
             steps.append(self._restart_all)
         # The long step goes first, because a crash may lose more of a lease that has been renewed slowly.
         for step in (self._crash_after_a_minute, *self._random.sample(steps, len(steps))):

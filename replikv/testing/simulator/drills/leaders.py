@@ -179,8 +179,6 @@ def load_leader(cluster: DrillCluster) -> None:
     world, first, voters = cluster.world, cluster.leader(), cluster.voters()
     pinned = cluster.random.random() < 0.25
     cluster.begin(f"the leader is busy{', and chosen by the user' * pinned}")
-    if len(voters) > 3:
-        return
     if pinned:
         cluster.make_leader(first := voters[0])
     placement = first.processes[0].node.driver.placement

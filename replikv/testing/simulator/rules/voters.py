@@ -86,7 +86,7 @@ class VoterChecks(Checks):
         if change.only_updates:
             return
         settings = leader.driver.settings
-        self._check_quorum(process, leader, after, hung_s=math.inf)
+        self._check_quorum(process, leader, after, is_requested=False)
         self._check_promotions(process, leader, after.voters - before.voters)
         if len(after.voters) > max(len(before.voters), settings.voters_max):
             violated("voter selection", f"{leader.node_id} exceeded voters_max: {describe(after)}")
@@ -221,17 +221,23 @@ class VoterChecks(Checks):
             if not all(LEARNER in after.members[node_id].attributes for node_id in named):
                 violated("graceful shutdown", f"{min(named)} gave up its vote, but any leader could promote it again")
         elif after.voters != before.voters:
-            self._check_quorum(process, leader, after, hung_s=3 * leader.driver.settings.election_timeout_s)
+            self._check_quorum(process, leader, after, is_requested=True)
 
-    def _check_quorum(self, process: Process, leader: ObservedNode, after: Membership, *, hung_s: float) -> None:
-        """Check that majorities of both the old and the new voters are responsive and have working disks."""
+    def _check_quorum(self, process: Process, leader: ObservedNode, after: Membership, *, is_requested: bool) -> None:
+        """Check that majorities of both the old and the new voters are responsive and have working disks.
+
+        The leader does not probe the disks for its own changes, so it may propose one while writes are already stalled.
+        """
+        before, hung_s = leader.raft.membership.voters, 3 * leader.driver.settings.election_timeout_s
 
         def works(node_id: str) -> bool:
             node = process.oracle.nodes.get(node_id)
             hangs = node is not None and node.volume is not None and node.volume.hung_s(self._world.now) > hung_s
             return not hangs and _silent_s(leader, node_id) <= leader.driver.settings.election_timeout_s + 1e-6
 
-        for voters in (leader.raft.membership.voters, after.voters):
+        if not is_requested and 2 * sum(map(works, before)) <= len(before):
+            hung_s = math.inf
+        for voters in (before, after.voters):
             if 2 * len(working := sorted(filter(works, voters))) <= len(voters):
                 violated(
                     "changes keep the quorum",
