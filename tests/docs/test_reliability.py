@@ -10,6 +10,7 @@ from replikv.testing.simulator.planted import CATALOGUE
 
 GUIDE = "tests/README.md"
 MIXED_VERSIONS = "tests/mixed-versions.md"
+EXCLUSIONS = "tests/simulator-exclusions.md"
 
 
 def section(page, title):
@@ -17,9 +18,9 @@ def section(page, title):
     return (ROOT / page).read_text("utf-8").split(f"\n## {title}\n")[1].partition("\n#")[0]
 
 
-def rows(title):
+def rows(title, page=GUIDE):
     """Return the cells of the table in a section of the guide, without the header."""
-    lines = [line for line in section(GUIDE, title).splitlines() if line.startswith("|")]
+    lines = [line for line in section(page, title).splitlines() if line.startswith("|")]
     return [[cell.strip() for cell in line[1:-1].split("|")] for line in lines[2:]]
 
 
@@ -34,7 +35,7 @@ def exists(name):
 
 def test_the_tests_that_pages_name_exist():
     """This covers directories, files and test functions."""
-    pages = [*(ROOT / "docs").rglob("*.md"), ROOT / "SECURITY.md", ROOT / GUIDE, ROOT / MIXED_VERSIONS]
+    pages = [*(ROOT / "docs").rglob("*.md"), ROOT / "SECURITY.md", *(ROOT / "tests").glob("*.md")]
     named = set(re.findall(r"`(tests/[\w/]+(?:\.md|\.py(?:::\w+)?)?)`", "".join(p.read_text("utf-8") for p in pages)))
     assert named
     assert [] == [name for name in sorted(named) if not exists(name)]
@@ -47,6 +48,24 @@ def test_every_branch_for_mixed_versions_names_existing_code_and_a_test():
         assert names_test_functions(tests)
         for module, *functions in (re.findall(r"`(.+?)`", part) for part in code.split(";")):
             assert [] == [name for name in ("", *functions) if not exists(f"replikv/{module}::{name}")], module
+
+
+def test_every_exclusion_of_the_simulator_names_existing_code():
+    for title in ("Documented exceptions", "Preconditions", "Scope"):
+        assert rows(title, EXCLUSIONS)
+        for code, *_ in rows(title, EXCLUSIONS):
+            for module, *functions in (re.findall(r"`(.+?)`", part) for part in code.split(";")):
+                path = f"replikv/testing/simulator/{module}"
+                assert [] == [name for name in ("", *functions) if not exists(f"{path}::{name}")], module
+
+
+def test_every_excused_case_quotes_the_guarantees():
+    guarantees = " ".join((ROOT / "docs" / "guarantees.md").read_text("utf-8").split())
+    text = re.sub(r"\[([^]]+)\]\([^)]+\)", r"\1", guarantees).replace("**", "")
+    for *_, exception in rows("Documented exceptions", EXCLUSIONS):
+        quotes = re.findall(r'"(.+?)"', exception)
+        assert quotes
+        assert [] == [quote for quote in quotes if quote not in text]
 
 
 def test_every_guarantee_has_a_test():
