@@ -172,9 +172,10 @@ class LifecycleChecks(Checks):
 
     def _check_shutdown(self, process: Process, supervisor: Supervisor, **_: object) -> None:
         node, membership = node_of(supervisor.driver), process.oracle.membership
-        limit_s = node.driver.settings.shutdown_timeout_s / (1 - self._options.drift) + 0.3
+        # A worker stops its own peer and then the host's, and each has the full timeout.
+        limit_s = len(process.nodes) * node.driver.settings.shutdown_timeout_s / (1 - self._options.drift) + 0.3
         since = max(process.stopped_at, process.stalled_until, self._answered_at.get(process, 0.0))
-        if len(process.nodes) == 1 and self._world.now > since + limit_s:
+        if self._world.now > since + limit_s:
             violated("graceful shutdown", f"{process.name} took longer than shutdown_timeout_s to stop")
         if node not in self._shutting_down or not self._options.undisturbed:
             return
