@@ -59,6 +59,8 @@ class Volume:
         self.outdated_incarnation = ""
         """The incarnation of the peer that detected a rollback of this disk and marked the disk as outdated."""
         self.hangs_since = self.hangs_until = 0.0
+        self.stays_full = False
+        """Whether every write fails for lack of space, even after a restart, which clears other injected faults."""
         self.note_files: dict[Path, bytes] = {}
         """The files of the lease notes, which bypass the storage's file system."""
         self.generation = 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import errno
 import itertools
 import math
 from collections.abc import Collection
@@ -249,6 +250,8 @@ class Host(BaseHost):
             if options.cuts_in_writes and random.random() < 0.2:
                 self.cut_power_soon()
         self.on = True
+        if self.volume.stays_full:
+            self.volume.disk.fail(errno.ENOSPC, "pwrite")
         for slot in range(self.workers or 1):
             if slot not in self.processes:
                 self._start_process(slot)

@@ -82,6 +82,7 @@ class Outage:
             if kind == "hung":
                 host.volume.hang(world.now, math.inf)
             elif kind == "full":
+                host.volume.stays_full = True
                 host.volume.disk.fail(errno.ENOSPC, "pwrite")
             elif kind == "crashed":
                 host.down = True
@@ -100,6 +101,7 @@ class Outage:
         site.network.heal()
         for host in self._faulty_hosts:
             host.down, host.volume.hangs_until = False, min(host.volume.hangs_until, world.now)
+            host.volume.stays_full = False
             host.volume.disk.heal()
             host.start()
 
