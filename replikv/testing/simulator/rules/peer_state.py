@@ -22,6 +22,7 @@ from replikv.peer.membership.attributes import (
     RUN,
     is_permanent_learner,
 )
+from replikv.peer.membership.restoring import restorer
 from replikv.peer.runtime import Runtime
 from replikv.raft import elections
 from replikv.raft.membership import Membership
@@ -159,11 +160,11 @@ class PeerStateChecks(Checks):
     def _check_readiness(self, runtime: Runtime, membership: Membership) -> None:
         """Check the behavior of ``wait_ready()`` when some voters are down.
 
-        It must return only if the cluster could lose one more voter and still have a quorum.
+        It must return only if the cluster accepts writes, and could lose one more voter and still have a quorum.
         """
         own, voters = runtime.identity.node_id, sorted(membership.voters)
         for down in range(len(voters)) if own in voters and not membership.joint else ():
-            spare = not down or 2 * (len(voters) - down - 1) > len(voters)
+            spare = not restorer(membership) and (not down or 2 * (len(voters) - down - 1) > len(voters))
             if bool(readiness.unready_reason(own, membership, voters[:down], runtime.settings)) == spare:
                 violated(
                     "accurate readiness",

@@ -9,6 +9,7 @@ from typing import Final
 from replikv.peer.membership.attributes import LEARNER, SILENT
 from replikv.peer.membership.changes import MembershipChanges
 from replikv.peer.membership.messages import ChangeRequest
+from replikv.peer.membership.restoring import restorer
 from replikv.peer.membership.voters import VoterManager
 from replikv.peer.placement import LeaderPlacement
 from replikv.raft.changer import apply_change
@@ -250,11 +251,11 @@ class VoterChecks(Checks):
             marked = LEARNER in leader.raft.membership.members[node_id].attributes
             if marked or "." in node_id or process.oracle.nodes.get(node_id) in self._demoted:
                 violated("voter selection", f"{node_id} was promoted, but is a permanent learner or is shutting down")
-            if (
-                self._is_behind(leader, node_id)
-                or _silent_s(leader, node_id) > leader.driver.settings.election_timeout_s + 1e-6
-            ):
-                violated("voter selection", f"{node_id} was promoted, but is unresponsive or lagging behind")
+        before, timeout_s = leader.raft.membership, leader.driver.settings.election_timeout_s
+        unfit = [one for one in promoted if self._is_behind(leader, one) or _silent_s(leader, one) > timeout_s + 1e-6]
+        # A restore promotes all initial members at once, so a minority of them may lag, as in any other bootstrap.
+        if unfit and not (restorer(before) and 2 * len(unfit) < len(before.voters | promoted)):
+            violated("voter selection", f"{min(unfit)} was promoted, but is unresponsive or lagging behind")
 
     def _is_behind(self, leader: ObservedNode, node_id: str) -> bool:
         """Return whether a member is missing entries that were committed an election timeout ago."""
