@@ -39,7 +39,7 @@ def main() -> int:
 
 def _replay(case: Case) -> int:
     result = run(case, transcript=True)
-    _say("\n".join([*result.trial.transcript, result.failure or f"passed (exception: {result.exemption})"]))
+    _say("\n".join([*result.trial.transcript, result.failure or result.outcome]))
     return 1 if result.failure else 0
 
 
@@ -47,7 +47,7 @@ def _search(title: str, chosen: list[Case]) -> int:
     began, outcomes = time.process_time(), collections.Counter()
     for case in chosen:
         result = run(case)
-        outcomes["failed" if result.failure else result.exemption.name if result.exemption else "passed"] += 1
+        outcomes[result.outcome] += 1
         if result.failure:
             _say(f"  {result.failure}")
     _say(f"{title}: {len(chosen)} points in {time.process_time() - began:.0f} s of CPU time, {dict(outcomes)}")

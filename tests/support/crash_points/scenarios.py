@@ -67,6 +67,24 @@ def bootstrap(trial: Trial) -> None:
             host.enable()
 
 
+@scenario("restore-pods", "restoring backup", "snapshot installed", **PODS, backup=True)
+@scenario("restore", "restoring backup", "snapshot installed", backup=True)
+def restore(trial: Trial) -> None:
+    """A cluster shuts down gracefully, and a new one bootstraps from its backup location."""
+    former = trial.start(trial.add_site())
+    trial.put(former[0], 2)
+    for host in former:
+        host.delete(gracefully=True)
+    trial.wait(lambda: not any(host.processes for host in former), "the shutdown")
+    restored = set(trial.acknowledged)
+    try:
+        bootstrap(trial)
+    except ExemptError:  # one lost disk may stop the restore, but not a cluster that already accepts writes
+        if written := sorted(trial.acknowledged.keys() - restored):
+            violated("durable writes", f"the puts of {written} were acknowledged while the cluster relied on one disk")
+        raise
+
+
 # -- rejoining and rollbacks -------------------------------------------------------------------------------------------
 
 
@@ -99,18 +117,16 @@ def rollback(trial: Trial) -> None:
     with trial.procedure():
         host.start()
     if host.node.incarnation == incarnation:
-        if trial.victim is leader:  # only the leader knows what the peer has acknowledged
-            trial.check_outcome()
-            raise ExemptError(Exemption.UNNOTICED_ROLLBACK)
-        violated("old disks do not vote", f"{host.name} kept its vote, although no fault struck the leader")
+        if trial.victim is not leader:
+            violated("old disks do not vote", f"{host.name} kept its vote, although no fault struck the leader")
+        trial.exemption = Exemption.UNNOTICED_ROLLBACK  # only that leader knew what the peer had acknowledged
 
 
 @scenario("rollback-of-two", "disk went back in time", "became leader", peers=2)
 def rollback_of_two(trial: Trial) -> None:
     """One of two voters cannot rejoin, so it catches up in place after an election."""
-    leader, host = trial.start()
+    _, host = trial.start()
     _roll_back(trial, host)
-    trial.exempt_disk(leader, Exemption.LOST_MAJORITY)
     with trial.procedure():
         host.start()
 
@@ -134,9 +150,12 @@ def recovery(trial: Trial) -> None:
     *victims, survivor = trial.start()
     trial.put(survivor, 2)
     trial.advance(2 * trial.site.settings.backup_interval_s)
+    backed_up = set(trial.acknowledged)
     for host in victims:
         trial.lose_disk(host)
     _await_recovery(trial)
+    if survivor.deleted:  # it acknowledges writes alone until a new pod has been promoted
+        trial.excuse(trial.acknowledged_before_fault - backed_up, Exemption.LOST_PODS)
 
 
 @scenario("recovery-of-two", "quorum recovered", "snapshot installed", **PODS, peers=4)

@@ -7,7 +7,7 @@ import shlex
 import traceback
 
 from replikv.testing.simulator.world import InvariantViolationError, violated
-from support.crash_points.faults import FAULTS, Exemption
+from support.crash_points.faults import FAULTS
 from support.crash_points.scenarios import SCENARIOS
 from support.crash_points.trial import ExemptError, Trial
 
@@ -39,8 +39,11 @@ class Result:
     trial: Trial
     failure: str = ""
     """What went wrong, followed by the command that replays it. Empty if the run passed."""
-    exemption: Exemption | None = None
-    """The documented exception that the fault has led to, if any."""
+
+    @property
+    def outcome(self) -> str:
+        exemption = self.trial.exemption
+        return "failed" if self.failure else f"passed with {exemption.name}" if exemption else "passed"
 
 
 def run(case: Case, *, transcript: bool = False) -> Result:
@@ -53,8 +56,8 @@ def run(case: Case, *, transcript: bool = False) -> Result:
             if not case.fault and (missing := [event for event in scenario.proof if not trial.logged[event]]):
                 violated("the procedure runs", f"no process logged {missing}, only {sorted(trial.logged)}")
             trial.check_outcome()
-    except ExemptError as error:
-        return Result(case, trial, exemption=error.args[0])
+    except ExemptError:
+        pass
     except Exception as error:
         return Result(case, trial, f"{_describe(error)}\n    replay: {case.command}")
     return Result(case, trial)

@@ -50,6 +50,9 @@ class Trial(Simulation):
         """The host that the fault has struck."""
         self.acknowledged: dict[str, int] = {}
         """Maps the key of each put that must survive to its revision."""
+        self.acknowledged_before_fault: set[str] = set()
+        self.exemption: Exemption | None = None
+        """The documented exception that the fault has led to, if any."""
         self._struck_at = math.inf
         self._in_procedure = False
         self._occurrences: collections.Counter[tuple[str, Step]] = collections.Counter()
@@ -112,12 +115,19 @@ class Trial(Simulation):
         """Never lose this host's disk, because it has the only copy of the data."""
         self._last_copies[host] = exemption
 
+    def excuse(self, keys: set[str], exemption: Exemption) -> None:
+        """Allow the loss of these acknowledged puts."""
+        for key in keys:
+            del self.acknowledged[key]
+            self.exemption = exemption
+
     def wait(self, condition: Callable[[], object], what: str, step_s: float = POLL_S) -> None:
         """Advance time until ``condition`` holds. Raises ExemptError if the cluster is rightly unavailable."""
         deadline = self.now + LIMIT_S
         while not condition():
             if self.now > self._struck_at + VERDICT_S and self._reports_lost_majority():
-                raise ExemptError(Exemption.LOST_MAJORITY)
+                self.exemption = Exemption.LOST_MAJORITY
+                raise ExemptError
             if self.now > deadline:
                 findings = [finding for host in self.site.hosts for finding in host.doctor_findings()]
                 violated("liveness", f"{what} took more than {LIMIT_S:.0f} s: {self._problem()}; doctor: {findings}")
@@ -175,6 +185,7 @@ class Trial(Simulation):
         elif str(point) == self._target:
             self.log(f"FAULT: {self.fault.name} after {point}")
             self.fault.inject(self, process)
+            self.acknowledged_before_fault = set(self.acknowledged)
             self._struck_at, self._writers, self._written = self.now, set(), set()
 
     def _on_log_event(self, process: Process, event: str) -> None:
