@@ -193,12 +193,13 @@ def _await_recovery(trial: Trial) -> None:
 # -- routine changes ---------------------------------------------------------------------------------------------------
 
 
-@scenario("voter-replacement", "changing voters", voters_max=3, replace_after_s=2.0)
+@scenario("voter-replacement", "changing voters", start="expect", voters_max=3, replace_after_s=2.0)
 def voter_replacement(trial: Trial) -> None:
     """A learner takes over the vote of a partitioned member, which then returns."""
-    learner = trial.site.add_host()
-    learner.start_mode = "join"
-    host = next(host for host in trial.start()[1:] if host is not learner)
+    trial.site.add_host()
+    _, *followers = trial.start()
+    learner, host, _ = sorted(followers, key=lambda host: host.node_id in trial.oracle.membership.voters)
+    assert learner.node_id in trial.oracle.membership.learners
     trial.put(host)
     reconnect = trial.partition(host)
     trial.advance(trial.options.replace_after_s / 2)
