@@ -437,6 +437,7 @@ class MembershipChanges:
                             Denial.ELSEWHERE, f"{self._identity.node_id} is transferring leadership before its removal"
                         )
                     index = driver.node.propose_membership(MembershipChange(changes))
+                    self._demotion_probe = None
                     driver.wake()
                     self._log.info("changing the membership", changes={c.node_id: str(c.kind) for c in changes})
                     return index, raft.term
@@ -486,7 +487,7 @@ class MembershipChanges:
         if after.voters <= membership.voters and len(after.voters) // 2 < len(membership.voters) // 2:
             return changes, after  # the quorum shrinks along with the voters
         probe = self._demotion_probe
-        if probe is None or not probe.is_for(requested):
+        if probe is None or not probe.serves(requested):
             probe = self._demotion_probe = DemotionProbe(driver, requested)
         if not driver.voter_manager.has_quorum(after.voters, stored=probe.index) and probe.is_overdue(after.voters):
             working = driver.voter_manager.working(probe.index)

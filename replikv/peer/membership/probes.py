@@ -32,19 +32,22 @@ def append_probe(driver: Driver) -> int:
 
 
 class DemotionProbe:
-    """The probe for one voter's request to be demoted. It outlives each attempt, which may be shorter than a sync."""
+    """The probe for a voter's request to be demoted. It outlives each attempt, which may be shorter than a sync."""
 
     def __init__(self, driver: Driver, changes: Sequence[MemberChange]) -> None:
         """Append the probe. May raise ProposalDroppedError."""
         self._driver = driver
         # The changes name the voter's incarnation and run, so a later shutdown never reuses this probe.
-        self._request = driver.node.raft.term, changes
-        self.index = append_probe(driver)
+        self._changes = changes
+        self._term = driver.node.raft.term
+        self.index = driver.voter_manager.probe_index = append_probe(driver)
+        self._shared_until = trio.current_time() + driver.settings.election_timeout_s
         self._overdue_at = math.inf
 
-    def is_for(self, changes: Sequence[MemberChange]) -> bool:
-        """Return whether this probe was appended for the same request, in the current term."""
-        return self._request == (self._driver.node.raft.term, changes)
+    def serves(self, changes: Sequence[MemberChange]) -> bool:
+        """Return whether this probe can decide a request. Pods that stop together share one."""
+        is_recent = changes == self._changes or trio.current_time() < self._shared_until
+        return is_recent and self._term == self._driver.node.raft.term
 
     def is_overdue(self, voters: Collection[str]) -> bool:
         """Return whether those of the voters that lack the probe count as stuck.

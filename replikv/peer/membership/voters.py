@@ -325,6 +325,8 @@ class VoterManager:
         self._term = 0
         # The last log index at each tick during the most recent election timeout.
         self._last_indexes: deque[int] = deque(maxlen=settings.election_ticks)
+        self.probe_index = 0
+        """Automatic changes wait until this entry is committed, so that they do not delay a pod's shutdown."""
         self._log = get_logger("voters")
 
     def tick(self, ticks: int) -> None:
@@ -337,6 +339,8 @@ class VoterManager:
             self._seen.clear()
         self._last_indexes.append(raft.log.last_index())
         if raft.pending_membership_index > raft.log.applied or raft.tracker.membership.joint:
+            return
+        if raft.log.committed < self.probe_index <= raft.log.last_index():
             return
         change = self._unrecorded() or self._role_changes() or self._removals()
         if change is not None:
