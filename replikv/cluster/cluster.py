@@ -561,8 +561,8 @@ class Cluster(ClusterBase):
         When this returns, the peer has applied every write that was acknowledged before the call. It is a voter, unless
         it is a permanent learner, there are already ``settings.voters_max`` other voters, or its vote is withheld to
         keep its zone below half of the votes. With three or more voters, the cluster can also survive the loss of any
-        one of them, which means that the call waits for other voters that are down or have a full disk. Only the leader
-        also notices a stalled voter or a hung disk. With ``workers``, these conditions apply to the host's peer.
+        one of them, which means that the call waits for other voters that are down. With ``workers``, these conditions
+        apply to the host's peer.
 
         There is no built-in timeout; :meth:`status` and :meth:`doctor` show which members are missing. A cancelled call
         has no side effects. Raises ClusterClosedError if the cluster is not running.

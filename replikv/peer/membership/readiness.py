@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -31,16 +31,13 @@ STARTING_TIMEOUTS: Final = 3
 restore the largest map, and half of the time that gunicorn gives a worker to start."""
 
 
-def unready_reason(
-    node_id: str, membership: Membership, missing: Sequence[str], settings: Settings, stuck: Collection[str] = ()
-) -> str:
+def unready_reason(node_id: str, membership: Membership, missing: Sequence[str], settings: Settings) -> str:
     """Return why this peer is not ready, or an empty string if it has its final role and enough voters are reachable.
 
     The role is taken from the applied membership. A learner that is due to be promoted is not ready, because stopping a
     voter at that point could lose the quorum. A learner is ready once the cluster has its maximum number of voters, or
     if its vote would give its zone half of the votes. Enough voters means a majority plus one, so that any one of them
-    can be stopped. With one or two voters, it means all of them. ``missing`` lists the unreachable voters, and
-    ``stuck`` those that are not storing new entries. The latter matter only if there can be a spare voter at all.
+    can be stopped. With one or two voters, it means all of them. ``missing`` lists the unreachable voters.
     """
     if membership.joint:
         return "a membership change is in progress"
@@ -52,17 +49,11 @@ def unready_reason(
     promotable = node_id in membership.learners and not is_permanent_learner(membership.members[node_id].attributes)
     if promotable and voters < settings.voters_max and not is_spare(membership, node_id):
         return f"{node_id} is a learner, and will become a voter once it has caught up"
-    needed = min(voters, voters // 2 + 2)
-    if voters - len(missing) < needed:
+    if voters - len(missing) < min(voters, voters // 2 + 2):
         return (
             f"{len(missing)} of {voters} voters cannot be reached: {', '.join(missing)}; if one more stops, the cluster"
             " may lose its quorum. Start them, or remove those that will not return with"
             f" change_members(remove={list(missing)})"
-        )
-    if voters > 2 and voters - len({*missing, *stuck}) < needed:
-        return (
-            f"some voters are not storing new entries: {', '.join(sorted({*stuck} - {*missing}))}; if one more stops,"
-            " the cluster may lose its quorum. Check for a full or hung disk"
         )
     return ""
 

@@ -57,7 +57,6 @@ from replikv.raft.errors import ProposalDroppedError
 from replikv.raft.membership import ChangeKind, MemberChange, Membership, MembershipChange
 from replikv.raft.node import RawNode
 from replikv.raft.progress import ProgressState
-from replikv.raft.roles import Role
 from replikv.settings import Settings
 from replikv.transport.refusals import FORCE
 
@@ -422,13 +421,6 @@ class VoterManager:
             for state in self.member_states(stored=stored)
             if state.silent_s < self._settings.election_timeout_s and (state.caught_up or not stored)
         }
-
-    def lagging(self) -> set[str]:
-        """Return the members that lack an entry that this leader had an election timeout ago. Empty on a follower."""
-        raft = self._node.raft
-        if raft.role is not Role.LEADER or raft.term != self._term:
-            return set()
-        return {one for one, progress in raft.tracker.progress.items() if progress.match < self._last_indexes[0]}
 
     def has_quorum(self, voters: Collection[str], *, stored: int) -> bool:
         """Return whether a majority of these voters is alive and has persisted the entry at index ``stored``."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 
 import trio
 
@@ -13,7 +13,7 @@ from replikv.peer.membership.readiness import unready_reason
 from replikv.peer.monitoring.doctor import worker_notices
 from replikv.peer.monitoring.metrics import Metrics, metrics_of
 from replikv.peer.monitoring.status import Status, status_of
-from replikv.peer.monitoring.unavailability import stuck_voters, unreachable_voters
+from replikv.peer.monitoring.unavailability import unreachable_voters
 from replikv.peer.supervisor import Supervisor
 from replikv.process.callers import check_may_wait, may_wait
 from replikv.process.logs import get_logger
@@ -59,8 +59,7 @@ class Monitor:
         while True:
             with contextlib.suppress(UnavailableError):
                 await self._supervisor.barrier()
-                driver = self._supervisor.driver
-                reason = self._why_unready(unreachable_voters(driver), stuck_voters(driver))
+                reason = self._why_unready(unreachable_voters(self._supervisor.driver))
                 if not reason:
                     if logged:
                         self._log.warning("ready")
@@ -71,10 +70,10 @@ class Monitor:
             check_may_wait()
             await trio.sleep(self._settings.heartbeat_interval_s / 2)
 
-    def _why_unready(self, missing: Sequence[str], stuck: Collection[str] = ()) -> str:
+    def _why_unready(self, missing: Sequence[str]) -> str:
         membership, host = self._supervisor.runtime.admission.membership, self._supervisor.config.host
         of_host = "" if host is None else host.unready_reason(membership, self._settings)
-        return of_host or unready_reason(self._supervisor.node_id, membership, missing, self._settings, stuck)
+        return of_host or unready_reason(self._supervisor.node_id, membership, missing, self._settings)
 
     def status(self) -> Status:
         """Implement :meth:`Cluster.status`."""

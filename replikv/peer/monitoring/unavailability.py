@@ -11,7 +11,7 @@ from replikv.process.stalls import recent_stall
 from replikv.raft.elections import lacks_log
 from replikv.raft.entries import NO_NODE
 
-__all__ = ["stuck_voters", "unfinished_restore", "unreachable_voters", "why_unavailable"]
+__all__ = ["unfinished_restore", "unreachable_voters", "why_unavailable"]
 
 
 def why_unavailable(driver: Driver) -> str:
@@ -91,14 +91,6 @@ def unreachable_voters(driver: Driver) -> list[str]:
         if silent or node_id not in connected:
             absent.append(node_id)
     return absent
-
-
-def stuck_voters(driver: Driver) -> set[str]:
-    """Return the voters that are known not to store new entries, although they may respond to heartbeats.
-
-    Every peer is told about another voter's full disk, but only the leader notices a hung one.
-    """
-    return {*full_voters(driver), *driver.voter_manager.lagging()} & driver.admission.membership.voters
 
 
 def _connected(driver: Driver) -> set[str]:

@@ -173,7 +173,7 @@ class Outage:
             return
         began = world.now
         for process in self._site.processes():
-            if process.host in hosts:
+            if process.host in hosts and world.options.outage not in ("hung", "full"):
                 process.spawn(self._wait_ready)
         world.advance_until(lambda: self._count_writes() < 0, _OBSERVED_TIMEOUTS * self._timeout_s)
         times = [began, *(time for time in self._writes if time > began), world.now]

@@ -135,38 +135,3 @@ async def test_a_pod_keeps_its_vote_if_the_broken_member_is_durable(autojump_clo
         with trio.fail_after(RESUMES_S):
             await mixed["a"].store.put("discount", 20)
         assert "abc" == mixed.voters()
-
-
-def becomes_ready(simulation, host, within_s):
-    """Whether ``wait_ready()`` returns on this host in time."""
-    returned = []
-
-    async def wait(process):
-        returned.append(await process.cluster.wait_ready())
-
-    host.processes[0].spawn(wait)
-    return simulation.advance_until(lambda: returned, within_s, 0.05)
-
-
-@pytest.mark.parametrize(("fault", "asked"), [("full", 1), ("hung", 0), slow("full", 0)])
-def test_a_rolling_restart_waits_for_a_voter_that_cannot_write(fault, asked):
-    """Host 0 is the leader and host 2 is broken, so the quorum cannot spare host 0 or host 1."""
-    with machines(segment_bytes=2048) as (simulation, stopped):
-        hosts = start(simulation, list(stopped))
-        break_pod(simulation, hosts[2], fault)
-        assert can_write(simulation, hosts[0])
-        simulation.advance(2.0)
-        assert not becomes_ready(simulation, hosts[asked], 2.0)
-
-        hosts[2].volume.hangs_until, hosts[2].volume.disk.capacity_bytes = simulation.now, None
-        assert becomes_ready(simulation, hosts[asked], RESUMES_S)
-
-
-@pytest.mark.slow
-def test_a_rolling_restart_of_five_voters_can_spare_one_that_cannot_write():
-    with machines(peers=5) as (simulation, stopped):
-        hosts = start(simulation, list(stopped))
-        break_pod(simulation, hosts[4], "hung")
-        assert can_write(simulation, hosts[0])
-        simulation.advance(2.0)
-        assert becomes_ready(simulation, hosts[0], 1.0)
