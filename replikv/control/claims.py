@@ -4,7 +4,7 @@ The client's program runs in another process, so it can outlive this peer. A *re
 waits for its turn, it is an ordinary contender, which is revoked if the peer stops or dies. Once it holds the lock, its
 lease belongs to the client, which can have any peer renew it.
 
-Invariant: from before the client learns that it holds a resumable claim, only the client or expiry can end the lease.
+Invariant: once the client has been told that it holds a resumable claim, only the client or expiry can end the lease.
 The lease is in neither ``LeaseHolders`` nor the lease notes, so a shutdown does not revoke it, and neither does a
 successor of any release.
 """
@@ -65,7 +65,9 @@ class ClientClaim:
                         )
                     await contenders.wait_turn(claim)
                     if resumable:
-                        await claim.lease._disown()
+                        await self._store._replicator.disown_lease(claim.lease.id)
+                        await self._report(claim)  # if this is cancelled, nothing was sent, and the lease is revoked
+                        claim.lease._abandon()
                         break
                     held = True
                     await self._send({"token": claim.token, "key": claim.key})
@@ -96,8 +98,6 @@ class ClientClaim:
         claim, contenders = Claim(key, token, lease), Contenders(store, key, ttl_s)
         contenders._check(claim)  # never renew or revoke another holder's lease
         try:
-            if lease.remaining_s:
-                await self._report(claim)
             async with contenders.guard(claim):
                 while True:
                     new_leader = replicator.lease_holders.new_leader

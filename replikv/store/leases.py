@@ -242,15 +242,6 @@ class Lease(ProcessLocal):
         self._replicator.lease_revoked(self.id)
         self._replicator.lease_holders.remove(self.id)
 
-    async def _disown(self) -> None:
-        """Like :meth:`_abandon`, for a holder in another process, which relies on the lease even if this one dies.
-
-        If this is cancelled or raises StorageError, the block still revokes the lease when it exits.
-        """
-        await self._replicator.disown_lease(self.id)
-        await trio.lowlevel.checkpoint_if_cancelled()
-        self._abandon()
-
     def cleanup(self) -> trio.CancelScope:
         """Return a shielded cancel scope for cleanup calls that must run even if the body was cancelled.
 

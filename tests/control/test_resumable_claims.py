@@ -6,10 +6,10 @@ import pytest
 import trio
 from support.polling import until
 
-from replikv import Cluster, ConfigurationError, LeaseExpiredError, Settings
+from replikv import Cluster, ClusterClosedError, ConfigurationError, LeaseExpiredError, Settings
 from replikv.cli import main
 from replikv.cli.client.command import Exit
-from replikv.control.client import ControlClient
+from replikv.control.client import ControlClient, NoPeerError
 from replikv.control.server import CLIENTS_MAX
 
 in_thread = trio.to_thread.run_sync
@@ -50,6 +50,26 @@ async def test_a_shutdown_revokes_a_waiter_but_leaves_the_holder_until_its_clien
         client.end()
         await in_thread(list, items)
         assert [] == cluster.store.leases()
+
+
+@pytest.mark.parametrize("passes", [0, 2, 5, 10, 20, 40])
+async def test_a_lock_outlives_the_peer_only_if_its_client_was_told(tmp_path, passes):
+    """The application releases the lock and shuts down, so the waiting client's turn comes at the last moment."""
+    received = []
+    with contextlib.ExitStack() as stack:
+        async with Cluster("a", data_dir=tmp_path) as cluster:
+            async with cluster.lock("x"):
+                client = stack.enter_context(await in_thread(ControlClient, tmp_path / "control.sock"))
+                items = client.items("lock", name="x", ttl_s=3600, resumable=True)
+                await in_thread(next, items)
+                await until(lambda: 2 == cluster.store.count("locks/"))
+            for _ in range(passes):
+                await trio.lowlevel.checkpoint()
+        with contextlib.suppress(NoPeerError, ClusterClosedError):
+            received.extend(items)
+    async with peer(tmp_path) as (cluster, _):
+        await cluster.store.barrier()
+        assert {item["key"] for item in received} == set(cluster.store.keys("locks/"))
 
 
 async def test_cancelling_a_resume_call_at_once_still_releases_the_lock(tmp_path):

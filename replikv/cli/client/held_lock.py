@@ -26,9 +26,6 @@ GRACE_SHARE: Final = 0.2
 RECONNECT_S: Final = 0.05
 """The interval between attempts to reach the next worker that runs the peer."""
 
-RELEASE_S: Final = 10.0
-"""How long a release may wait for a takeover. After that, the lock is left to expire."""
-
 
 class HeldLock:
     """Acquires a lock, and keeps it while another worker takes over the peer.
@@ -89,7 +86,7 @@ class HeldLock:
         self._is_releasing = True
         self._peer.end()
         if self.loss_reason is None:
-            self._listener.join(RELEASE_S if self._expects_takeover else GRACE_S)
+            self._listener.join(GRACE_S)
 
     # -- acquiring -----------------------------------------------------------------------------------------------------
 
