@@ -205,3 +205,10 @@ async def test_a_starting_worker_waits_for_a_locked_directory_but_not_forever(tm
         with pytest.raises(DataDirInUseError):
             await worker(tmp_path, MemoryNetwork(), connect_timeout_s=0.1).run()
         assert trio.current_time() >= began + 0.3
+
+
+async def test_a_worker_does_not_wait_for_the_directory_of_a_running_peer_without_a_control_socket(tmp_path):
+    network, settings = MemoryNetwork(), Settings(control_socket="")
+    async with Cluster("a", address="a:7000", data_dir=tmp_path, transport=MemoryTransport(network), settings=settings):
+        with pytest.raises(DataDirInUseError), trio.fail_after(60):
+            await worker(tmp_path, network).run()

@@ -219,12 +219,15 @@ class WorkerSlots:
         """Wait until the previous holder of slot 0 has unlocked the data directory.
 
         The slot can be free first: a dying process loses its locks one by one, and on a hung disk, 0.6.0 keeps the
-        directory until it exits. A worker that is still starting waits only for a while, because the directory
-        may belong to some other program. Opening it then raises DataDirInUseError.
+        directory until it exits. The directory may also belong to some other program, so a worker that is still
+        starting gives up after a while, or if it finds the host's peer running. Opening it raises DataDirInUseError.
         """
         settings, began = self._config.settings, trio.current_time()
         limit_s = STARTING_TIMEOUTS * settings.connect_timeout_s if self._waits else 0.0
+        had_peer = self.host_peer.was_member
         while await run_in_thread(_is_locked_without_peer, self._directory.parent, settings.control_socket):
+            if self.host_peer.was_member and not had_peer:
+                return
             waited_s = trio.current_time() - began
             if waited_s >= limit_s and not (self.host_peer.was_member or self.host_peer.is_needed()):
                 return
