@@ -69,6 +69,7 @@ from replikv.peer.monitoring.dns_listing import ListingCheck
 from replikv.peer.monitoring.doctor import diagnose
 from replikv.peer.monitoring.health import HealthTracker
 from replikv.peer.monitoring.loopback import LoopbackCheck
+from replikv.peer.monitoring.unavailability import why_unavailable
 from replikv.peer.network.connections import Connections
 from replikv.peer.network.sizes import announced
 from replikv.peer.requests.pending import PendingRequests
@@ -345,6 +346,8 @@ class Supervisor:
             awaited = awaited_learners(self.runtime.admission.membership)
             if waiting.cancelled_caught and not all(map(self.runtime.address_book.connected, awaited)):
                 return  # the operator may have to remove a member, which needs a running peer
+            if waiting.cancelled_caught:
+                self._log.warning("waiting to be ready", reason=why_unavailable(self.driver))
         # The wait needs a timeout because the cluster never gets an origin if its voters run an earlier release.
         with trio.move_on_after(self._settings.request_timeout_s):
             while not self.runtime.admission.origin and not self.driver.ended:
@@ -373,9 +376,7 @@ class Supervisor:
             await self.lease_holders.cancel_all(deadline - (1 - HOLDERS_SHARE) * limit_s)
         if self.runtime.running and (self.backup or self.config.ephemeral):
             last_copy = self.config.ephemeral and is_last_copy(self.runtime)
-            self.departure = Departure(
-                self.runtime, self.backup, leader=leader, last_copy=last_copy, taken_over=self.config.taken_over
-            )
+            self.departure = Departure(self.runtime, self.backup, leader=leader, last_copy=last_copy)
         await self.runtime.step_down(transfer_deadline)
         if self.departure is not None:
             await self.departure.notify_voters(deadline)

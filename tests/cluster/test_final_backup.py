@@ -150,6 +150,17 @@ def test_a_worker_that_takes_over_after_the_cluster_has_stopped_keeps_the_mark()
 
 
 @pytest.mark.slow
+def test_a_host_that_is_started_alone_and_stopped_again_keeps_the_mark():
+    with backed_up() as (cluster, hosts):
+        cluster.stop(*hosts)
+        hosts[1].down = False
+        hosts[1].start()
+        cluster.simulation.advance(3.0)
+        cluster.stop(hosts[1])
+        assert COMPLETE == cluster.newest_backup()
+
+
+@pytest.mark.slow
 async def test_stop_notices_arrive_over_tcp(tmp_path):
     members = {name: f"127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True)}
     location = tmp_path / "backups"

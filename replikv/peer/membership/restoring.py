@@ -11,6 +11,7 @@ attribute. The cluster is then in the same state as after any bootstrap, even if
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 
 from replikv.peer.membership.attributes import RESTORING, is_permanent_learner
 from replikv.raft.membership import ChangeKind, MemberChange, Membership
@@ -37,23 +38,32 @@ def awaited_learners(membership: Membership) -> list[str]:
 
 
 def plan_restore(
-    membership: Membership, promotions: tuple[MemberChange, ...], promotable: set[str], voters_max: int
+    membership: Membership,
+    promotions: tuple[MemberChange, ...],
+    *,
+    caught_up: Collection[str],
+    promotable: Collection[str],
+    voters_max: int,
 ) -> tuple[MemberChange, ...]:
     """Return the next change for a membership that has a :func:`restorer`, if one is due.
 
-    ``promotions`` is what the leader would normally propose, which promotes the learners that have caught up.
+    ``promotions`` is what the leader would normally propose. It leaves out the learners that lag, and also those
+    whose votes would exceed ``voters_max`` or crowd a zone.
     """
     node_id, awaited = restorer(membership), awaited_learners(membership)
     attributes = dict(membership.members[node_id].attributes)
     count = attributes.pop(RESTORING)
-    wanted = min(int(count) if re.fullmatch(r"[0-9]{1,9}", count) else 1, voters_max, 1 + len(awaited))
+    initial = min(int(count) if re.fullmatch(r"[0-9]{1,9}", count) else 1, 1 + len(awaited))
+    wanted = min(initial, voters_max)
     if wanted <= 1:
         return (MemberChange(ChangeKind.UPDATE, node_id, attributes=attributes),)
     if 1 + len(promotions) >= wanted:
         return promotions
     # An empty member still has the initial membership, so the empty members must not be a majority of that either.
-    lagging = [each for each in awaited if all(each != change.node_id for change in promotions)]
-    if 2 * len(lagging) >= wanted:
+    lagging = [each for each in awaited if each not in caught_up or each not in promotable]
+    if 2 * len(lagging) >= initial:
         return ()
-    promotions += tuple(MemberChange(ChangeKind.ADD_VOTER, each) for each in lagging if each in promotable)
-    return promotions[: wanted - 1]
+    seats = min(wanted - 1 - len(promotions), len(promotions))  # those with the data remain a majority of the voters
+    return (
+        promotions + tuple(MemberChange(ChangeKind.ADD_VOTER, each) for each in lagging if each in promotable)[:seats]
+    )

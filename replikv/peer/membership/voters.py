@@ -476,17 +476,22 @@ class VoterManager:
     def _role_changes(self) -> MembershipChange | None:
         if not self.settled:
             return None
-        settings = self._settings
+        settings, states = self._settings, self.member_states(silent_learners=False)
         changes = plan_role_changes(
-            self.member_states(silent_learners=False),
+            states,
             voters_max=settings.voters_max,
             replace_after_s=settings.voter_replace_after_s,
             ephemeral_after_s=settings.ephemeral_voter_replace_after_s,
             alive_within_s=settings.election_timeout_s,
         )
         if restorer(membership := self._node.raft.membership):
-            promotable = set(filter(self._admission.is_promotable, membership.learners))
-            changes = plan_restore(membership, changes, promotable, settings.voters_max)
+            changes = plan_restore(
+                membership,
+                changes,
+                caught_up={each.node_id for each in states if each.caught_up} & self.working(),
+                promotable=set(filter(self._admission.is_promotable, membership.learners)),
+                voters_max=settings.voters_max,
+            )
         if not changes:
             return None
         self._log.info("changing voters", changes={change.node_id: str(change.kind) for change in changes})

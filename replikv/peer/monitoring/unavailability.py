@@ -29,8 +29,8 @@ def unfinished_restore(driver: Driver) -> str:
     """Return why a restore from the backup location has not finished, and what to do, or else an empty string."""
     raft, membership = driver.node.raft, driver.admission.membership
     if raft.leader != NO_NODE:
-        awaited = ", ".join(awaited_learners(membership))
-        return awaited and (
+        awaited = ", ".join(awaited_learners(membership) or sorted(membership.voters - {raft.leader}))
+        return restorer(membership) and (
             f"{raft.leader} has restored the backup, and accepts no writes until a majority of the initial members has"
             f" it: wait for {awaited}, start those that are down, or remove those that will not return"
         )

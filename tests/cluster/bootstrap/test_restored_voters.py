@@ -178,3 +178,22 @@ def test_a_host_that_restores_in_place_of_the_first_waits_for_a_second_disk():
         cluster.simulation.advance(2.0)
         assert not is_open(third)
         check_everything_is_kept(cluster, hosts)
+
+
+@pytest.mark.slow
+def test_members_whose_votes_would_crowd_a_zone_do_not_hold_back_writes():
+    with backed_up(peers=6) as (cluster, hosts):
+        cluster.stop(*hosts)
+        for host, zone in zip(hosts, "yzxxxx", strict=True):
+            host.zone, host.settings = zone, dataclasses.replace(host.settings, zone=zone)
+        start_empty(cluster, hosts)
+        check_everything_is_kept(cluster, hosts)
+
+
+@pytest.mark.slow
+def test_a_majority_is_enough_if_there_are_more_initial_members_than_voters():
+    with restoring(peers=7) as (cluster, hosts):
+        cluster.kill(*hosts[4:])
+        cluster.wait(lambda: is_open(hosts[0]))
+        assert cluster.put(hosts[0])
+        assert {host.node_id for host in hosts[:4]} < node(hosts[0]).raft.membership.voters
