@@ -52,8 +52,8 @@ async def test_a_shutdown_revokes_a_waiter_but_leaves_the_holder_until_its_clien
         assert [] == cluster.store.leases()
 
 
-@pytest.mark.parametrize("passes", [0, 2, 5, 10, 20, 40])
-async def test_a_lock_outlives_the_peer_only_if_its_client_was_told(tmp_path, passes):
+@pytest.mark.parametrize("is_disowned", [False, True])
+async def test_a_lock_outlives_the_peer_only_if_its_client_was_told(tmp_path, is_disowned):
     """The application releases the lock and shuts down, so the waiting client's turn comes at the last moment."""
     received = []
     with contextlib.ExitStack() as stack:
@@ -63,7 +63,7 @@ async def test_a_lock_outlives_the_peer_only_if_its_client_was_told(tmp_path, pa
                 items = client.items("lock", name="x", ttl_s=3600, resumable=True)
                 await in_thread(next, items)
                 await until(lambda: 2 == cluster.store.count("locks/"))
-            for _ in range(passes):
+            while is_disowned and cluster._open_peer().lease_holders.running:
                 await trio.lowlevel.checkpoint()
         with contextlib.suppress(NoPeerError, ClusterClosedError):
             received.extend(items)
