@@ -491,6 +491,8 @@ class MembershipChanges:
             probe = self._demotion_probe = DemotionProbe(driver, requested)
         if not driver.voter_manager.has_quorum(after.voters, stored=probe.index) and probe.is_overdue(after.voters):
             working = driver.voter_manager.working(probe.index)
+            if not any(map(driver.admission.is_promotable, working & after.voters)):
+                return None  # the others are shutting down too, so the stuck voters may be the only ones to stay
             if self._identity.node_id not in working:  # a leader commits a change only once its own disk has it
                 driver.node.transfer_leadership(driver.successor(working & after.voters))
                 driver.wake()

@@ -474,7 +474,8 @@ class VoterManager:
         ]
 
     def _role_changes(self) -> MembershipChange | None:
-        if not self.settled:
+        # A sole voter has nobody to demote, and a learner that has caught up with it is known to be alive.
+        if not self.settled and len(self._node.raft.membership.voters) > 1:
             return None
         settings, states = self._settings, self.member_states(silent_learners=False)
         changes = plan_role_changes(

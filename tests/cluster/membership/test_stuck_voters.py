@@ -150,3 +150,17 @@ def test_pods_that_stop_together_on_slow_disks_need_only_one_probe():
         assert simulation.advance_until(lambda: len(raft.membership.voters) < 3, 1.0, 0.001)
         assert began + 2 == raft.membership_index
         assert have_votes(simulation, hosts[2])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("staying", [0, 2])
+@pytest.mark.parametrize("stagger_s", [0.0, 0.45])
+def test_the_only_pod_that_stays_ends_up_as_the_voter_although_its_disk_pauses(staying, stagger_s):
+    with pods() as (simulation, hosts):
+        stayer = hosts.pop(staying)
+        stayer.volume.hang(simulation.now, 0.8)
+        for host in hosts:
+            host.delete(gracefully=True)
+            simulation.advance(stagger_s)
+        assert have_votes(simulation, stayer)
+        assert can_write(simulation, stayer, RESUMES_S)
