@@ -32,13 +32,19 @@ __all__ = ["Departure", "ShutdownDeadline"]
 class Departure:
     """The shutdown steps that run after the data directory is released, so that they do not delay a successor."""
 
-    def __init__(self, runtime: Runtime, backup: ContinuousBackup | None, *, leader: str, last_copy: bool) -> None:
-        """``leader`` is the id of the last known leader at the time the shutdown started."""
+    def __init__(
+        self, runtime: Runtime, backup: ContinuousBackup | None, *, leader: str, last_copy: bool, taken_over: bool
+    ) -> None:
+        """``leader`` is the id of the last known leader at the time the shutdown started.
+
+        ``taken_over`` means that this process took the peer over from another worker.
+        """
         self._node_id = runtime.identity.node_id
         self._runtime = runtime
         self._backup = backup
         self._leaders = {leader, runtime.driver.node.raft.leader}
         self._last_copy = last_copy
+        self._taken_over = taken_over
         self.stop_notice = ""
         """The stop notice for this peer's hellos, or an empty string while it takes part in consensus."""
         self.holds_last_copy = last_copy and runtime.replica.keyspace.revision > 0
@@ -83,7 +89,7 @@ class Departure:
         is_final = not follows and self._has_every_write()
         has_resumed = is_taken_over if raft.membership.voters == {raft.id} else None  # a successor needs nobody else
         # Workers stop one after another, so one may take over the peer of a cluster that has already stopped.
-        keeps_mark = not driver.leader_contact.has_known_leader
+        keeps_mark = self._taken_over and not driver.leader_contact.has_known_leader
         if await backup.finish(is_final=is_final, keeps_mark=keeps_mark, has_resumed=has_resumed):
             self.holds_last_copy = False
 

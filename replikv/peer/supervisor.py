@@ -376,7 +376,9 @@ class Supervisor:
             await self.lease_holders.cancel_all(deadline - (1 - HOLDERS_SHARE) * limit_s)
         if self.runtime.running and (self.backup or self.config.ephemeral):
             last_copy = self.config.ephemeral and is_last_copy(self.runtime)
-            self.departure = Departure(self.runtime, self.backup, leader=leader, last_copy=last_copy)
+            self.departure = Departure(
+                self.runtime, self.backup, leader=leader, last_copy=last_copy, taken_over=self.config.taken_over
+            )
         await self.runtime.step_down(transfer_deadline)
         if self.departure is not None:
             await self.departure.notify_voters(deadline)

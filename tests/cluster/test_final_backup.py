@@ -150,14 +150,15 @@ def test_a_worker_that_takes_over_after_the_cluster_has_stopped_keeps_the_mark()
 
 
 @pytest.mark.slow
-def test_a_host_that_is_started_alone_and_stopped_again_keeps_the_mark():
+def test_a_host_that_is_started_alone_and_stopped_again_leaves_no_mark():
+    """It cannot tell whether the others are down, or are accepting writes on the other side of a partition."""
     with backed_up() as (cluster, hosts):
         cluster.stop(*hosts)
         hosts[1].down = False
         hosts[1].start()
         cluster.simulation.advance(3.0)
         cluster.stop(hosts[1])
-        assert COMPLETE == cluster.newest_backup()
+        assert ([], False) == cluster.newest_backup()
 
 
 @pytest.mark.slow
