@@ -16,6 +16,7 @@ from typing import Final
 import trio
 
 from replikv.errors import OutcomeUnknownError, UnavailableError
+from replikv.peer.snapshots.channel import RESPONSE_TIMEOUT_S
 from replikv.testing.simulator.chaos import Chaos
 from replikv.testing.simulator.host import Host
 from replikv.testing.simulator.network import between
@@ -166,7 +167,9 @@ class Outage:
             return
         paused = [process.stalled_until for host in hosts for process in host.processes.values()]
         world.advance(max(0.0, max([*paused, *(host.volume.hangs_until for host in hosts)], default=0.0) - world.now))
-        is_ready = world.advance_until(lambda: all(host.ready for host in self._working_voters()), _RESUME_S)
+        # The leader sends one snapshot at a time, so a voter may be queued behind each transfer to a hung disk.
+        limit_s = _RESUME_S + RESPONSE_TIMEOUT_S * len(self._faulty_hosts) * (world.options.outage == "hung")
+        is_ready = world.advance_until(lambda: all(host.ready for host in self._working_voters()), limit_s)
         if not is_ready and self._is_minority():
             self._fail("a healthy voter did not become ready")
         if not self._resumes():
