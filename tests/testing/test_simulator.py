@@ -59,6 +59,7 @@ REGRESSION_SEEDS = [
     9200541,
     9102416,  # the simulator mistook the record of a job's timeout for the record of its return
     9200529,  # the simulator did not measure the bootstrap timeout on the peer's own clock
+    9300173,  # a peer that crashed while rejoining was refused, after a lagging member made it rejoin once more
 ]
 """Seeds that led to fixes. A change in timing sends a seed down another path, so each fix also has its own test."""
 SHORT = {"chaos_s": "3", "clients": "3", "think_s": "0.2", "disaster": "none", "late_starts": "0"}

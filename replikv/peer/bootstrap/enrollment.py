@@ -119,7 +119,8 @@ class Enrollment:
         attributes = dict(self._attributes)
         if joining.learner:
             attributes[LEARNER] = "always"
-        if self._config.may_replace or outdated:
+        # A crash during a rejoin leaves an unused incarnation that the membership may record, so allow replacing it.
+        if self._config.may_replace or outdated or (previous is not None and previous.unused):
             attributes[REPLACES] = "yes"
         return Joiner(
             self._transport,

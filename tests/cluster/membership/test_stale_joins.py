@@ -1,10 +1,13 @@
-"""A join request can outlive its process, and replace the next process that has joined under the same node id."""
+"""A join ends with the running process as the member, despite a delayed request or a lagging member's refusal."""
+
+import math
 
 import pytest
 from support.simulated import can_write, machines, start
 
 from replikv.peer.membership.messages import JoinRequest
 from replikv.peer.runtime import Runtime
+from replikv.testing.simulator.network import between
 
 
 @pytest.mark.parametrize("in_memory", [True, False])
@@ -31,3 +34,30 @@ def test_a_peer_that_is_replaced_before_its_first_snapshot_joins_again(monkeypat
         assert answers
         assert simulation.advance_until(lambda: host.node_id in simulation.oracle.membership.voters, 10.0)
         assert host.node.incarnation == simulation.oracle.membership.members[host.node_id].incarnation
+
+
+def test_a_peer_killed_while_rejoining_gets_back_in_although_a_lagging_member_says_that_it_is_removed():
+    """With ``members=`` alone, it restarts as an empty initial member, under the incarnation that was just recorded."""
+    with machines(start="members", peers=5, remove_after_s=5.0, crashes=1.0) as (simulation, stopped):
+        *majority, lagging, host = start(simulation, list(stopped))
+        network = simulation.site.network
+
+        def partition(one, others):
+            return network.partition(between([one], others), math.inf, "test")
+
+        def has_meta():
+            return any(path.name == "meta" for path in host.volume.disk.files())
+
+        reconnect = partition(host, [*majority, lagging])
+        assert simulation.advance_until(lambda: host.node_id not in lagging.node.raft.membership.ids, 20.0)
+        partition(lagging, majority)
+        reconnect()
+        assert simulation.advance_until(lambda: not has_meta(), 4.0, 0.0002)
+        host.kill()
+        partition(host, majority)
+        host.start()
+        simulation.advance(1.0)
+        network.heal()
+
+        assert simulation.advance_until(lambda: host.ready, 20.0)
+        assert can_write(simulation, host)
