@@ -15,7 +15,7 @@ from replikv.peer.bootstrap.expect import ExpectBootstrap
 from replikv.peer.bootstrap.joining import Joiner
 from replikv.peer.bootstrap.rejoining import Rejoin
 from replikv.peer.config import Joining, PeerConfig
-from replikv.peer.membership.attributes import LEARNER, REPLACES
+from replikv.peer.membership.attributes import LEARNER, REPLACES, SUCCEEDS
 from replikv.peer.membership.initial_members import initial_cluster_id
 from replikv.peer.persister import FULL_RETRY_S
 from replikv.peer.runtime import Runtime
@@ -119,9 +119,10 @@ class Enrollment:
         attributes = dict(self._attributes)
         if joining.learner:
             attributes[LEARNER] = "always"
-        # A crash during a rejoin leaves an unused incarnation that the membership may record, so allow replacing it.
-        if self._config.may_replace or outdated or (previous is not None and previous.unused):
+        if self._config.may_replace or outdated:
             attributes[REPLACES] = "yes"
+        elif previous is not None and previous.unused:  # the membership may record it, if a crash interrupted a rejoin
+            attributes[SUCCEEDS] = previous.identity.incarnation
         return Joiner(
             self._transport,
             self._config.settings,

@@ -37,6 +37,7 @@ __all__ = [
     "SPREADS",
     "STORAGE",
     "STRANDED",
+    "SUCCEEDS",
     "VERSION",
     "VOLATILE",
     "WORKER_OF",
@@ -65,6 +66,8 @@ HOLDS_LEASE: Final = "no"
 """The ``STRANDED`` value of a worker that may still rely on a lease, which a quorum recovery would revoke."""
 RECOVERED: Final = "recovered"
 """The attribute that marks a quorum recovery survivor. It holds the index where the log restarted and the Unix time."""
+SUCCEEDS: Final = "succeeds"
+"""The attribute that holds a joining peer's previous incarnation, if that never voted. The peer may replace it."""
 RESTORING: Final = "restoring"
 """The attribute that holds the number of initial voters, on the member that has restored a backup for them. The cluster
 accepts no writes until it is removed (see ``restoring.py``). A leader of an earlier release removes it at once."""
@@ -120,7 +123,7 @@ WORKER_OF: Final = "worker-of"
 SILENT: Final = "silent"
 """The attribute that is set on a removal if the leader removed the member for being unreachable."""
 UNRECORDED: Final = frozenset(
-    {CATCHING_UP, EMPTY, PREVIOUS_INCARNATION, INITIAL_MEMBERS, PARTNER, REJOINS, REPLACES, RUN, STRANDED}
+    {CATCHING_UP, EMPTY, PREVIOUS_INCARNATION, INITIAL_MEMBERS, PARTNER, REJOINS, REPLACES, RUN, STRANDED, SUCCEEDS}
 )
 """The attributes that are never stored in the membership."""
 GRANTED: Final = frozenset({LEARNER, RECOVERED, RESTORING})

@@ -36,6 +36,7 @@ from replikv.peer.membership.attributes import (
     REPLACES,
     RUN,
     SILENT,
+    SUCCEEDS,
     is_permanent_learner,
     kind_of,
     recorded_attributes,
@@ -349,7 +350,8 @@ class MembershipChanges:
             return None
         if node_id == own.node_id or self._transport.is_connected(node_id):
             return f"{Refused.NODE_ID}: another process runs as {node_id!r} in this cluster: give each its own node id"
-        if not kind_of(record.attributes).is_durable or REPLACES in request.attributes:
+        may_replace = REPLACES in request.attributes or request.attributes.get(SUCCEEDS) == record.incarnation
+        if may_replace or not kind_of(record.attributes).is_durable:
             # The member's state is lost. The change removes the old incarnation's vote, and the new incarnation, which
             # has never voted, becomes a learner.
             return None
@@ -487,12 +489,11 @@ class MembershipChanges:
         if after.voters <= membership.voters and len(after.voters) // 2 < len(membership.voters) // 2:
             return changes, after  # the quorum shrinks along with the voters
         probe = self._demotion_probe
-        if probe is None or not probe.serves(requested):
-            probe = self._demotion_probe = DemotionProbe(driver, requested)
+        if probe is None or not probe.reuse():
+            self._demotion_probe = None  # in case the new probe is dropped
+            probe = self._demotion_probe = DemotionProbe(driver)
         if not driver.voter_manager.has_quorum(after.voters, stored=probe.index) and probe.is_overdue(after.voters):
             working = driver.voter_manager.working(probe.index)
-            if not any(map(driver.admission.is_promotable, working & after.voters)):
-                return None  # the others are shutting down too, so the stuck voters may be the only ones to stay
             if self._identity.node_id not in working:  # a leader commits a change only once its own disk has it
                 driver.node.transfer_leadership(driver.successor(working & after.voters))
                 driver.wake()

@@ -7,19 +7,22 @@ idle cluster, neither lags behind. The leader therefore appends an empty entry, 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from typing import Final
 
 import trio
 
 from replikv.peer.driver import Driver
-from replikv.raft.membership import MemberChange
 
 __all__ = ["DemotionProbe", "append_probe"]
 
 STUCK_SHARE: Final = 1 / 3
 """How much longer than the fastest remaining voter another one may take to store a probe, as a fraction of the election
-timeout or of the shutdown timeout, whichever is shorter. The rest leaves time for a new leader and a second probe."""
+timeout or of half the shutdown timeout, whichever is shorter. That leaves time for a new leader and a second probe."""
+
+LAST_PODS_SHARE: Final = 1.0
+"""Like ``STUCK_SHARE``, if the voters that have stored the probe are shutting down too. Unless those return, the slow
+voters are the only ones to stay."""
 
 
 def append_probe(driver: Driver) -> int:
@@ -32,21 +35,20 @@ def append_probe(driver: Driver) -> int:
 
 
 class DemotionProbe:
-    """The probe for a voter's request to be demoted. It outlives each attempt, which may be shorter than a sync."""
+    """The probe for the pods that are asking to be demoted. One attempt may be shorter than a sync."""
 
-    def __init__(self, driver: Driver, changes: Sequence[MemberChange]) -> None:
+    def __init__(self, driver: Driver) -> None:
         """Append the probe. May raise ProposalDroppedError."""
         self._driver = driver
-        # The changes name the voter's incarnation and run, so a later shutdown never reuses this probe.
-        self._changes = changes
         self._term = driver.node.raft.term
         self.index = driver.voter_manager.probe_index = append_probe(driver)
-        self._shared_until = trio.current_time() + driver.settings.election_timeout_s
-        self._overdue_at = math.inf
+        self._used_at = trio.current_time()
+        self._first_stored_at = math.inf
 
-    def serves(self, changes: Sequence[MemberChange]) -> bool:
-        """Return whether this probe can decide a request. Pods that stop together share one."""
-        is_recent = changes == self._changes or trio.current_time() < self._shared_until
+    def reuse(self) -> bool:
+        """Return whether this probe can decide another attempt, which it cannot after a pause or in a later term."""
+        before, self._used_at = self._used_at, trio.current_time()
+        is_recent = self._used_at < before + self._driver.settings.election_timeout_s
         return is_recent and self._term == self._driver.node.raft.term
 
     def is_overdue(self, voters: Collection[str]) -> bool:
@@ -54,8 +56,8 @@ class DemotionProbe:
 
         The time runs from when the first of them has stored it, so that equally slow disks are not mistaken for stuck.
         """
-        now, settings = trio.current_time(), self._driver.settings
-        if self._driver.voter_manager.working(self.index).intersection(voters):
-            wait_s = STUCK_SHARE * min(settings.election_timeout_s, settings.shutdown_timeout_s)
-            self._overdue_at = min(self._overdue_at, now + wait_s)
-        return now >= self._overdue_at
+        now, driver, settings = trio.current_time(), self._driver, self._driver.settings
+        if working := driver.voter_manager.working(self.index).intersection(voters):
+            self._first_stored_at = min(self._first_stored_at, now)
+        share = STUCK_SHARE if any(map(driver.admission.is_promotable, working)) else LAST_PODS_SHARE
+        return now >= self._first_stored_at + share * min(settings.election_timeout_s, settings.shutdown_timeout_s / 2)

@@ -474,8 +474,9 @@ class VoterManager:
         ]
 
     def _role_changes(self) -> MembershipChange | None:
-        # A sole voter has nobody to demote, and a learner that has caught up with it is known to be alive.
-        if not self.settled and len(self._node.raft.membership.voters) > 1:
+        # A sole voter that is shutting down cannot wait, and a learner that has caught up with it is certainly alive.
+        raft = self._node.raft
+        if not self.settled and (len(raft.membership.voters) > 1 or self._admission.is_promotable(raft.id)):
             return None
         settings, states = self._settings, self.member_states(silent_learners=False)
         changes = plan_role_changes(
@@ -485,7 +486,7 @@ class VoterManager:
             ephemeral_after_s=settings.ephemeral_voter_replace_after_s,
             alive_within_s=settings.election_timeout_s,
         )
-        if restorer(membership := self._node.raft.membership):
+        if restorer(membership := raft.membership):
             changes = plan_restore(
                 membership,
                 changes,

@@ -5,6 +5,7 @@ import math
 import pytest
 from support.simulated import can_write, machines, start
 
+from replikv import WrongClusterError
 from replikv.peer.membership.messages import JoinRequest
 from replikv.peer.runtime import Runtime
 from replikv.testing.simulator.network import between
@@ -36,28 +37,48 @@ def test_a_peer_that_is_replaced_before_its_first_snapshot_joins_again(monkeypat
         assert host.node.incarnation == simulation.oracle.membership.members[host.node_id].incarnation
 
 
+def partition(simulation, host, others):
+    return simulation.site.network.partition(between([host], others), math.inf, "test")
+
+
+def remove_unseen(simulation, hosts):
+    """Have a host removed as unresponsive, and let it rejoin where one member cannot see that."""
+    *majority, lagging, host = hosts
+    reconnect = partition(simulation, host, [*majority, lagging])
+    assert simulation.advance_until(lambda: host.node_id not in lagging.node.raft.membership.ids, 20.0)
+    partition(simulation, lagging, majority)
+    reconnect()
+    return majority, host
+
+
+def restart_beside_the_lagging_member(simulation, host, majority):
+    partition(simulation, host, majority)
+    host.start()
+    simulation.advance(1.0)
+    simulation.site.network.heal()
+
+
 def test_a_peer_killed_while_rejoining_gets_back_in_although_a_lagging_member_says_that_it_is_removed():
     """With ``members=`` alone, it restarts as an empty initial member, under the incarnation that was just recorded."""
     with machines(start="members", peers=5, remove_after_s=5.0, crashes=1.0) as (simulation, stopped):
-        *majority, lagging, host = start(simulation, list(stopped))
-        network = simulation.site.network
-
-        def partition(one, others):
-            return network.partition(between([one], others), math.inf, "test")
-
-        def has_meta():
-            return any(path.name == "meta" for path in host.volume.disk.files())
-
-        reconnect = partition(host, [*majority, lagging])
-        assert simulation.advance_until(lambda: host.node_id not in lagging.node.raft.membership.ids, 20.0)
-        partition(lagging, majority)
-        reconnect()
-        assert simulation.advance_until(lambda: not has_meta(), 4.0, 0.0002)
+        majority, host = remove_unseen(simulation, start(simulation, list(stopped)))
+        files = host.volume.disk.files
+        assert simulation.advance_until(lambda: all(path.name != "meta" for path in files()), 4.0, 0.0002)
         host.kill()
-        partition(host, majority)
-        host.start()
-        simulation.advance(1.0)
-        network.heal()
+        restart_beside_the_lagging_member(simulation, host, majority)
 
         assert simulation.advance_until(lambda: host.ready, 20.0)
         assert can_write(simulation, host)
+
+
+def test_an_empty_peer_does_not_replace_a_member_because_a_lagging_member_says_that_it_is_removed():
+    with machines(start="members", peers=5, remove_after_s=5.0, crashes=1.0) as (simulation, stopped):
+        majority, host = remove_unseen(simulation, start(simulation, list(stopped)))
+        assert simulation.advance_until(lambda: host.node_id in simulation.oracle.membership.voters, 3.0)
+        incarnation, host.errors = host.node.incarnation, []
+        host.lose_disk()
+        restart_beside_the_lagging_member(simulation, host, majority)
+
+        assert simulation.advance_until(lambda: host.errors, 20.0)
+        assert isinstance(host.errors[0], WrongClusterError)
+        assert incarnation == simulation.oracle.membership.members[host.node_id].incarnation

@@ -164,3 +164,14 @@ def test_the_only_pod_that_stays_ends_up_as_the_voter_although_its_disk_pauses(s
             simulation.advance(stagger_s)
         assert have_votes(simulation, stayer)
         assert can_write(simulation, stayer, RESUMES_S)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("deleted", "recycled"), [(0, 1), (1, 0)])
+def test_writes_resume_if_one_pod_is_deleted_and_another_recycled_beside_a_hung_disk(deleted, recycled):
+    with pods(workers=2) as (simulation, hosts):
+        break_pod(simulation, hosts[2], "hung")
+        hosts[deleted].delete(gracefully=True)
+        recycle(simulation, hosts[recycled])
+        hosts[recycled].start()
+        assert can_write(simulation, hosts[recycled], RESUMES_S)
