@@ -239,7 +239,7 @@ FOCUSES: Final = {
         busy=(0.7, 1.0),
         hanging_disks=0.3,
         transfers=0.1,
-        outage="hung",
+        outage=("full", "hung"),
         chaos_s=4.0,
     ),
     "snapshots": Focus(

@@ -285,7 +285,7 @@ class Options:
             drawn = dataclasses.replace(drawn, clients=1, think_s=5.0, holders=0, users=0, jobs=0)
         else:
             drawn = dataclasses.replace(drawn, ttl_writers=Random(f"TTLs of {seed}").randrange(2))  # noqa: S311
-        may_be_full = drawn.outage == "hung" and focus != "busy leader"  # which needs a successor that hangs
+        may_be_full = drawn.outage == "hung" and focus != "busy leader"  # which chooses between the two itself
         if may_be_full and Random(f"disks of {seed}").random() < 1 / 3:  # noqa: S311
             drawn = dataclasses.replace(drawn, outage="full")
         return drawn._with_safe_drift(random.random())
