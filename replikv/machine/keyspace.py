@@ -271,6 +271,10 @@ class Keyspace:
         """Return the first ``limit`` keys that are currently in the range, in order. O(log n + limit)."""
         return keys.select(self._live, limit)
 
+    def key_at(self, keys: KeyRange, index: int) -> str:
+        """Return the range's key with this index, which must be less than its count. O(log n)."""
+        return self._live.at(self._live.bisect_left(keys.start) + index)
+
     def iterate_keys(self, keys: KeyRange) -> Iterator[str]:
         """Iterate over the range in order. The map must not change while iterating. O(log n), then O(1) per key."""
         return keys.iterate(self._live)

@@ -198,6 +198,18 @@ class SortedKeys:
         before = sum(page.count for page in islice(self._pages, number))
         return before + sum(map(len, islice(self._pages[number].blocks, block))) + at
 
+    def at(self, rank: int) -> str:
+        """Return the key that has ``rank`` keys below it. This is the inverse of :meth:`bisect_left`, and as fast."""
+        for page in self._pages:
+            if rank >= page.count:
+                rank -= page.count
+                continue
+            for block in page.blocks:
+                if rank < len(block):
+                    return block[rank]
+                rank -= len(block)
+        raise IndexError(rank)
+
     def count_between(self, start: str, stop: str) -> int:
         """Return the number of keys in [``start``, ``stop``), where ``start < stop``. A short range takes O(log n)."""
         page, first, skipped = self._locate(start, after=False)

@@ -125,7 +125,7 @@ class SortedKeysComparison(RuleBasedStateMachine):
     @invariant()
     def they_are_the_same(self) -> None:
         """All keys and the internal counts are correct."""
-        assert list(self.model) == list(self.keys)
+        assert list(self.model) == list(self.keys) == [self.keys.at(rank) for rank in range(len(self.keys))]
         check(self.keys)
 
 
