@@ -67,6 +67,12 @@ _BRIDGED_PASSAGES: Final = {
             " cluster."
         ),
     },
+    "ServiceRegistry.balancer": {
+        "and so does a program that creates a balancer for each call.": (
+            "and so does a program that creates a balancer for each call. Functions passed as ``failures`` or ``where``"
+            " run in the peer's thread, so they must be fast and must not call the cluster."
+        ),
+    },
     "Balancer": {", as measured by trio's clock": ""},
 }
 """Replacements that apply to both the asyncio and the threads API."""

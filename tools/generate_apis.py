@@ -548,6 +548,8 @@ class Writer:
     def default(self, value: object) -> str:
         if value is RAISE:
             return self.use("replikv.store.arguments", "RAISE")
+        if isinstance(value, type):
+            return value.__name__
         if value is inspect.getattr_static(replikv.Contenders, "nearest") or callable(value):
             return "replikv.Contenders.nearest"
         return repr(value)

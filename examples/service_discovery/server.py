@@ -8,6 +8,7 @@ Besides replikv, the server needs the grpcio package.
 
 import contextlib
 import sys
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
@@ -31,6 +32,7 @@ def serving(name: str, address: str) -> Iterator[None]:
     server.add_insecure_port(address)
     server.start()
     yield
+    time.sleep(1)  # clients need a moment to learn that the address has left the list
     server.stop(grace=1).wait()  # let calls in progress finish
 
 
@@ -39,7 +41,7 @@ async def main(name: str, address: str, peer_address: str, join: str) -> None:
     with serving(name, address), stop_on_signal():
         async with (
             Cluster(name, address=peer_address, join=[join]) as cluster,
-            ServiceRegistry(cluster.store, ttl_s=5).register("greeter", address, metadata=endpoint),
+            ServiceRegistry(cluster.store, ttl_s=5).register("greeter", address, metadata=endpoint, wait=False),
         ):
             await trio.sleep_forever()
 

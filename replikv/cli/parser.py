@@ -32,10 +32,11 @@ read and write keys:
   ls               list keys
   watch            print changes as they happen
 
-manage settings and jobs:
+manage settings, jobs and services:
   settings         list the live settings, show their history, or undo a change
   check            try new code's settings classes on the stored values
   jobs             list the scheduled jobs; show, run, pause or resume one
+  services         list the registered endpoints; drain or resume one
   page             serve the dashboard for settings, jobs and the cluster
 
 check the cluster:

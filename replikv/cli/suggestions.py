@@ -10,7 +10,7 @@ __all__ = ["CLIENT_COMMANDS", "option_suggestion", "suggestion"]
 
 CLIENT_COMMANDS: Final = (
     "get", "put", "del", "ls", "watch", "lock", "lead", "settings", "jobs", "status", "members", "doctor", "top",
-    "member", "transfer-leader", "snapshot", "backup", "check",
+    "member", "transfer-leader", "snapshot", "backup", "check", "services",
 )  # fmt: skip
 """The commands that talk to a running peer and require the ``cli`` extra."""
 
@@ -22,7 +22,8 @@ _FOREIGN_COMMANDS: Final = {
     "kv export": "export",
     "kv import": "import",
     "kv": "get', 'put', 'ls' or 'del",
-    "catalog services": "ls services/",
+    "catalog services": "services",
+    "maint": "services drain",
     "operator raft list-peers": "members",
     "operator raft remove-peer": "member remove",
     "operator raft transfer-leader": "transfer-leader",
@@ -76,6 +77,7 @@ _FOREIGN_COMMANDS: Final = {
     "list": "ls",
     "dir": "ls",
     "health": "doctor",
+    "drain": "services drain",
     "validate": "check",
     "start": "run",
     "serve": "run",

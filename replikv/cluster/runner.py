@@ -160,8 +160,9 @@ class Runner:
 
     def notices(self) -> list[str]:
         """Like :meth:`findings`, for those that are not problems."""
-        peer = self.created_peer
-        return self.registrations.notices() + ([] if peer is None else peer.monitor.notices())
+        peer, run = self.created_peer, self.link.run
+        of_recipes = [] if run is None else list(dict.fromkeys(run.notices.copy()))
+        return self.registrations.notices() + of_recipes + ([] if peer is None else peer.monitor.notices())
 
     def _for_workers(self, config: ClusterConfig) -> tuple[WorkerSlots, Lifecycle]:
         """Create the worker slots and the host's peer. This is done each time the cluster starts."""

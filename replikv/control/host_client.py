@@ -97,7 +97,7 @@ class HostClient(ControlClient):
 
     def items(self, name: str, /, **arguments: Any) -> Generator[Any, None, Any]:
         """Implement :meth:`ControlClient.items`."""
-        if name in ("list", "watch") and self._worker_sockets:
+        if name in ("list", "watch", "services") and self._worker_sockets:
             reader = self._reader(arguments.get("key") or arguments.get("prefix", ""))
             if reader is not self._host:
                 return self._items(reader, name, arguments)

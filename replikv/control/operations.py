@@ -29,6 +29,7 @@ from replikv.control.leases import describe_leases
 from replikv.control.nested_settings import find_secrets
 from replikv.control.notices import read_notices
 from replikv.control.rendering import is_large, render
+from replikv.control.services import drain_service, list_services
 from replikv.control.settings import LiveSettings
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.jobs.status import collect_job_findings, collect_job_notices
@@ -37,6 +38,7 @@ from replikv.peer.monitoring.full_disks import full_voters
 from replikv.peer.snapshots.backup import capture_backup
 from replikv.peer.snapshots.slices import chunks_in_slices
 from replikv.process.threads import run_in_thread
+from replikv.services.drains import EndpointKeys
 from replikv.storage.backups import Backup
 from replikv.storage.filesystem import TEMPORARY_SUFFIX
 from replikv.storage.volumes import may_be_ephemeral
@@ -378,6 +380,34 @@ class Operations:
     async def steer_job(self, name: str, action: str) -> None:
         """Apply the action "run", "pause" or "resume" to a job."""
         await steer_job(self._cluster.store, name, action)
+
+    # -- services ------------------------------------------------------------------------------------------------------
+
+    async def services(self, prefix: str = "") -> None:
+        """Stream the endpoints and then the drains of the registry in a scope, from the local replica.
+
+        Each item has a ``service`` and an ``address``. An endpoint adds its ``metadata``. A drain adds ``drained``, and
+        its ``lease``, which is null unless it has a TTL.
+        """
+
+        def shown(entry: Entry) -> Any:
+            return self._all_for_display([_entry(entry) | {"key": prefix + entry.key}])[0]["value"]
+
+        await list_services(self._cluster.store._pinned(), prefix, self._send, shown)
+
+    async def drain_service(
+        self, service: str, address: str, ttl_s: float | None = None, prefix: str = ""
+    ) -> dict[str, bool]:
+        """See ``ServiceRegistry.drain``.
+
+        The result says whether the endpoint ``was_listed``, whether the call ``kept_earlier``, a drain that lasts
+        longer, and whether a process that ignores drains has ``relisted`` the endpoint within half a second.
+        """
+        return await drain_service(EndpointKeys(self._cluster.store.scoped(prefix), service, address), ttl_s)
+
+    async def resume_service(self, service: str, address: str, prefix: str = "") -> bool:
+        """See ``ServiceRegistry.resume``."""
+        return await EndpointKeys(self._cluster.store.scoped(prefix), service, address).resume()
 
     # -- locks and leaderships -----------------------------------------------------------------------------------------
 

@@ -17,10 +17,12 @@ from replikv.machine.commands import encode_key
 from replikv.machine.json_values import from_json, to_json
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.leases import TTL_MS_MAX
-from replikv.machine.record import unpack_record
+from replikv.machine.ranges import KeyRange
+from replikv.machine.record import lease_of, unpack_record
+from replikv.machine.reserved_keys import DRAINS_PREFIX
 from replikv.machine.values import decode_value, encode_value
 
-__all__ = ["FORMAT", "ExportReader", "count_leased", "export_lines"]
+__all__ = ["FORMAT", "ExportReader", "count_exported", "count_leased", "export_lines"]
 
 FORMAT: Final = "replikv-export"
 VERSION: Final = 1
@@ -34,11 +36,18 @@ def count_leased(keyspace: Keyspace) -> int:
     return sum(map(attachments.count, attachments.leases()))
 
 
+def count_exported(keyspace: Keyspace, leased_left_out: int) -> int:
+    """Return the number of keys in an export that omits this many leased keys."""
+    drains = keyspace.scan(KeyRange(prefix=DRAINS_PREFIX))
+    return len(keyspace) - leased_left_out - sum(not lease_of(record) for _, record in drains)
+
+
 def export_lines(keyspace: Keyspace, about: dict[str, str], ttls_ms: Mapping[str, int] | None = None) -> Iterator[str]:
     """Yield the header, and then one line for each key, in key order. Each line ends with a newline.
 
     A key with a lease is omitted unless ``ttls_ms`` gives the time that it has left. Its line also names the lease, so
-    that it is skipped, and not made permanent, if it is copied into a file of version 1.
+    that it is skipped, and not made permanent, if it is copied into a file of version 1. Drains are omitted, because
+    they concern this cluster's servers.
 
     ``about`` is merged into the header. Each key's revisions and version are informational only.
     """
@@ -46,11 +55,11 @@ def export_lines(keyspace: Keyspace, about: dict[str, str], ttls_ms: Mapping[str
     ttls_ms = ttls_ms or {}
     leased = count_leased(keyspace) - len(ttls_ms)
     header = {"format": FORMAT, "format-version": format_version, "revision": keyspace.revision}
-    yield _dumps(header | {"keys": len(keyspace) - leased, "leased-keys-left-out": leased} | about)
+    yield _dumps(header | {"keys": count_exported(keyspace, leased), "leased-keys-left-out": leased} | about)
     for key, record in keyspace.scan():
         value, created, modified, version, lease = unpack_record(record)
         assert value is not None  # scans skip tombstones
-        if not lease or key in ttls_ms:
+        if key in ttls_ms or not (lease or key.startswith(DRAINS_PREFIX)):
             line = {"key": key, "value": to_json(decode_value(value))}
             if lease:
                 line |= {"ttl_s": ttls_ms[key] / 1000, "lease": lease}

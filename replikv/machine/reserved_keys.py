@@ -4,7 +4,15 @@ from typing import Final
 
 from replikv.machine.ranges import KeyRange
 
-__all__ = ["HISTORY_PREFIX", "LIMITS_PREFIX", "RESERVED_END", "RESERVED_PREFIX", "hides_reserved", "visible_parts"]
+__all__ = [
+    "DRAINS_PREFIX",
+    "HISTORY_PREFIX",
+    "LIMITS_PREFIX",
+    "RESERVED_END",
+    "RESERVED_PREFIX",
+    "hides_reserved",
+    "visible_parts",
+]
 
 RESERVED_PREFIX: Final = "_replikv/"
 """The prefix of replikv's internal keys, such as those used by ``cluster.leading``.
@@ -17,6 +25,9 @@ RESERVED_END: Final = "_replikv0"
 
 HISTORY_PREFIX: Final = RESERVED_PREFIX + "history/"
 """The prefix of the history of settings (see ``store/bound/history.py``)."""
+
+DRAINS_PREFIX: Final = RESERVED_PREFIX + "drained/"
+"""The prefix of the records of drained endpoints (see ``services/drains.py``)."""
 
 LIMITS_PREFIX: Final = RESERVED_PREFIX + "limits/"
 """The prefix of rate limit windows (see ``limits.py``)."""

@@ -27,7 +27,7 @@ from typing import Final, Protocol
 
 from replikv.errors import ConfigurationError, EncodingError
 from replikv.machine.cluster_settings import EXPIRY_VERSION, Versions
-from replikv.machine.jsonlines import ExportReader, count_leased, export_lines
+from replikv.machine.jsonlines import ExportReader, count_exported, count_leased, export_lines
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import pack_record
 from replikv.machine.replica import Replica
@@ -261,7 +261,7 @@ class ExportedLines(Iterator[str]):
         Such keys are used for locks, leader elections, running jobs and service registrations, for example. Without
         ``with_ttl``, they also include every key with a TTL.
         """
-        self.keys = len(keyspace) - self.leased_keys_left_out
+        self.keys = count_exported(keyspace, self.leased_keys_left_out)
         """The number of exported keys."""
 
     def __next__(self) -> str:

@@ -1,52 +1,26 @@
-"""A service registry: any process can look up a service's addresses, and the addresses of dead processes disappear.
-
-Endpoints are stored as ``services/SERVICE/ADDRESS`` keys in the registry's store. Each key is attached to the lease of
-the registration that wrote it last. If an address is registered twice, the later registration therefore wins, and
-ending the earlier one does not delete the key. Each registration watches its key and recreates it if it is deleted, so
-the earlier registration is listed again when the later one ends.
-"""
+"""A service registry: any process can look up a service's addresses, and the addresses of dead processes disappear."""
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import inspect
 import itertools
-import re
-from collections.abc import AsyncGenerator, Iterator
-from typing import Any, Final
+import secrets
+from collections.abc import AsyncGenerator, Callable, Iterator
+from typing import Any, cast
 
 import trio
 
-from replikv import (
-    ClusterClosedError,
-    Compare,
-    ConfigurationError,
-    EncodingError,
-    Entry,
-    Lease,
-    LeaseExpiredError,
-    Put,
-    QuotaExceededError,
-    ReplikvError,
-    Store,
-    Txn,
-    UnavailableError,
-)
-from replikv.process.logs import get_logger
+from replikv import ClusterClosedError, ConfigurationError, ReplikvError, Store
 from replikv.recipes.arguments import check_seconds
 from replikv.recipes.changes import wait_changed
 from replikv.recipes.names import check_store, recipe_prefix
+from replikv.recipes.registration import Registration
+from replikv.services.drains import EndpointKeys
+from replikv.services.endpoints import is_endpoint
 
 __all__ = ["Balancer", "Endpoint", "EndpointWatch", "NoEndpointError", "Registration", "ServiceRegistry"]
-
-_NETWORK_ADDRESS: Final = re.compile(r"[\w+.:-]+:/\S+|[\w-]+(\.[\w-]+){2,}|(?!\d+:)[\w.:%\[\]-]+:\d+(/\S*)?")
-"""Matches a URL, an IPv4 address, a qualified host name or ``HOST:PORT``, but not a time of day."""
-
-_ADDRESS_FIELDS: Final = frozenset({"addr", "address", "endpoint", "host", "hostname", "ip", "port", "uri", "url"})
-_ADDRESS_FIELD_IN_JSON: Final = re.compile(rf'"({"|".join(sorted(_ADDRESS_FIELDS))})"\s*:', re.IGNORECASE)
-
-_SEARCHED_MAX: Final = 4096
-"""How much of a text is searched for an address field. Every lookup repeats the search, in the event loop."""
 
 
 class NoEndpointError(ReplikvError, LookupError):
@@ -101,7 +75,13 @@ class ServiceRegistry:
 
     @contextlib.asynccontextmanager
     async def register(
-        self, service: str, address: str, *, metadata: dict[str, Any] | None = None
+        self,
+        service: str,
+        address: str,
+        *,
+        metadata: dict[str, Any] | None = None,
+        wait: bool = True,
+        withdraw_on_stop: bool = False,
     ) -> AsyncGenerator[Registration]:
         """Return a context manager that keeps an endpoint registered for a service while the block runs.
 
@@ -118,35 +98,70 @@ class ServiceRegistry:
         one ends. An endpoint is also listed again if its key is deleted. If another process overwrites the key, the new
         value remains until the next :meth:`Registration.update`, and is still removed when the registration ends.
 
+        While the address is drained (see :meth:`drain`), the block is entered as usual, but nothing is listed.
+
         Args:
             service: The name of the service. Must not contain a slash.
             address: Any string that tells clients how to connect.
             metadata: Plain data to publish with the endpoint.
+            wait: If false, enter the block at once, and list the endpoint as soon as the cluster allows. A server can
+                then start without a quorum. Invalid arguments still raise, but other errors are logged and retried.
+            withdraw_on_stop: End the listing within half a second once uvicorn or gunicorn has told this process to
+                stop, instead of after its last request. The body keeps running, and other workers that have registered
+                the address list it again. This has no effect under other servers.
 
         Raises:
             ConfigurationError: The name is invalid, or the address is not a str.
             EncodingError: The metadata is not plain data, or is too large.
             UnavailableError, OutcomeUnknownError: The service could not be registered when the block was entered.
         """
-        if not isinstance(address, str):
-            raise ConfigurationError(f"an address must be a str, not {address!r:.100}")
-        prefix = recipe_prefix(self._store, "services", service)
-        # str.__str__ returns the value of a string enum member.
-        registration = Registration(
-            self._store._pinned(), self._ttl_s, prefix, str.__str__(service), str.__str__(address), metadata
-        )
+        registration = Registration(EndpointKeys(self._store, service, address), self._ttl_s, metadata)
         self._store.check_thread()
         failure: BaseException | None = None
         async with trio.open_nursery() as nursery:
             # Catch the exception and re-raise it outside the nursery, which would otherwise wrap it in a group.
             try:
-                await nursery.start(registration._keep_registered)
+                await nursery.start(registration._keep_registered, wait)
+                if withdraw_on_stop:
+                    nursery.start_soon(registration._withdraw_on_stop)
                 yield registration
             except BaseException as exc:
                 failure = exc
             nursery.cancel_scope.cancel()
         if failure is not None:
             raise failure
+
+    # -- for deploy scripts --------------------------------------------------------------------------------------------
+
+    async def drain(self, service: str, address: str, ttl_s: float | None = None) -> bool:
+        """Take an address out of a service's list while its server keeps running, and return whether it was listed.
+
+        Any process can call this, even before the server has started. When it returns, the endpoint's key is gone,
+        although other replicas take a moment to learn that. Until :meth:`resume` is called or the TTL ends, no
+        registration lists the address, unless its process runs replikv 0.6.0 or earlier.
+
+        A drain never shortens an earlier one, so a deploy script does not undo an operator's decision.
+
+        If the call is cancelled, the address may still have been drained. It is safe to repeat. Besides the error
+        below, this can raise the same errors as :meth:`Store.put`.
+
+        Args:
+            service: The name of the service.
+            address: The address, exactly as it is registered.
+            ttl_s: End the drain after this many seconds, not counting time during which the cluster has no leader.
+
+        Raises:
+            ConfigurationError: An argument is invalid, or nothing would list the endpoint again because it does not
+                come from :meth:`register`, as with an etcd client's.
+        """
+        return (await EndpointKeys(self._store, service, address).drain(ttl_s)).was_listed
+
+    async def resume(self, service: str, address: str) -> bool:
+        """End an address's drain, and return whether it was drained. A running server then lists it again.
+
+        Raises the same errors as :meth:`Store.put`.
+        """
+        return await EndpointKeys(self._store, service, address).resume()
 
     # -- for clients ---------------------------------------------------------------------------------------------------
 
@@ -157,13 +172,13 @@ class ServiceRegistry:
     def _endpoints(self, service: str, prefix: str, start: str | None = None) -> Iterator[Endpoint]:
         name = str.__str__(service)
         for entry in self._store.entries(prefix, start=start):
-            if _is_endpoint(self._store, entry):
+            if is_endpoint(self._store, entry):
                 yield Endpoint(name, entry.key[len(prefix) :], entry.value, entry.lease or 0)
 
     def services(self) -> list[str]:
         """Return the names of all services that have endpoints, according to the local replica."""
         entries = self._store.entries("services/")
-        return sorted({entry.key.split("/")[1] for entry in entries if _is_endpoint(self._store, entry)})
+        return sorted({entry.key.split("/")[1] for entry in entries if is_endpoint(self._store, entry)})
 
     def watch(self, service: str) -> EndpointWatch:
         """Return an iterator that yields a service's current list of endpoints, and a new list after each change.
@@ -178,133 +193,34 @@ class ServiceRegistry:
         """
         return EndpointWatch(self, self._store, service)
 
-    def balancer(self, service: str, *, retry_after_s: float = 5.0) -> Balancer:
+    def balancer(
+        self,
+        service: str,
+        *,
+        retry_after_s: float = 5.0,
+        failures: type[Exception] | tuple[type[Exception], ...] | Callable[[Exception], object] = Exception,
+        where: Callable[[Endpoint], object] | None = None,
+        random_start: bool = False,
+    ) -> Balancer:
         """Return a :class:`Balancer` that picks a service's endpoints round-robin, avoiding recent failures.
+
+        Without ``random_start``, every balancer begins with the lowest address. Short-lived clients then all call the
+        same server, and so does a program that creates a balancer for each call.
 
         Args:
             service: The name of the service.
             retry_after_s: How many seconds to avoid an endpoint after a failure. The default is half of the time that a
                 dead process stays listed with the registry's default ``ttl_s``.
+            failures: The exceptions that count against an endpoint in :meth:`Balancer.endpoint`: classes, as in an
+                ``except`` clause, or a function that returns whether an exception counts. An exception group counts if
+                any of its members does. In urllib and requests, the error for a status such as 404 is an OSError too.
+            where: Pick only the endpoints for which this function is true. It is called during each pick, and must
+                depend only on the endpoint. Its exceptions propagate to the caller.
+            random_start: Begin the rotation at a random endpoint. Each forked worker chooses its own.
         """
-        return Balancer(self, self._store, service, retry_after_s)
-
-
-class Registration:
-    """A registered service endpoint, as yielded by :meth:`ServiceRegistry.register`."""
-
-    def __init__(
-        self, store: Store, ttl_s: float, prefix: str, service: str, address: str, metadata: dict[str, Any] | None
-    ) -> None:
-        self.service = service
-        """The name of the service."""
-        self.address = address
-        """The registered address."""
-        self.metadata = dict(metadata or {})
-        """The most recently supplied metadata."""
-        self._store = store
-        self._ttl_s = ttl_s
-        self._key = prefix + address
-        self._lease = 0
-        # Serializes writes to the key, so that the latest metadata is written last.
-        self._writing = trio.Lock()
-        self._log = get_logger("registry")
-
-    def __repr__(self) -> str:
-        return f"<Registration of {self.service!r} at {self.address!r}>"
-
-    async def update(self, metadata: dict[str, Any]) -> None:
-        """Replace the endpoint's metadata. Watchers are notified of the change.
-
-        If the call is cancelled or raises OutcomeUnknownError, the metadata may still have been replaced.
-
-        Raises:
-            EncodingError, QuotaExceededError, UnavailableError: The metadata was not replaced.
-            LeaseExpiredError: This registration is not currently listed, because this process was partitioned from the
-                cluster or another registration has taken over the address. It will be listed again, with the new
-                metadata, once the cluster is reachable or the other registration ends.
-        """
-        self._store.check_thread()
-        async with self._writing:
-            before, self.metadata = self.metadata, dict(metadata)
-            put = Put(self._key, self.metadata, self._lease)
-            try:
-                done = await self._store.txn(
-                    [Compare.lease(self._key, "==", self._lease)],
-                    [put],
-                    [Txn([Compare.version(self._key, "==", 0)], [put])],  # the key was just deleted
-                )
-                listed = done.succeeded or done.results[0].succeeded
-            except LeaseExpiredError:
-                listed = False
-            except (EncodingError, QuotaExceededError, UnavailableError):
-                self.metadata = before
-                raise
-        if not listed:
-            raise LeaseExpiredError(
-                f"this registration of {self.address} for {self.service!r} is not currently listed, because another"
-                " registration took over the address or this process was partitioned from the cluster; it will be"
-                " listed again, with the new metadata, once the other registration ends or the cluster is reachable"
-            )
-
-    @trio.lowlevel.enable_ki_protection
-    async def _keep_registered(self, *, task_status: trio.TaskStatus[None]) -> None:
-        """Register the endpoint, and register it again whenever the lease is lost, until cancelled.
-
-        Only an error from the first registration attempt is raised.
-        """
-        begun = False
-        while True:
-            try:
-                async with self._store.lease(self._ttl_s) as lease:
-                    if not begun:
-                        with lease._acquiring():
-                            await self._put_key(lease)
-                        begun = True
-                        task_status.started()
-                    await self._restore_key_when_deleted(lease)
-            except ClusterClosedError:
-                if not begun:
-                    raise
-                return
-            except ReplikvError as exc:
-                if not begun:
-                    raise
-                self._log.warning("service not listed", service=self.service, address=self.address, reason=str(exc))
-                if not isinstance(exc, LeaseExpiredError):
-                    await trio.sleep(self._ttl_s / 10)
-
-    async def _put_key(self, lease: Lease, *conditions: Compare) -> None:
-        """Put the key with this lease, if the conditions hold."""
-        async with self._writing:
-            if (await self._store.txn(conditions, [Put(self._key, self.metadata, lease)])).succeeded:
-                self._lease = lease.id
-
-    async def _restore_key_when_deleted(self, lease: Lease) -> None:
-        """Recreate the endpoint's key whenever it is deleted, until cancelled.
-
-        If another registration overwrites the key, leave it in place.
-        """
-        key, other = self._key, None
-        while True:
-            revision = self._store.revision
-            holder = self._store.entry(key).lease if key in self._store else 0
-            if holder == 0:
-                await self._put_key(lease, Compare.version(key, "==", 0))
-            elif holder is None:  # the application overwrote the key without a lease; keep its value
-                await self._store.attach(key, lease)
-            elif holder == self._lease != lease.id:  # this registration's previous lease, from before a partition
-                await self._put_key(lease, Compare.lease(key, "==", holder))
-            else:
-                if holder not in (lease.id, other):
-                    other = holder
-                    self._log.warning(
-                        "service address taken over",
-                        service=self.service,
-                        address=self.address,
-                        reason="another registration took over the address; this one will be listed again when that one"
-                        " ends",
-                    )
-                await wait_changed(self._store, key, since=revision, wanted=lambda change: change.key == key)
+        return Balancer(
+            self, self._store, service, retry_after_s, failures=failures, where=where, random_start=random_start
+        )
 
 
 class EndpointWatch:
@@ -348,8 +264,8 @@ class _Rotation:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._clock: trio.abc.Clock | None = None
-        self.last = ""
-        """The most recently picked address. The next pick is the first address that sorts after it."""
+        self.start: str | None = None
+        """The lowest address that the next pick prefers, which is just after the last pick. None before the first."""
         self.failed: dict[tuple[str, int], float] = {}
         """The time at which each registered endpoint last failed, keyed by (address, registration)."""
 
@@ -372,8 +288,23 @@ class Balancer:
     Endpoints are read from the local replica, and picked in order of address.
     """
 
-    def __init__(self, registry: ServiceRegistry, store: Store, service: str, retry_after_s: float) -> None:
+    def __init__(
+        self,
+        registry: ServiceRegistry,
+        store: Store,
+        service: str,
+        retry_after_s: float,
+        *,
+        failures: object = Exception,
+        where: Callable[[Endpoint], object] | None = None,
+        random_start: bool = False,
+    ) -> None:
         check_seconds("retry_after_s", retry_after_s, or_zero=True)
+        if where is not None and not _is_plain_function(where):
+            raise ConfigurationError(f"where must be a plain function that takes an Endpoint, not {where!r:.100}")
+        self._is_failure = _failure_test(failures)
+        self._where = where
+        self._random_start = random_start
         self._registry = registry
         self._store = store
         self._service = service
@@ -384,14 +315,14 @@ class Balancer:
     def pick(self) -> Endpoint:
         """Return the next endpoint. Raise NoEndpointError if the service has none.
 
-        Takes O(log n) time, plus a constant for each endpoint that has failed recently.
+        Takes O(log n) time, plus a constant for each endpoint that has failed recently or that ``where`` rejects.
         """
         endpoints = self._in_turn()
         first = next(endpoints, None)
         if first is None:
             raise NoEndpointError(
-                f"the service {self._service!r} has no endpoints; wait for one with endpoint(), or check the name"
-                " against registry.services()"
+                f"the service {self._service!r} has no endpoints{'' if self._where is None else ' that satisfy where'};"
+                " wait for one with endpoint(), or check the name against registry.services()"
             )
         rotation = self._rotation()
         now = rotation.now()
@@ -405,18 +336,34 @@ class Balancer:
             avoided.append(chosen)
         else:
             chosen = min(avoided, key=lambda endpoint: (failed[_name(endpoint)], endpoint.address))
-        rotation.last = chosen.address
+        rotation.start = chosen.address + "\0"
         return chosen
 
     def _in_turn(self) -> Iterator[Endpoint]:
         """Yield the endpoints after the last pick, and then all of them."""
-        registry, last = self._registry, self._rotation().last
-        if getattr(registry.resolve, "__func__", None) is ServiceRegistry.resolve:
-            yield from registry._endpoints(self._service, self._prefix, f"{self._prefix}{last}\0")
-            yield from registry._endpoints(self._service, self._prefix)
-        else:  # a subclass chooses the endpoints
-            endpoints = registry.resolve(self._service)
-            yield from [*(each for each in endpoints if each.address > last), *endpoints]
+        if (start := self._rotation().start) is None:
+            start = self._random_address() if self._random_start else "\0"
+        yield from self._eligible(start)
+        yield from self._eligible("")
+
+    def _eligible(self, start: str) -> Iterator[Endpoint]:
+        if self._has_custom_resolve:
+            endpoints: Iterator[Endpoint] = (
+                each for each in self._registry.resolve(self._service) if each.address >= start
+            )
+        else:
+            endpoints = self._registry._endpoints(self._service, self._prefix, self._prefix + start)
+        return endpoints if (where := self._where) is None else (each for each in endpoints if where(each))
+
+    @property
+    def _has_custom_resolve(self) -> bool:
+        return getattr(self._registry.resolve, "__func__", None) is not ServiceRegistry.resolve
+
+    def _random_address(self) -> str:
+        """Choose with ``secrets``, because a program may give ``random`` the same seed in every process."""
+        if self._where is None and not self._has_custom_resolve:
+            return self._store._choose_key(self._prefix, secrets.randbelow).removeprefix(self._prefix)
+        return secrets.choice([each.address for each in self._eligible("")] or [""])
 
     def report_failure(self, endpoint: Endpoint) -> None:
         """Mark an endpoint as failed, so that it is avoided for ``retry_after_s`` seconds."""
@@ -431,8 +378,8 @@ class Balancer:
     async def endpoint(self) -> AsyncGenerator[Endpoint]:
         """Return a context manager that yields the next endpoint, waiting until one is available.
 
-        An exception raised in the body counts as a failure of the endpoint. For a timeout to count, set it inside the
-        block::
+        An exception raised in the body counts as a failure of the endpoint, unless the balancer's ``failures`` excludes
+        it. For a timeout to count, set it inside the block::
 
             async with payments.endpoint() as endpoint:
                 with trio.fail_after(1.0):
@@ -452,12 +399,17 @@ class Balancer:
         rotation = self._rotation()  # the body may outlast this run
         try:
             yield endpoint
-        except Exception:
-            if self._is_current(rotation):
+        except Exception as exc:
+            if self._is_current(rotation) and self._counts(exc):
                 self.report_failure(endpoint)
             raise
         if self._is_current(rotation):
             self.report_success(endpoint)
+
+    def _counts(self, error: Exception) -> bool:
+        if isinstance(error, ExceptionGroup):
+            return any(map(self._counts, error.exceptions))
+        return bool(self._is_failure(error))
 
     def _is_current(self, rotation: _Rotation) -> bool:
         try:
@@ -466,32 +418,21 @@ class Balancer:
             return False
 
 
-def _is_endpoint(store: Store, entry: Entry) -> bool:
-    """Return whether a key under ``services/`` is an endpoint, as opposed to the application's own data.
-
-    A registration has a lease and a dict, which an etcd client may store as text. etcd clients can also register
-    without a lease, and are then recognized by a port or URL in the key, by empty metadata, or by the ``Addr`` field of
-    etcd's gRPC resolver. A key written with ``ttl_s`` needs the same evidence, or a network address in its name or
-    value, because a program can register by rewriting such a key.
-    """
-    address, value = entry.key.split("/", 2)[2:], entry.value
-    if not address:
-        return False
-    is_leased = entry.lease is not None and isinstance(value, dict | str | bytes)
-    return (
-        (is_leased and (not store._may_be_ttl(entry.lease or 0) or _has_address(address[0]) or _has_address(value)))
-        or re.search(r":\d+(/|$)|://", address[0]) is not None
-        or (isinstance(value, dict) and (not value or "Addr" in value))
-        or (isinstance(value, str) and '"Addr"' in value)
-    )
-
-
 def _name(endpoint: Endpoint) -> tuple[str, int]:
     return endpoint.address, endpoint.registration
 
 
-def _has_address(value: dict[Any, Any] | str | bytes) -> bool:
-    if isinstance(value, dict):
-        return any(isinstance(field, str) and field.lower() in _ADDRESS_FIELDS for field in value)
-    text = value[:_SEARCHED_MAX].decode(errors="replace") if isinstance(value, bytes) else value[:_SEARCHED_MAX]
-    return bool(_NETWORK_ADDRESS.fullmatch(text[:512]) or _ADDRESS_FIELD_IN_JSON.search(text))
+def _is_plain_function(function: object) -> bool:
+    return callable(function) and not isinstance(function, type) and not inspect.iscoroutinefunction(function)
+
+
+def _failure_test(failures: object) -> Callable[[Exception], object]:
+    """Return a function that says whether an exception counts as a failure."""
+    if _is_plain_function(failures):
+        return cast("Callable[[Exception], object]", failures)
+    classes = failures if isinstance(failures, tuple) else (failures,)
+    if not all(isinstance(each, type) and issubclass(each, Exception) for each in classes):
+        raise ConfigurationError(
+            f"failures must be a subclass of Exception, a tuple of them or a plain function, not {failures!r:.100}"
+        )
+    return lambda error: isinstance(error, classes)

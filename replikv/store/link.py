@@ -37,6 +37,8 @@ class Run:
     bindings: Bindings | None = None
     local_state: WeakKeyDictionary[object, Any] = field(default_factory=WeakKeyDictionary)
     retry_queues: RetryQueues = field(default_factory=dict)
+    notices: list[str] = field(default_factory=list)
+    """The notices that recipes have added to ``doctor()``. Other threads may copy the list."""
 
 
 class Link:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
+from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, ValuesView
 from typing import Any
 
 from replikv.errors import ClusterClosedError
@@ -266,6 +266,16 @@ class LocalReads(Hints, ProcessLocal):
                 f"{exc}. A subscription needs a running cluster; to register a callback at import time, use"
                 " @cluster.on_change(key) instead"
             ) from None
+
+    def _choose_key(self, prefix: str, choose: Callable[[int], int]) -> str:
+        """Return the key under a prefix whose index is ``choose(count)``, or the prefix if there is none. O(log n)."""
+        keys = KeyRange(prefix=self._prefix + prefix)
+
+        def read(keyspace: Keyspace) -> str:
+            count = keyspace.count(keys)
+            return keyspace.key_at(keys, choose(count))[len(self._prefix) :] if count else prefix
+
+        return read_consistent(self._replicator, read, lambda _: prefix)
 
     def _survives_clear(self, key: str) -> bool:
         return survives_clear(self._replicator.replica, self._prefix + key)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import struct
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final, TypeVar, TypeVarTuple
 
@@ -142,6 +142,16 @@ class Store(LocalReads):
             return value
 
         return get
+
+    @contextlib.contextmanager
+    def _showing_notice(self, text: str) -> Iterator[None]:
+        """Show a notice in this process's ``doctor()`` for the duration of a ``with`` block."""
+        notices = self._link.latest().notices
+        notices.append(text)
+        try:
+            yield
+        finally:
+            notices.remove(text)
 
     @property
     def _hub(self) -> WatchHub:
@@ -937,6 +947,13 @@ class Store(LocalReads):
             data = encoder.setting(key, value, exc)
         encoder.check([(self._prefix + key, data)])
         return data
+
+    def _check_put(self, key: str, value: Any, ttl_s: float) -> None:
+        """Raise the errors of a put with a TTL that need no round trip."""
+        self._replicator.check_open()
+        self._ttl_ms(ttl_s)
+        self._key(key)
+        self._value(key, value)
 
     def _operations_max(self) -> int:
         """Return the cluster-wide limit on changes per command, which may differ from this peer's settings."""

@@ -176,6 +176,9 @@ def test_recipes_import_only_public_names(module: str) -> None:
         "replikv.process.servers.uwsgi.stop_signals_unblocked",
     }
     own = {name for name in own if not name.startswith(("replikv.process.callers", "replikv.process.unentered"))}
+    if module in ("recipes/registry.py", "recipes/registration.py"):  # their keys are shared with the CLI
+        own = {name for name in own if not name.startswith(("replikv.services.", "replikv.process.servers"))}
+        own -= {"replikv.process"}
     if module.startswith("recipes/jobs/"):  # the format of their keys is shared with doctor() and the CLI
         own = {name for name in own if not f"{name}.".startswith("replikv.jobs.state.")} - {"replikv.jobs"}
     assert set() == {name for name in own if not name.startswith("replikv.recipes.") and name != "replikv"} - {

@@ -23,7 +23,7 @@ from replikv.control.notices import post_notice
 from replikv.limits import ReplikvStorage
 from replikv.offline.locations import restore_to_location
 from replikv.offline.restore import export_map
-from replikv.recipes import Queue, Schedule
+from replikv.recipes import Queue, Schedule, ServiceRegistry
 from replikv.storage.filesystem import OsFileSystem
 from replikv.storage.lease_notes import LeaseNotes, NoteFiles
 from replikv.storage.meta import write_incarnation
@@ -236,6 +236,14 @@ def write_rate_limits(path):
         cluster.backup(path)
 
 
+async def write_drains(path):
+    """Back up a drain without a TTL, and one with a TTL in a scope."""
+    async with Cluster("a") as cluster:
+        await ServiceRegistry(cluster.store).drain("payments", "here:80")
+        await ServiceRegistry(cluster.store.scoped("team/")).drain("payments", "there:80", TTL_S)
+        await cluster.backup(path)
+
+
 class SameLockFile(NoteFiles):
     """Lease notes are tied to the inode of a lock file and to one boot, neither of which a golden file can keep."""
 
@@ -264,6 +272,8 @@ def main():
     trio.run(write_jobs, "jobs.backup")
     trio.run(write_standby, "standby.backup")
     write_rate_limits("limits.backup")
+    if hasattr(ServiceRegistry, "drain"):  # since 0.7.0
+        trio.run(write_drains, "drains.backup")
     write_lease_notes(Path("killed-worker"))
     Path("export-with-ttl.jsonl").write_text("".join(export_map("one-off.backup", with_ttl=True)), "utf-8")
     Path("export.jsonl").write_text("".join(export_map("one-off.backup")), "utf-8")

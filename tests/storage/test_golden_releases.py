@@ -22,7 +22,7 @@ from replikv.jobs.state import FOREVER, NEVER, JobKeys, JobState
 from replikv.limits import ReplikvStorage
 from replikv.offline.locations import cancel_restore
 from replikv.offline.restore import import_map, restore
-from replikv.recipes import Queue, Schedule
+from replikv.recipes import Queue, Schedule, ServiceRegistry
 from replikv.recipes.jobs.candidates import Rank
 from replikv.storage.socket_files import LoopbackAddress
 
@@ -38,6 +38,7 @@ with_additions = pytest.mark.parametrize("files", ["added-in-0.4", *RELEASES[1:]
 since_0_5 = pytest.mark.parametrize("files", ["added-in-0.5", *RELEASES[2:], UNRELEASED], indirect=True)
 released_since_0_5 = pytest.mark.parametrize("files", [*RELEASES[2:], UNRELEASED], indirect=True)
 since_0_6 = pytest.mark.parametrize("files", [*RELEASES[3:], UNRELEASED], indirect=True)
+since_0_7 = pytest.mark.parametrize("files", ["added-in-0.7", *RELEASES[4:], UNRELEASED], indirect=True)
 
 
 def write_files(source, directory):
@@ -282,3 +283,15 @@ async def test_a_standby_key_keeps_the_failure_of_a_permanent_task(files):
         [standby] = [cluster.store[key] for key in cluster.store.keys(prefix) if "-standby" in key]
         rank = Rank(*(standby[field] for field in Rank._fields))
         assert (True, False, True) == (rank.node in "ab", rank.last_resort, rank.failed > 0)
+
+
+@since_0_7
+async def test_drains_keep_their_addresses_unlisted(files):
+    restore(files / "drains.backup", files / "new", "e")
+    async with Cluster("e", data_dir=files / "new") as cluster:
+        store = cluster.store
+        for scope, address in (("", "here:80"), ("team/", "there:80")):
+            registry = ServiceRegistry(store.scoped(scope))
+            async with registry.register("payments", address):
+                assert [] == registry.resolve("payments")
+        assert [False, True] == [entry.lease is not None for entry in store.entries("_replikv/drained/")]

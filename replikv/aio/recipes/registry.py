@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
@@ -49,7 +50,13 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
         super().__init__(store._caller, made)
 
     def register(
-        self, service: str, address: str, *, metadata: dict[str, Any] | None = None
+        self,
+        service: str,
+        address: str,
+        *,
+        metadata: dict[str, Any] | None = None,
+        wait: bool = True,
+        withdraw_on_stop: bool = False,
     ) -> AbstractAsyncContextManager[Registration]:
         """Return a context manager that keeps an endpoint registered for a service while the block runs.
 
@@ -66,17 +73,59 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
         one ends. An endpoint is also listed again if its key is deleted. If another process overwrites the key, the new
         value remains until the next :meth:`Registration.update`, and is still removed when the registration ends.
 
+        While the address is drained (see :meth:`drain`), the block is entered as usual, but nothing is listed.
+
         Args:
             service: The name of the service. Must not contain a slash.
             address: Any string that tells clients how to connect.
             metadata: Plain data to publish with the endpoint.
+            wait: If false, enter the block at once, and list the endpoint as soon as the cluster allows. A server can
+                then start without a quorum. Invalid arguments still raise, but other errors are logged and retried.
+            withdraw_on_stop: End the listing within half a second once uvicorn or gunicorn has told this process to
+                stop, instead of after its last request. The body keeps running, and other workers that have registered
+                the address list it again. This has no effect under other servers.
 
         Raises:
             ConfigurationError: The name is invalid, or the address is not a str.
             EncodingError: The metadata is not plain data, or is too large.
             UnavailableError, OutcomeUnknownError: The service could not be registered when the block was entered.
         """
-        return self._block(lambda: self._wrapped.register(service, address, metadata=metadata), Registration)
+        return self._block(
+            lambda: self._wrapped.register(
+                service, address, metadata=metadata, wait=wait, withdraw_on_stop=withdraw_on_stop
+            ),
+            Registration,
+        )
+
+    async def drain(self, service: str, address: str, ttl_s: float | None = None) -> bool:
+        """Take an address out of a service's list while its server keeps running, and return whether it was listed.
+
+        Any process can call this, even before the server has started. When it returns, the endpoint's key is gone,
+        although other replicas take a moment to learn that. Until :meth:`resume` is called or the TTL ends, no
+        registration lists the address, unless its process runs replikv 0.6.0 or earlier.
+
+        A drain never shortens an earlier one, so a deploy script does not undo an operator's decision.
+
+        If the call is cancelled, the address may still have been drained. It is safe to repeat. Besides the error
+        below, this can raise the same errors as :meth:`Store.put`.
+
+        Args:
+            service: The name of the service.
+            address: The address, exactly as it is registered.
+            ttl_s: End the drain after this many seconds, not counting time during which the cluster has no leader.
+
+        Raises:
+            ConfigurationError: An argument is invalid, or nothing would list the endpoint again because it does not
+                come from :meth:`register`, as with an etcd client's.
+        """
+        return await self._call(self._wrapped.drain, service, address, ttl_s)
+
+    async def resume(self, service: str, address: str) -> bool:
+        """End an address's drain, and return whether it was drained. A running server then lists it again.
+
+        Raises the same errors as :meth:`Store.put`.
+        """
+        return await self._call(self._wrapped.resume, service, address)
 
     def resolve(self, service: str) -> list[Endpoint]:
         """Return a service's endpoints from the local replica, sorted by address, or an empty list. Takes O(n) time."""
@@ -99,15 +148,38 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
         """
         return EndpointWatch(self._caller, self._for_read().watch(service))
 
-    def balancer(self, service: str, *, retry_after_s: float = 5.0) -> Balancer:
+    def balancer(
+        self,
+        service: str,
+        *,
+        retry_after_s: float = 5.0,
+        failures: type[Exception] | tuple[type[Exception], ...] | Callable[[Exception], object] = Exception,
+        where: Callable[[Endpoint], object] | None = None,
+        random_start: bool = False,
+    ) -> Balancer:
         """Return a :class:`Balancer` that picks a service's endpoints round-robin, avoiding recent failures.
+
+        Without ``random_start``, every balancer begins with the lowest address. Short-lived clients then all call the
+        same server, and so does a program that creates a balancer for each call. Functions passed as ``failures`` or
+        ``where`` run in the peer's thread, so they must be fast and must not call the cluster.
 
         Args:
             service: The name of the service.
             retry_after_s: How many seconds to avoid an endpoint after a failure. The default is half of the time that a
                 dead process stays listed with the registry's default ``ttl_s``.
+            failures: The exceptions that count against an endpoint in :meth:`Balancer.endpoint`: classes, as in an
+                ``except`` clause, or a function that returns whether an exception counts. An exception group counts if
+                any of its members does. In urllib and requests, the error for a status such as 404 is an OSError too.
+            where: Pick only the endpoints for which this function is true. It is called during each pick, and must
+                depend only on the endpoint. Its exceptions propagate to the caller.
+            random_start: Begin the rotation at a random endpoint. Each forked worker chooses its own.
         """
-        return Balancer(self._caller, self._for_read().balancer(service, retry_after_s=retry_after_s))
+        return Balancer(
+            self._caller,
+            self._for_read().balancer(
+                service, retry_after_s=retry_after_s, failures=failures, where=where, random_start=random_start
+            ),
+        )
 
 
 class Registration(RecipeWrapper[recipes.Registration]):
@@ -132,6 +204,9 @@ class Registration(RecipeWrapper[recipes.Registration]):
 
     async def update(self, metadata: dict[str, Any]) -> None:
         """Replace the endpoint's metadata. Watchers are notified of the change.
+
+        If the endpoint is drained, withdrawn, or still waiting to be listed after ``wait=False``, this does not list
+        it. The metadata is kept for the next time that it is listed.
 
         If the call is cancelled or raises OutcomeUnknownError, the metadata may still have been replaced.
 
@@ -170,7 +245,7 @@ class Balancer(RecipeWrapper[recipes.Balancer]):
     def pick(self) -> Endpoint:
         """Return the next endpoint. Raise NoEndpointError if the service has none.
 
-        Takes O(log n) time, plus a constant for each endpoint that has failed recently.
+        Takes O(log n) time, plus a constant for each endpoint that has failed recently or that ``where`` rejects.
         """
         return self._call_sync(self._wrapped.pick)
 
@@ -185,8 +260,8 @@ class Balancer(RecipeWrapper[recipes.Balancer]):
     def endpoint(self) -> AbstractAsyncContextManager[Endpoint]:
         """Return a context manager that yields the next endpoint, waiting until one is available.
 
-        An exception raised in the body counts as a failure of the endpoint. For a timeout to count, set it inside the
-        block::
+        An exception raised in the body counts as a failure of the endpoint, unless the balancer's ``failures`` excludes
+        it. For a timeout to count, set it inside the block::
 
             async with payments.endpoint() as endpoint:
                 async with asyncio.timeout(1.0):

@@ -9,6 +9,7 @@ from replikv.cli.client.backup import backup
 from replikv.cli.client.check import check
 from replikv.cli.client.command import run
 from replikv.cli.client.jobs import jobs
+from replikv.cli.client.services import services
 from replikv.cli.client.settings import settings
 from replikv.cli.client.top import top
 
@@ -27,6 +28,7 @@ COMMANDS = {
         settings,
         check,
         jobs,
+        services,
         members.status,
         members.members,
         members.doctor,

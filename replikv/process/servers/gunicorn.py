@@ -26,10 +26,17 @@ def _role(stack: MainStack) -> Role | None:
     return Role.MASTER if getattr(arbiter, "WORKERS", None) else Role.LOADING
 
 
+def _is_stopping() -> bool:
+    owner = sigterm_owner("gunicorn")
+    if getattr(owner, "WORKERS", None):  # a master closes its sockets first, unless only its workers have any
+        return not owner.LISTENERS and not owner.cfg.reuse_port
+    return not getattr(owner, "alive", True)
+
+
 ADAPTER: Final = Adapter(
     ("gunicorn",),
     _role,
-    is_stopping=lambda: not getattr(sigterm_owner("gunicorn"), "alive", 1),
+    is_stopping=_is_stopping,
     is_worker=lambda: sigterm_owner("gunicorn.workers") is not None,
 )
 

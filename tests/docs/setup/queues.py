@@ -2,14 +2,7 @@
 
 import trio
 
-from replikv.recipes import Queue, ServiceRegistry
-
-
-async def serve(*_):
-    await trio.sleep(0.1)
-
-
-charge = serve
+from replikv.recipes import Queue
 
 
 async def send_mail(mail):
@@ -19,7 +12,7 @@ async def send_mail(mail):
 
 
 async def set_up(names, nursery):
-    """Provide a dead item, a mail that fails while the worker loop runs, and an endpoint for the balancer."""
+    """Provide a dead item, and a mail that fails while the worker loop runs."""
     store = names["store"]
     mails = Queue(store, "mails", max_deliveries=1)
 
@@ -36,12 +29,6 @@ async def set_up(names, nursery):
         await trio.sleep(2)
         await store.delete(f"queues/mails/items/{number:020}")  # or a later fragment would receive it
 
-    async def run_server(task_status):
-        async with ServiceRegistry(store).register("payments", "10.0.0.6:8080"):
-            task_status.started()
-            await trio.sleep_forever()
-
     await mails.put({"to": "unreachable@example.org"})
     await fail_next_mail()
     nursery.start_soon(put_failing_mail)
-    await nursery.start(run_server)

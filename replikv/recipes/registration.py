@@ -1,0 +1,194 @@
+"""Keeps one endpoint listed in the service registry.
+
+An endpoint's key is attached to the lease of the registration that wrote it last. If an address is registered twice, as
+the workers of a server do, the later registration therefore wins, and ending the earlier one does not delete the key.
+Each registration watches its key and recreates it if it is deleted, unless the address is drained, so the earlier
+registration is listed again when the later one ends.
+"""
+
+from __future__ import annotations
+
+import shlex
+from typing import Any, Final
+
+import trio
+
+from replikv import (
+    ClusterClosedError,
+    Compare,
+    EncodingError,
+    Lease,
+    LeaseExpiredError,
+    Put,
+    QuotaExceededError,
+    ReplikvError,
+    Txn,
+    UnavailableError,
+)
+from replikv.process import servers
+from replikv.process.logs import get_logger
+from replikv.recipes.changes import wait_changed
+from replikv.services.drains import EndpointKeys
+
+__all__ = ["Registration"]
+
+STOP_POLL_S: Final = 0.1
+"""How often to check whether the web server is stopping. uvicorn checks its own flag just as often."""
+
+RETRY_MAX_S: Final = 1.0
+"""The longest pause between attempts to register."""
+
+
+class Registration:
+    """A registered service endpoint, as yielded by :meth:`ServiceRegistry.register`."""
+
+    def __init__(self, keys: EndpointKeys, ttl_s: float, metadata: dict[str, Any] | None) -> None:
+        self.service: str = keys.service
+        """The name of the service."""
+        self.address: str = keys.address
+        """The registered address."""
+        self.metadata = dict(metadata or {})
+        """The most recently supplied metadata."""
+        self._keys = keys
+        self._store, self._key = keys.root, keys.endpoint
+        self._ttl_s = ttl_s
+        # The lease that updates use. It is 0 until the first write has been answered, and again after a withdrawal.
+        self._lease = 0
+        # Serializes writes to the key, so that the latest metadata is written last.
+        self._writing = trio.Lock()
+        self._listing = trio.CancelScope()
+        self._is_in_server = False
+        self._log = get_logger("registry")
+
+    def __repr__(self) -> str:
+        return f"<Registration of {self.service!r} at {self.address!r}>"
+
+    async def update(self, metadata: dict[str, Any]) -> None:
+        """Replace the endpoint's metadata. Watchers are notified of the change.
+
+        If the endpoint is drained, withdrawn, or still waiting to be listed after ``wait=False``, this does not list
+        it. The metadata is kept for the next time that it is listed.
+
+        If the call is cancelled or raises OutcomeUnknownError, the metadata may still have been replaced.
+
+        Raises:
+            EncodingError, QuotaExceededError, UnavailableError: The metadata was not replaced.
+            LeaseExpiredError: This registration is not currently listed, because this process was partitioned from the
+                cluster or another registration has taken over the address. It will be listed again, with the new
+                metadata, once the cluster is reachable or the other registration ends.
+        """
+        self._store.check_thread()
+        async with self._writing:
+            if not self._lease:
+                self._store._check_put(self._key, metadata := dict(metadata), self._ttl_s)
+                self.metadata = metadata
+                return
+            before, self.metadata = self.metadata, dict(metadata)
+            put = Put(self._key, self.metadata, self._lease)
+            is_vacant = [Compare.version(self._key, "==", 0), *self._keys.undrained]  # the key was just deleted
+            try:
+                done = await self._store.txn(
+                    [Compare.lease(self._key, "==", self._lease)], [put], [Txn(is_vacant, [put])]
+                )
+                if done.succeeded or done.results[0].succeeded or self._keys.is_drained:
+                    return
+            except LeaseExpiredError:
+                pass
+            except (EncodingError, QuotaExceededError, UnavailableError):
+                self.metadata = before
+                raise
+        if self._lease:
+            raise LeaseExpiredError(
+                f"this registration of {self.address} for {self.service!r} is not currently listed, because another"
+                " registration took over the address or this process was partitioned from the cluster; it will be"
+                " listed again, with the new metadata, once the other registration ends or the cluster is reachable"
+            )
+
+    @trio.lowlevel.enable_ki_protection
+    async def _keep_registered(self, wait: bool, *, task_status: trio.TaskStatus[None]) -> None:
+        """Register the endpoint, and register it again whenever the lease is lost, until cancelled or withdrawn.
+
+        With ``wait``, the task starts once the first attempt has succeeded, and raises that attempt's error.
+        """
+        if not wait:
+            self._store._check_put(self._key, self.metadata, self._ttl_s)
+            task_status.started()
+        with self._listing:
+            while True:
+                try:
+                    async with self._store.lease(self._ttl_s) as lease:
+                        if not self._lease:
+                            with lease._acquiring():
+                                await self._put_key(lease)
+                        if wait:
+                            wait = False
+                            task_status.started()
+                        await self._restore_key_when_deleted(lease)
+                except ReplikvError as exc:
+                    if wait:
+                        raise
+                    if isinstance(exc, ClusterClosedError):
+                        return
+                    self._log.warning("service not listed", service=self.service, address=self.address, reason=str(exc))
+                    if not isinstance(exc, LeaseExpiredError):
+                        await trio.sleep(min(self._ttl_s / 10, RETRY_MAX_S))
+
+    @trio.lowlevel.enable_ki_protection
+    async def _withdraw_on_stop(self) -> None:
+        """End the listing once the web server has been told to stop. Its signal handler only sets a flag."""
+        self._is_in_server = True
+        while not servers.is_stopping():  # noqa: ASYNC110
+            await trio.sleep(STOP_POLL_S)
+        self._log.info("service withdrawn", service=self.service, address=self.address)
+        self._listing.cancel()
+        self._lease = 0
+
+    async def _put_key(self, lease: Lease, *conditions: Compare) -> None:
+        """Put the key with this lease, if the conditions hold and the address is not drained."""
+        async with self._writing:
+            done = await self._store.txn([*conditions, *self._keys.undrained], [Put(self._key, self.metadata, lease)])
+            if (done.succeeded or not self._lease) and not self._listing.cancel_called:
+                self._lease = lease.id
+
+    async def _restore_key_when_deleted(self, lease: Lease) -> None:
+        """Recreate the endpoint's key whenever it is deleted, until cancelled.
+
+        If another registration overwrites the key, leave it in place.
+        """
+        key, other = self._key, None
+        while True:
+            revision = self._store.revision
+            holder = self._store.entry(key).lease if key in self._store else 0
+            if self._keys.is_drained:
+                await self._wait_until_resumed()
+            elif holder == 0:
+                await self._put_key(lease, Compare.version(key, "==", 0))
+            elif holder is None:  # the application overwrote the key without a lease; keep its value
+                await self._store.attach(key, lease)
+            elif holder == self._lease != lease.id:  # this registration's previous lease, from before a partition
+                await self._put_key(lease, Compare.lease(key, "==", holder))
+            else:
+                if holder not in (lease.id, other):
+                    other = holder
+                    # The workers of a web server take the address over from each other all the time.
+                    log = self._log.info if self._is_in_server else self._log.warning
+                    log(
+                        "service address taken over",
+                        service=self.service,
+                        address=self.address,
+                        reason="another registration took over the address; this one will be listed again when that one"
+                        " ends",
+                    )
+                await wait_changed(self._store, key, since=revision, wanted=lambda change: change.key == key)
+
+    async def _wait_until_resumed(self) -> None:
+        keys = self._keys
+        words = [self.service, self.address, *(["--prefix", keys.scope] if keys.scope else [])]
+        reason = (
+            f"{self.address} is drained, so it is not listed for the service {self.service!r} until the drain's TTL"
+            f" ends, if it has one, or you run: replikv services resume {shlex.join(words)}"
+        )
+        self._log.warning("service drained", service=self.service, address=self.address, reason=reason)
+        with self._store._showing_notice(reason):
+            while keys.is_drained:
+                await wait_changed(self._store, keys.record, since=self._store.revision)

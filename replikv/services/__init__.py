@@ -1,0 +1,1 @@
+"""The keys of the service registry, which ``ServiceRegistry`` and the control socket share."""

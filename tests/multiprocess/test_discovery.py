@@ -1,0 +1,330 @@
+"""The recipes of docs/services.md under real servers, with a client that calls them without pause."""
+
+import json
+import os
+import re
+import shlex
+import signal
+import socket
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+from harness import serving
+from harness.serving import DEADLINE_S, stop
+from support.pages import ROOT, files_of
+from support.polling import wait_until
+from support.ports import ports_in_a_row
+from support.releases import check_out
+from support.tiers import long
+
+from replikv.blocking.recipes import ServiceRegistry
+from replikv.demo.ports import HOST
+
+pytestmark = [pytest.mark.slow, pytest.mark.posix("servers are stopped and reloaded with signals")]
+
+PAGE = (ROOT / "docs/services.md").read_text("utf-8")
+
+SECRET = "only for these tests"
+
+SERVERS = {
+    "fastapi": "uvicorn payments.asgi:app --host {host} --port {port} --workers 2",
+    "flask": "gunicorn payments.wsgi:app --bind {host}:{port} --workers 2",
+    "flask-preload": "gunicorn payments.wsgi:app --bind {host}:{port} --workers 2 --preload --threads 2",
+    "grpc": "python -m payments.rpc",
+}
+RECYCLING = {"uvicorn": "--limit-max-requests 400", "gunicorn": "--max-requests 400"}
+
+CLIENT = """
+    import asyncio
+
+    from shop.cluster import cluster
+    from shop.payments import call, payments
+
+    async def over_http():
+        return (await call(os.environ["METHOD"], "/status")).url.netloc.decode()
+
+    async def over_grpc():
+        import grpc
+
+        async with payments.endpoint() as endpoint, grpc.aio.insecure_channel(endpoint.address) as channel:
+            return (await channel.unary_unary("/Payments/Status")(b"", timeout=30)).decode()
+
+    async def keep_calling():
+        while True:
+            try:
+                note("call", address=await (over_grpc() if os.environ["METHOD"] == "grpc" else over_http()))
+            except Exception as exc:
+                note("lost", error=repr(exc))
+
+    async def main():
+        async with cluster:
+            await asyncio.gather(keep_calling(), keep_calling())
+
+    asyncio.run(main())
+"""
+
+
+@pytest.fixture
+def project(tmp_path):
+    with serving.open_project(tmp_path) as project:
+        for name, code in files_of("docs/services.md").items():
+            (tmp_path / name).parent.mkdir(exist_ok=True)
+            (tmp_path / name).write_text(code, "utf-8")
+        project.write("from replikv.aio import Cluster", "cluster = Cluster.from_env()", name="shop/cluster.py")
+        (tmp_path / "shop/__init__.py").touch()  # takes precedence over shop.py
+        project.write()
+        yield project
+
+
+def separate_hosts(nodes):
+    """Return each node's variables. Workers listen above their host's port, so the web server's port is below it."""
+    first = ports_in_a_row(10 * len(nodes))
+    ports = {node: first + 10 * number + 1 for number, node in enumerate(nodes)}
+    members = ",".join(f"{node}={HOST}:{ports[node]}" for node in "abc")
+    return [
+        {"PORT": str(port - 1), "REPLIKV_NODE": node, "REPLIKV_DATA_DIR": f"data-{node}", "REPLIKV_SECRET": SECRET}
+        | (
+            {"REPLIKV_MEMBERS": members}
+            if node in "abc"
+            else {"REPLIKV_ADDRESS": f"{HOST}:{port}", "REPLIKV_JOIN": re.sub(".=", "", members)}
+        )
+        for node, port in ports.items()
+    ]
+
+
+class Host:
+    """One server of the service."""
+
+    def __init__(self, project, command, **variables):
+        self.port = int(variables.get("PORT", project.port))
+        self.address = f"{HOST}:{self.port}"
+        self.variables = variables | {"ADDRESS": self.address, "no_proxy": "*"}
+        self._project, self._command = project, command.replace("{port}", str(self.port))
+        self.start()
+
+    def start(self):
+        self.process = self._project.start(self._command, **self.variables)
+
+    def run(self, line):
+        """Run a command line of the manual in a shell, and return its exit status."""
+        path = f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"
+        environment = os.environ | self.variables | {"PATH": path}
+        return subprocess.call(["sh", "-c", line], cwd=self._project.directory, env=environment, timeout=DEADLINE_S)
+
+    def stop_as_systemd_does(self):
+        for line in re.findall(r"^ExecStop=-?(.*)$", PAGE, re.MULTILINE):
+            assert 0 == self.run(line.replace("/opt/payments/.venv/bin/", ""))
+        stop(self.process)
+
+    def stop_as_kubernetes_does(self):
+        assert 0 == self.run(*shlex.split(re.search(r"command: \[sh, -c, (.*)\]", PAGE)[1]))
+        stop(self.process)
+
+    def accepts_connections(self):
+        with socket.socket() as probe:
+            return probe.connect_ex((HOST, self.port)) == 0
+
+    def listed(self):
+        """Return the addresses that this host's peer lists."""
+        process = self._project.start("python -m replikv status", **self.variables)
+        if process.wait(DEADLINE_S):
+            return set()
+        rows = map(json.loads, self._project.cli("services --json", **self.variables).splitlines())
+        return {row["address"] for row in rows if row["listed"]}
+
+
+class Deployment:
+    """Three hosts, and a client that is a member of their cluster."""
+
+    def __init__(self, project, command, method):
+        self.project = project
+        *servers, client = separate_hosts("abcd")
+        self.hosts = [Host(project, command, **variables) for variables in servers]
+        project.write(CLIENT, name="client.py")
+        self._client = project.start("python client.py", METHOD=method, no_proxy="*", **client)
+        self.wait_for_calls(*self.hosts)
+
+    def calls(self):
+        assert all(process.poll() is None for process in (self._client, *(host.process for host in self.hosts)))
+        return [note["address"] for note in self.project.notes("call")]
+
+    def wait_for_calls(self, *hosts, count=20):
+        since = len(self.calls())
+        wait_until(lambda: all(self.calls()[since:].count(host.address) >= count for host in hosts))
+
+    def check_balanced_and_complete(self):
+        def is_balanced():
+            shares = Counter(self.calls()[-300:])
+            return all(90 <= shares[host.address] <= 110 for host in self.hosts)
+
+        self.wait_for_calls(*self.hosts, count=100)
+        wait_until(is_balanced)
+        assert [] == self.project.notes("lost")
+
+
+@pytest.mark.parametrize("server", ["fastapi", "flask", long("flask-preload"), "grpc"])
+def test_a_rolling_restart_loses_no_call_even_if_it_cannot_be_repeated(project, server):
+    deployment = Deployment(project, SERVERS[server], "grpc" if server == "grpc" else "POST")
+    for number, host in enumerate(deployment.hosts):
+        if server == "grpc" and number == 0:
+            stop(host.process)
+        else:
+            (host.stop_as_kubernetes_does if number % 2 else host.stop_as_systemd_does)()
+        host.start()
+        deployment.wait_for_calls(host)
+    deployment.check_balanced_and_complete()
+
+
+@pytest.mark.parametrize(("server", "method"), [("fastapi", "GET"), ("flask", "POST"), long("flask-preload", "GET")])
+def test_a_reload_and_recycled_workers_lose_no_call(project, server, method):
+    """Only gunicorn's sync worker never closes a connection on which a request may be on its way."""
+    program = SERVERS[server].split()[0]
+    deployment = Deployment(project, f"{SERVERS[server]} {RECYCLING[program]}", method)
+    for host in deployment.hosts:
+        host.process.send_signal(signal.SIGHUP)
+        deployment.wait_for_calls(host, count=200)
+    deployment.wait_for_calls(*deployment.hosts, count=600)
+    deployment.check_balanced_and_complete()
+    assert re.search("Maximum request limit|Autorestarting worker", project.log)
+    assert "taken over" not in project.log
+
+
+@pytest.mark.parametrize("server", ["fastapi", "flask", long("grpc")])
+def test_a_server_that_starts_without_a_quorum_serves_and_is_listed_later(project, server):
+    a, b, c = (Host(project, SERVERS[server], **variables) for variables in separate_hosts("abc"))
+    wait_until(lambda: len(a.listed()) == 3)
+    for host in (a, b, c):
+        stop(host.process)
+    a.start()
+    wait_until(lambda: "service not listed" in project.log)
+    assert a.accepts_connections()
+    if server != "grpc":
+        project.port = a.port
+        assert {"address": a.address} == project.get("/status")
+    b.start()
+    wait_until(lambda: {a.address, b.address} == b.listed())
+    assert a.process.poll() is None
+
+
+BUSY = """
+    def wait():
+        note("busy")
+        while not os.path.exists("finish"):
+            time.sleep(0.05)
+        return {}
+"""
+
+BUSY_ASGI = """
+    from payments.asgi import app
+
+    app.get("/wait")(wait)
+"""
+
+BUSY_WSGI = """
+    import contextlib
+
+    from payments.wsgi import address, app, registry
+
+    app.get("/wait")(wait)
+    held = contextlib.ExitStack()
+    held.enter_context(registry.register("payments", address, withdraw_on_stop=True))
+"""
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "uvicorn busy:app --host {host} --port {port}",
+        "gunicorn busy:app --bind {host}:{port} --workers 2",
+        "gunicorn busy:app --bind {host}:{port} --workers 2 --preload",
+        long("uvicorn busy:app --host {host} --port {port} --workers 2"),
+        long("gunicorn busy:app --bind {host}:{port} --threads 2"),
+        long(f"gunicorn busy:app --bind {{host}}:{{port}} {serving.UVICORN_WORKER}"),
+    ],
+)
+def test_a_stopping_server_leaves_the_list_before_its_last_request_ends(project, command):
+    (project.directory / "gunicorn.conf.py").unlink()
+    project.write(BUSY, BUSY_ASGI if "uvicorn" in command else BUSY_WSGI, name="busy.py")
+    cluster = project.join()
+    registry, host = ServiceRegistry(cluster.store), Host(project, command)
+    wait_until(lambda: registry.resolve("payments") and host.accepts_connections())
+    with socket.create_connection((HOST, host.port)) as connection:
+        connection.sendall(b"GET /wait HTTP/1.0\r\n\r\n")
+        project.wait_for_notes("busy")
+        host.process.terminate()
+        wait_until(lambda: not registry.resolve("payments") and not cluster.store.leases(), 20)
+        (project.directory / "finish").touch()
+        assert b" 200 " in connection.makefile("rb").readline()
+    host.process.wait(DEADLINE_S)
+
+
+def test_a_preloading_master_without_sockets_of_its_own_is_not_taken_to_be_stopping(project):
+    (project.directory / "gunicorn.conf.py").unlink()
+    project.write(BUSY, BUSY_WSGI, name="busy.py")
+    registry = ServiceRegistry(project.join().store)
+    host = Host(project, "gunicorn busy:app --bind {host}:{port} --preload --reuse-port")
+    wait_until(host.accepts_connections)
+    assert [host.address] == sorted(host.listed()) == [each.address for each in registry.resolve("payments")]
+
+
+def test_a_drain_holds_for_every_worker_and_survives_a_reload(project):
+    registry, host = ServiceRegistry(project.join().store), Host(project, SERVERS["flask"])
+    wait_until(lambda: registry.resolve("payments") and project.log.count("Booting worker") == 2)
+    project.cli(f"services drain payments {host.address}")
+    wait_until(lambda: project.log.count("service drained") == 2)
+    host.process.send_signal(signal.SIGHUP)
+    wait_until(lambda: project.log.count("service drained") == 4)
+    assert [] == registry.resolve("payments")
+    assert 1 == project.cli("doctor").count(f"notice: {host.address} is drained")
+    project.cli(f"services resume payments {host.address}")
+    wait_until(lambda: registry.resolve("payments"))
+    wait_until(lambda: "drained" not in project.cli("doctor"))
+
+
+def test_a_single_host_is_listed_again_after_the_drain_of_a_restart(project):
+    host = Host(project, SERVERS["fastapi"])
+    wait_until(host.listed)
+    host.stop_as_systemd_does()
+    host.start()
+    wait_until(host.listed, 40)
+
+
+OLD_SERVER = """
+    from replikv.blocking import Cluster, stop_on_signal
+    from replikv.blocking.recipes import ServiceRegistry
+
+    with stop_on_signal(), Cluster.from_env() as cluster:
+        with ServiceRegistry(cluster.store).register("payments", os.environ["ADDRESS"]):
+            note("listed")
+            threading.Event().wait()
+"""
+
+
+def test_a_server_of_0_6_lists_a_drained_address_again_and_is_not_fought(project):
+    source = check_out("992b0f6", project.directory / "released")
+    project.write(OLD_SERVER, name="old.py")
+    cluster = project.join()
+    registry, old = ServiceRegistry(cluster.store), Host(project, "python old.py", PYTHONPATH=str(source))
+    project.wait_for_notes("listed")
+    with registry.register("payments", old.address):
+        assert 1 == project.start(f"python -m replikv services drain payments {old.address}").wait(DEADLINE_S)
+        assert "is listed again, because a process of replikv 0.6.0 or earlier" in project.log
+        revision = cluster.store.revision
+        assert "drained, but listed" in project.cli("services")
+        cluster.store.barrier()
+        assert revision == cluster.store.revision
+        old.process.kill()
+        wait_until(lambda: not registry.resolve("payments"))
+        assert registry.resume("payments", old.address)
+        wait_until(lambda: registry.resolve("payments"))
+
+
+def test_the_command_says_that_a_peer_of_0_6_lacks_it(project):
+    project.write(OLD_SERVER, name="old.py")
+    Host(project, "python old.py", PYTHONPATH=str(check_out("992b0f6", project.directory / "released")))
+    project.wait_for_notes("listed")
+    for words in ("", "drain payments here", "resume payments here"):
+        assert 1 == project.start(f"python -m replikv services {words}").wait(DEADLINE_S)
+    assert 3 == project.log.count("this peer runs replikv 0.6.0 or earlier")
