@@ -32,8 +32,8 @@ from replikv.services.drains import EndpointKeys
 
 __all__ = ["Registration"]
 
-STOP_POLL_S: Final = 0.1
-"""How often to check whether the web server is stopping. uvicorn checks its own flag just as often."""
+STOP_POLL_S: Final = 0.3
+"""How often to check whether the web server is stopping. Waking up this often takes almost 0.1% of a core."""
 
 RETRY_MAX_S: Final = 1.0
 """The longest pause between attempts to register."""
@@ -137,14 +137,19 @@ class Registration:
     async def _withdraw_on_stop(self) -> None:
         """End the listing once the web server has been told to stop. Its signal handler only sets a flag."""
         self._is_in_server = True
-        while not servers.is_stopping():  # noqa: ASYNC110
+        while not self._listing.cancel_called:
+            self._withdraw_if_stopping()
             await trio.sleep(STOP_POLL_S)
-        self._log.info("service withdrawn", service=self.service, address=self.address)
-        self._listing.cancel()
-        self._lease = 0
+
+    def _withdraw_if_stopping(self) -> None:
+        if self._is_in_server and servers.is_stopping():
+            self._log.info("service withdrawn", service=self.service, address=self.address)
+            self._listing.cancel()
+            self._lease = 0
 
     async def _put_key(self, lease: Lease, *conditions: Compare) -> None:
         """Put the key with this lease, if the conditions hold and the address is not drained."""
+        self._withdraw_if_stopping()  # when all workers are stopping, none takes over from the first to notice
         async with self._writing:
             done = await self._store.txn([*conditions, *self._keys.undrained], [Put(self._key, self.metadata, lease)])
             if (done.succeeded or not self._lease) and not self._listing.cancel_called:

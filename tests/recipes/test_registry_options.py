@@ -132,6 +132,18 @@ async def test_another_worker_lists_the_address_that_one_withdraws(autojump_cloc
             await until(lambda: listed(registry) == [{"worker": 1}], 0.5)
 
 
+async def test_a_stopping_worker_does_not_take_over_from_another(autojump_clock, sigterm):
+    async with Cluster("a") as cluster:
+        registry = ServiceRegistry(cluster.store)
+        async with registry.register("api", "here", withdraw_on_stop=True):
+            async with registry.register("api", "here"):
+                await trio.sleep(0.01)
+                sigterm()
+            revision = cluster.store.revision
+            await trio.sleep(1)
+            assert ([], revision) == (listed(registry), cluster.store.revision)
+
+
 @pytest.mark.parametrize("wait", [False, True])
 async def test_a_server_that_is_already_stopping_does_not_stay_listed(autojump_clock, sigterm, wait):
     sigterm()
