@@ -68,9 +68,9 @@ _BRIDGED_PASSAGES: Final = {
         ),
     },
     "ServiceRegistry.balancer": {
-        "and so does a program that creates a balancer for each call.": (
-            "and so does a program that creates a balancer for each call. Functions passed as ``failures`` or ``where``"
-            " run in the peer's thread, so they must be fast and must not call the cluster."
+        "propagates to the caller.": (
+            "propagates to the caller. These functions run in the peer's thread, so they must be fast and must not call"
+            " the cluster."
         ),
     },
     "Balancer": {", as measured by trio's clock": ""},

@@ -400,8 +400,9 @@ class Operations:
     ) -> dict[str, bool]:
         """See ``ServiceRegistry.drain``.
 
-        The result says whether the endpoint ``was_listed``, whether the call ``kept_earlier``, a drain that lasts
-        longer, and whether a process that ignores drains has ``relisted`` the endpoint within half a second.
+        The result has four flags. ``was_listed`` and ``was_drained`` describe the address before the call.
+        ``kept_earlier`` means that an earlier drain stays in place, because it lasts at least as long. ``relisted``
+        means that a process that ignores drains listed the address again within half a second.
         """
         return await drain_service(EndpointKeys(self._cluster.store.scoped(prefix), service, address), ttl_s)
 

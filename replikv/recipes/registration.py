@@ -8,6 +8,7 @@ registration is listed again when the later one ends.
 
 from __future__ import annotations
 
+import math
 import shlex
 from typing import Any, Final
 
@@ -35,6 +36,9 @@ __all__ = ["Registration"]
 STOP_POLL_S: Final = 0.3
 """How often to check whether the web server is stopping. Waking up this often takes almost 0.1% of a core."""
 
+SERVER_START_S: Final = 5.0
+"""How long a web server gets to install its SIGTERM handler, which some do only after importing the application."""
+
 RETRY_MAX_S: Final = 1.0
 """The longest pause between attempts to register."""
 
@@ -57,7 +61,7 @@ class Registration:
         # Serializes writes to the key, so that the latest metadata is written last.
         self._writing = trio.Lock()
         self._listing = trio.CancelScope()
-        self._is_in_server = False
+        self._withdraws_on_stop = False
         self._log = get_logger("registry")
 
     def __repr__(self) -> str:
@@ -136,13 +140,22 @@ class Registration:
     @trio.lowlevel.enable_ki_protection
     async def _withdraw_on_stop(self) -> None:
         """End the listing once the web server has been told to stop. Its signal handler only sets a flag."""
-        self._is_in_server = True
+        self._withdraws_on_stop = True
+        check_at = trio.current_time() + SERVER_START_S
         while not self._listing.cancel_called:
             self._withdraw_if_stopping()
+            if trio.current_time() >= check_at:
+                check_at = math.inf
+                if servers.hides_stopping():
+                    reason = (
+                        "replikv cannot tell when this server is told to stop, because the server is not supported or"
+                        " the application has replaced its SIGTERM handler; drain the address before you stop it"
+                    )
+                    self._log.warning("service will not be withdrawn", service=self.service, reason=reason)
             await trio.sleep(STOP_POLL_S)
 
     def _withdraw_if_stopping(self) -> None:
-        if self._is_in_server and servers.is_stopping():
+        if self._withdraws_on_stop and servers.is_stopping():
             self._log.info("service withdrawn", service=self.service, address=self.address)
             self._listing.cancel()
             self._lease = 0
@@ -176,7 +189,7 @@ class Registration:
                 if holder not in (lease.id, other):
                     other = holder
                     # The workers of a web server take the address over from each other all the time.
-                    log = self._log.info if self._is_in_server else self._log.warning
+                    log = self._log.info if self._withdraws_on_stop else self._log.warning
                     log(
                         "service address taken over",
                         service=self.service,

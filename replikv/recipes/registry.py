@@ -8,7 +8,7 @@ import inspect
 import itertools
 import secrets
 from collections.abc import AsyncGenerator, Callable, Iterator
-from typing import Any, cast
+from typing import Any, get_origin
 
 import trio
 
@@ -104,11 +104,13 @@ class ServiceRegistry:
             service: The name of the service. Must not contain a slash.
             address: Any string that tells clients how to connect.
             metadata: Plain data to publish with the endpoint.
-            wait: If false, enter the block at once, and list the endpoint as soon as the cluster allows. A server can
-                then start without a quorum. Invalid arguments still raise, but other errors are logged and retried.
+            wait: If false, enter the block at once, and list the endpoint as soon as the cluster allows. A host that is
+                already a member can then start its server without a quorum. Invalid arguments still raise, but other
+                errors are logged and retried.
             withdraw_on_stop: End the listing within half a second once uvicorn or gunicorn has told this process to
                 stop, instead of after its last request. The body keeps running, and other workers that have registered
-                the address list it again. This has no effect under other servers.
+                the address list it again. Under other servers, or if the application replaces the server's SIGTERM
+                handler, this only logs a warning.
 
         Raises:
             ConfigurationError: The name is invalid, or the address is not a str.
@@ -151,8 +153,9 @@ class ServiceRegistry:
             ttl_s: End the drain after this many seconds, not counting time during which the cluster has no leader.
 
         Raises:
-            ConfigurationError: An argument is invalid, or nothing would list the endpoint again because it does not
-                come from :meth:`register`, as with an etcd client's.
+            ConfigurationError: An argument is invalid, or nothing would list the endpoint again, because an etcd client
+                wrote it or it has no lease that a process renews. A key that you have put with a lease of your own
+                cannot be told from a registration, so it is deleted, and :meth:`resume` does not restore it.
         """
         return (await EndpointKeys(self._store, service, address).drain(ttl_s)).was_listed
 
@@ -207,6 +210,8 @@ class ServiceRegistry:
         Without ``random_start``, every balancer begins with the lowest address. Short-lived clients then all call the
         same server, and so does a program that creates a balancer for each call.
 
+        If a function passed as ``failures`` or ``where`` raises an exception, that exception propagates to the caller.
+
         Args:
             service: The name of the service.
             retry_after_s: How many seconds to avoid an endpoint after a failure. The default is half of the time that a
@@ -215,7 +220,7 @@ class ServiceRegistry:
                 ``except`` clause, or a function that returns whether an exception counts. An exception group counts if
                 any of its members does. In urllib and requests, the error for a status such as 404 is an OSError too.
             where: Pick only the endpoints for which this function is true. It is called during each pick, and must
-                depend only on the endpoint. Its exceptions propagate to the caller.
+                depend only on the endpoint. The metadata of an etcd client's endpoint may be a str.
             random_start: Begin the rotation at a random endpoint. Each forked worker chooses its own.
         """
         return Balancer(
@@ -320,9 +325,10 @@ class Balancer:
         endpoints = self._in_turn()
         first = next(endpoints, None)
         if first is None:
+            which = "" if self._where is None else " that pass the filter"
             raise NoEndpointError(
-                f"the service {self._service!r} has no endpoints{'' if self._where is None else ' that satisfy where'};"
-                " wait for one with endpoint(), or check the name against registry.services()"
+                f"the service {self._service!r} has no endpoints{which}; wait for one with endpoint(), or check the"
+                " name against registry.services()"
             )
         rotation = self._rotation()
         now = rotation.now()
@@ -340,30 +346,27 @@ class Balancer:
         return chosen
 
     def _in_turn(self) -> Iterator[Endpoint]:
-        """Yield the endpoints after the last pick, and then all of them."""
+        """Yield the endpoints that ``where`` accepts: those after the last pick, and then all of them."""
+        registry, service, prefix, where = self._registry, self._service, self._prefix, self._where
+        # A subclass may choose the endpoints.
+        is_plain = getattr(registry.resolve, "__func__", None) is ServiceRegistry.resolve
+        resolved = [] if is_plain else registry.resolve(service)
+
+        def eligible(start: str) -> Iterator[Endpoint]:
+            for endpoint in registry._endpoints(service, prefix, prefix + start) if is_plain else resolved:
+                if endpoint.address >= start and (where is None or where(endpoint)):
+                    yield endpoint
+
+        # Choose with ``secrets``, because a program may give ``random`` the same seed in every process.
         if (start := self._rotation().start) is None:
-            start = self._random_address() if self._random_start else "\0"
-        yield from self._eligible(start)
-        yield from self._eligible("")
-
-    def _eligible(self, start: str) -> Iterator[Endpoint]:
-        if self._has_custom_resolve:
-            endpoints: Iterator[Endpoint] = (
-                each for each in self._registry.resolve(self._service) if each.address >= start
-            )
-        else:
-            endpoints = self._registry._endpoints(self._service, self._prefix, self._prefix + start)
-        return endpoints if (where := self._where) is None else (each for each in endpoints if where(each))
-
-    @property
-    def _has_custom_resolve(self) -> bool:
-        return getattr(self._registry.resolve, "__func__", None) is not ServiceRegistry.resolve
-
-    def _random_address(self) -> str:
-        """Choose with ``secrets``, because a program may give ``random`` the same seed in every process."""
-        if self._where is None and not self._has_custom_resolve:
-            return self._store._choose_key(self._prefix, secrets.randbelow).removeprefix(self._prefix)
-        return secrets.choice([each.address for each in self._eligible("")] or [""])
+            if not self._random_start:
+                start = "\0"
+            elif is_plain and where is None:
+                start = self._store._choose_key(prefix, secrets.randbelow).removeprefix(prefix)
+            else:
+                start = secrets.choice([endpoint.address for endpoint in eligible("")] or [""])
+        yield from eligible(start)
+        yield from eligible("")
 
     def report_failure(self, endpoint: Endpoint) -> None:
         """Mark an endpoint as failed, so that it is avoided for ``retry_after_s`` seconds."""
@@ -400,16 +403,11 @@ class Balancer:
         try:
             yield endpoint
         except Exception as exc:
-            if self._is_current(rotation) and self._counts(exc):
+            if self._is_current(rotation) and self._is_failure(exc):
                 self.report_failure(endpoint)
             raise
         if self._is_current(rotation):
             self.report_success(endpoint)
-
-    def _counts(self, error: Exception) -> bool:
-        if isinstance(error, ExceptionGroup):
-            return any(map(self._counts, error.exceptions))
-        return bool(self._is_failure(error))
 
     def _is_current(self, rotation: _Rotation) -> bool:
         try:
@@ -423,16 +421,24 @@ def _name(endpoint: Endpoint) -> tuple[str, int]:
 
 
 def _is_plain_function(function: object) -> bool:
-    return callable(function) and not isinstance(function, type) and not inspect.iscoroutinefunction(function)
+    is_type = isinstance(function, type) or get_origin(function) is not None  # such as typing.Union
+    return callable(function) and not is_type and not inspect.iscoroutinefunction(function)
 
 
-def _failure_test(failures: object) -> Callable[[Exception], object]:
+def _failure_test(failures: Any) -> Callable[[Exception], bool]:
     """Return a function that says whether an exception counts as a failure."""
-    if _is_plain_function(failures):
-        return cast("Callable[[Exception], object]", failures)
-    classes = failures if isinstance(failures, tuple) else (failures,)
+    is_function = _is_plain_function(failures)
+    classes = () if is_function else failures if isinstance(failures, tuple) else (failures,)
     if not all(isinstance(each, type) and issubclass(each, Exception) for each in classes):
         raise ConfigurationError(
             f"failures must be a subclass of Exception, a tuple of them or a plain function, not {failures!r:.100}"
         )
-    return lambda error: isinstance(error, classes)
+
+    def counts(error: Exception) -> bool:
+        if isinstance(error, classes):
+            return True
+        if isinstance(error, ExceptionGroup):
+            return any(map(counts, error.exceptions))
+        return is_function and bool(failures(error))
+
+    return counts

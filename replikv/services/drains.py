@@ -13,7 +13,7 @@ from __future__ import annotations
 import contextlib
 from typing import Final, NamedTuple
 
-from replikv.errors import ConfigurationError, OutcomeUnknownError, ValueTooLargeError
+from replikv.errors import ConfigurationError, OutcomeUnknownError, ReplikvError, ValueTooLargeError
 from replikv.machine.reserved_keys import DRAINS_PREFIX
 from replikv.store.entry import Entry
 from replikv.store.grants import not_granted
@@ -30,6 +30,7 @@ class Drained(NamedTuple):
     """The result of a drain."""
 
     was_listed: bool
+    was_drained: bool
     kept_earlier: bool
     """Whether an earlier drain stays in place, because it lasts at least as long."""
 
@@ -37,10 +38,10 @@ class Drained(NamedTuple):
 class EndpointKeys:
     """An endpoint's key and its drain's key. A transaction needs both, so they are relative to the whole map."""
 
-    def __init__(self, store: Store, service: object, address: object) -> None:
+    def __init__(self, store: Store, service: str, address: object) -> None:
         if not isinstance(address, str):
             raise ConfigurationError(f"an address must be a str, not {address!r:.100}")
-        if not isinstance(service, str) or not service or "/" in service:
+        if not issubclass(type(service), str) or not service or "/" in service:
             raise ConfigurationError(
                 f"names of services must be non-empty strings without '/', not {service!r:.100}; to group names, use a"
                 " scope of the store, such as store.scoped('group/')"
@@ -79,7 +80,7 @@ class EndpointKeys:
                 except OutcomeUnknownError as exc:
                     raise not_granted() from exc
             if (was_listed := await root.transact(self._commit, earlier, keeps_earlier, lease)) is not None:
-                return Drained(was_listed, keeps_earlier)
+                return Drained(was_listed, earlier is not None, keeps_earlier)
 
     async def _outlasts(self, earlier: Entry, ttl_s: float | None) -> bool:
         """Return whether an earlier drain lasts at least as long as a new one would."""
@@ -96,7 +97,8 @@ class EndpointKeys:
     def _check_registered(self, source: Store | Transaction) -> None:
         """Raise ConfigurationError if the key exists without a registration's lease.
 
-        The cluster assigns the ID of such a lease, whereas the gateway chooses those of etcd clients.
+        The cluster assigns the ID of such a lease, whereas the gateway chooses those of etcd clients. A key that the
+        application has put with a lease of its own looks exactly like a registration.
         """
         if (entry := _entry(source, self.endpoint)) is None:
             return
@@ -109,7 +111,12 @@ class EndpointKeys:
 
     async def resume(self) -> bool:
         """Implement :meth:`ServiceRegistry.resume`."""
-        return await self.root.delete(self.record)
+        record = _entry(self.root, self.record)
+        was_drained = await self.root.delete(self.record)
+        if record is not None and record.lease is not None:
+            with contextlib.suppress(ReplikvError):  # the lease then counts against the quota until it expires
+                await self.root.revoke_lease(record.lease)
+        return was_drained
 
 
 def _entry(source: Store | Transaction, key: str) -> Entry | None:

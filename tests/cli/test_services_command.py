@@ -54,7 +54,7 @@ def test_prefix_selects_the_registry_of_a_scope(cluster, services):
         assert ["", ""] == services()
         assert "payments a:1 listed" in services("--prefix", "team/")[0]
         result = json.loads(services("drain", "payments", "a:1", "--prefix", "team/", "--json")[0])
-        assert {"was_listed": True, "kept_earlier": False, "relisted": False} == result
+        assert {"was_listed": True, "was_drained": False, "kept_earlier": False, "relisted": False} == result
         assert ("", []) == (services()[0], registry.resolve("payments"))
         assert "payments a:1 drained\n" in services("--prefix", "team/")[0]
         assert {"was_drained": True} == json.loads(
@@ -66,8 +66,17 @@ def test_prefix_selects_the_registry_of_a_scope(cluster, services):
 def test_a_command_that_may_not_do_what_was_meant_warns(cluster, services):
     assert "was not drained" in services("resume", "payments", "typo")[1]
     assert "is drained, but was not listed" in services("drain", "payments", "typo")[1]
-    assert "was already drained for longer" in services("drain", "payments", "typo", "--ttl", "5s")[1]
-    assert ["", ""] == services("drain", "payments", "typo")
+    assert "is already drained for longer" in services("drain", "payments", "typo", "--ttl", "5s")[1]
+
+
+def test_extending_a_drain_gives_no_warning(cluster, services):
+    with ServiceRegistry(cluster.store).register("payments", "a:1"):
+        for ttl in ("1h", "2h"):
+            assert ["", ""] == services("drain", "payments", "a:1", "--ttl", ttl)
+
+
+def test_an_empty_address_is_refused(cluster, services):
+    assert "Usage:" in services("drain", "payments", "", code=2)[1]
 
 
 def test_an_invalid_drain_fails_with_its_reason(cluster, services):

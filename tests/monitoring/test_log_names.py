@@ -145,6 +145,7 @@ EVENTS = [
     "service address taken over",
     "service drained",
     "service not listed",
+    "service will not be withdrawn",
     "service withdrawn",
     "serving a client failed",
     "settings are not live",

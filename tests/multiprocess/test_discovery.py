@@ -188,7 +188,7 @@ def test_a_reload_and_recycled_workers_lose_no_call(project, server, method):
     deployment.wait_for_calls(*deployment.hosts, count=600)
     deployment.check_balanced_and_complete()
     assert re.search("Maximum request limit|Autorestarting worker", project.log)
-    assert "taken over" not in project.log
+    assert not re.search("taken over|will not be withdrawn", project.log)
 
 
 @pytest.mark.parametrize("server", ["fastapi", "flask", long("grpc")])
@@ -265,7 +265,7 @@ def test_a_preloading_master_without_sockets_of_its_own_is_not_taken_to_be_stopp
     project.write(BUSY, BUSY_WSGI, name="busy.py")
     registry = ServiceRegistry(project.join().store)
     host = Host(project, "gunicorn busy:app --bind {host}:{port} --preload --reuse-port")
-    wait_until(host.accepts_connections)
+    wait_until(lambda: "service will not be withdrawn" in project.log)
     assert [host.address] == sorted(host.listed()) == [each.address for each in registry.resolve("payments")]
 
 

@@ -78,6 +78,13 @@ async def test_a_drain_never_shortens_an_earlier_one(autojump_clock, first_s, se
         assert (left_s and pytest.approx(left_s, abs=0.3)) == await cluster.store.ttl(RECORD)
 
 
+async def test_resuming_frees_the_lease_of_a_drain(autojump_clock):
+    async with Cluster("a") as cluster:
+        await ServiceRegistry(cluster.store).drain("payments", "here", 86_400)
+        await ServiceRegistry(cluster.store).resume("payments", "here")
+        assert [] == cluster.store.leases()
+
+
 async def test_the_longest_of_concurrent_drains_stays(autojump_clock):
     async with running() as peers:
         await peers.leader()

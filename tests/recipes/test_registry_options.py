@@ -5,6 +5,7 @@ import contextlib
 import multiprocessing
 import random
 import signal
+import typing
 import urllib.error
 from collections import Counter
 
@@ -132,6 +133,17 @@ async def test_another_worker_lists_the_address_that_one_withdraws(autojump_cloc
             await until(lambda: listed(registry) == [{"worker": 1}], 0.5)
 
 
+@pytest.mark.parametrize("is_replaced", [False, True])
+async def test_a_replaced_signal_handler_is_reported_once(autojump_clock, sigterm, is_replaced):
+    async with Cluster("a") as cluster:
+        with capture_logs() as logs:
+            async with ServiceRegistry(cluster.store).register("api", "here", withdraw_on_stop=True):
+                if is_replaced:
+                    signal.signal(signal.SIGTERM, lambda *_: None)
+                await trio.sleep(10)
+    assert is_replaced == [line["event"] for line in logs].count("service will not be withdrawn")
+
+
 async def test_a_stopping_worker_does_not_take_over_from_another(autojump_clock, sigterm):
     async with Cluster("a") as cluster:
         registry = ServiceRegistry(cluster.store)
@@ -183,6 +195,7 @@ NOT_FOUND = urllib.error.HTTPError("http://here", 404, "Not Found", None, None)
         ((), OSError(), False),
         (OSError, ExceptionGroup("", [KeyError(), ExceptionGroup("", [OSError()])]), True),
         (OSError, ExceptionGroup("", [KeyError()]), False),
+        (ExceptionGroup, ExceptionGroup("", [KeyError()]), True),
         (OSError, NOT_FOUND, True),
         (lambda exc: not isinstance(exc, urllib.error.HTTPError), NOT_FOUND, False),
         (lambda exc: not isinstance(exc, urllib.error.HTTPError), ExceptionGroup("", [NOT_FOUND]), False),
@@ -211,6 +224,7 @@ async def is_nearby(endpoint):
         {"failures": (OSError, "timeout")},
         {"failures": OSError()},
         {"failures": KeyboardInterrupt},
+        {"failures": typing.Union[OSError, KeyError]},  # noqa: UP007
         {"failures": is_nearby},
         {"where": {"zone": "b"}},
         {"where": is_nearby},
@@ -223,8 +237,16 @@ async def test_invalid_options_are_refused(autojump_clock, options):
 
 
 class Subclass(ServiceRegistry):
+    lookups = 0
+
     def resolve(self, service):
+        self.lookups += 1
         return super().resolve(service)
+
+
+async def test_a_subclass_resolves_once_for_each_pick(autojump_clock):
+    async with registry_with("a", Subclass) as registry:
+        assert ("aaa", 3) == (picks(registry.balancer("api", random_start=True), 3), registry.lookups)
 
 
 @pytest.mark.parametrize("kind", [ServiceRegistry, Subclass])
@@ -243,7 +265,7 @@ async def test_a_call_waits_until_an_endpoint_satisfies_where(autojump_clock):
         registry = ServiceRegistry(cluster.store)
         balancer = registry.balancer("api", where=lambda endpoint: endpoint.metadata["version"] == 2)
         async with registry.register("api", "here", metadata={"version": 1}) as server, trio.open_nursery() as nursery:
-            with pytest.raises(NoEndpointError, match="no endpoints that satisfy where"):
+            with pytest.raises(NoEndpointError, match="no endpoints that pass the filter"):
                 balancer.pick()
             nursery.start_soon(server.update, {"version": 2})
             async with balancer.endpoint() as endpoint:

@@ -80,11 +80,13 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
             service: The name of the service. Must not contain a slash.
             address: Any string that tells clients how to connect.
             metadata: Plain data to publish with the endpoint.
-            wait: If false, enter the block at once, and list the endpoint as soon as the cluster allows. A server can
-                then start without a quorum. Invalid arguments still raise, but other errors are logged and retried.
+            wait: If false, enter the block at once, and list the endpoint as soon as the cluster allows. A host that is
+                already a member can then start its server without a quorum. Invalid arguments still raise, but other
+                errors are logged and retried.
             withdraw_on_stop: End the listing within half a second once uvicorn or gunicorn has told this process to
                 stop, instead of after its last request. The body keeps running, and other workers that have registered
-                the address list it again. This has no effect under other servers.
+                the address list it again. Under other servers, or if the application replaces the server's SIGTERM
+                handler, this only logs a warning.
             timeout_s: The maximum number of seconds to wait when entering the ``with`` block before raising
                 TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to
                 respond.
@@ -122,8 +124,9 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
             timeout_s: The maximum number of seconds to wait before raising TimeoutError.
 
         Raises:
-            ConfigurationError: An argument is invalid, or nothing would list the endpoint again because it does not
-                come from :meth:`register`, as with an etcd client's.
+            ConfigurationError: An argument is invalid, or nothing would list the endpoint again, because an etcd client
+                wrote it or it has no lease that a process renews. A key that you have put with a lease of your own
+                cannot be told from a registration, so it is deleted, and :meth:`resume` does not restore it.
             TimeoutError: ``timeout_s`` elapsed.
         """
         return self._call(timeout_s, self._wrapped.drain, service, address, ttl_s)
@@ -174,8 +177,10 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
         """Return a :class:`Balancer` that picks a service's endpoints round-robin, avoiding recent failures.
 
         Without ``random_start``, every balancer begins with the lowest address. Short-lived clients then all call the
-        same server, and so does a program that creates a balancer for each call. Functions passed as ``failures`` or
-        ``where`` run in the peer's thread, so they must be fast and must not call the cluster.
+        same server, and so does a program that creates a balancer for each call.
+
+        If a function passed as ``failures`` or ``where`` raises an exception, that exception propagates to the caller.
+        These functions run in the peer's thread, so they must be fast and must not call the cluster.
 
         Args:
             service: The name of the service.
@@ -185,7 +190,7 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
                 ``except`` clause, or a function that returns whether an exception counts. An exception group counts if
                 any of its members does. In urllib and requests, the error for a status such as 404 is an OSError too.
             where: Pick only the endpoints for which this function is true. It is called during each pick, and must
-                depend only on the endpoint. Its exceptions propagate to the caller.
+                depend only on the endpoint. The metadata of an etcd client's endpoint may be a str.
             random_start: Begin the rotation at a random endpoint. Each forked worker chooses its own.
         """
         return Balancer(

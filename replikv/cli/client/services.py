@@ -25,8 +25,8 @@ _ACTIONS: Final = ("drain", "resume")
 
 def _check_words(context: click.Context, _: click.Parameter, words: tuple[str, ...]) -> tuple[str, ...]:
     """Reject invalid arguments before connecting to the peer."""
-    is_action = bool(words) and words[0] in _ACTIONS
-    if len(words) != 3 if is_action else len(words) > 1:
+    counts = (3,) if words and words[0] in _ACTIONS else (0, 1)
+    if len(words) not in counts or not all(words):  # an empty word usually comes from an unset variable
         raise click.UsageError("give drain or resume, followed by a service and an address", context)
     if context.params["ttl"] is not None and words[:1] != ("drain",):
         raise click.UsageError("--ttl applies only to drain", context)
@@ -94,8 +94,8 @@ def _report_drain(name: str, result: dict[str, bool], *, has_ttl: bool, as_json:
         _warn(f"{name} is listed again, because a process of replikv 0.6.0 or earlier has registered it; stop that one")
         return Exit.FAILED
     if result["kept_earlier"] and has_ttl:
-        _warn(f"{name} was already drained for longer, and stays so")
-    elif not result["was_listed"] and not result["kept_earlier"]:
+        _warn(f"{name} is already drained for longer, so that drain is kept")
+    elif not result["was_listed"] and not result["was_drained"]:
         _warn(f"{name} is drained, but was not listed; check its spelling and --prefix with: replikv services")
     elif not as_json:
         print_if_tty(f"{name} is drained")

@@ -26,6 +26,7 @@ from replikv.process.servers.adapter import Adapter, Role
 __all__ = [
     "Role",
     "current_role",
+    "hides_stopping",
     "is_exiting",
     "is_server_loaded",
     "is_stopping",
@@ -108,6 +109,12 @@ def is_stopping() -> bool:
     The signal only sets a flag, which the server does not check until the application has started.
     """
     return any(adapter.is_stopping() for adapter in ADAPTERS)
+
+
+def hides_stopping() -> bool:
+    """Return whether a server seems to be running whose stop :func:`is_stopping` would miss."""
+    is_visible = uvicorn.handles_sigterm() or gunicorn.shows_stopping()
+    return is_server_loaded() and not is_visible and current_role() is not Role.LOADING
 
 
 def is_exiting() -> bool:

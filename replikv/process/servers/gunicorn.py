@@ -10,7 +10,7 @@ from replikv.process.forks import multiprocessing_parent
 from replikv.process.main_thread import MainStack, outermost_self
 from replikv.process.servers.adapter import Adapter, Role, sigterm_owner
 
-__all__ = ["ADAPTER", "is_loaded", "worker_owner"]
+__all__ = ["ADAPTER", "is_loaded", "shows_stopping", "worker_owner"]
 
 _ARBITER: Final = "gunicorn.arbiter"
 
@@ -26,10 +26,19 @@ def _role(stack: MainStack) -> Role | None:
     return Role.MASTER if getattr(arbiter, "WORKERS", None) else Role.LOADING
 
 
+def shows_stopping() -> bool:
+    """Return whether gunicorn handles SIGTERM in a way that can be observed.
+
+    A worker sets a flag. A master closes its sockets, but has none with ``--reuse-port``.
+    """
+    owner = sigterm_owner("gunicorn")
+    return hasattr(owner, "alive") or (hasattr(owner, "LISTENERS") and not owner.cfg.reuse_port)
+
+
 def _is_stopping() -> bool:
     owner = sigterm_owner("gunicorn")
-    if getattr(owner, "WORKERS", None):  # a master closes its sockets first, unless only its workers have any
-        return not owner.LISTENERS and not owner.cfg.reuse_port
+    if getattr(owner, "WORKERS", None):
+        return not owner.LISTENERS and shows_stopping()
     return not getattr(owner, "alive", True)
 
 
