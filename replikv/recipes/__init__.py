@@ -1,6 +1,7 @@
 """Recipes: locks, elections, queues and other coordination tools built on the replicated map.
 
-They use only replikv's public API, so you can copy one as the starting point for your own.
+They use replikv's public API, so you can copy one as the starting point for your own. Jobs and the service registry
+also share internal keys with the CLI.
 """
 
 from replikv.recipes.barrier import Barrier, Passage

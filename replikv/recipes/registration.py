@@ -36,8 +36,8 @@ __all__ = ["Registration"]
 STOP_POLL_S: Final = 0.3
 """How often to check whether the web server is stopping. Waking up this often takes almost 0.1% of a core."""
 
-SERVER_START_S: Final = 5.0
-"""How long a web server gets to install its SIGTERM handler, which some do only after importing the application."""
+HANDLER_CHECK_S: Final = 5.0
+"""How often to check which handler SIGTERM has. A web server may install its own only after the registration."""
 
 RETRY_MAX_S: Final = 1.0
 """The longest pause between attempts to register."""
@@ -141,12 +141,13 @@ class Registration:
     async def _withdraw_on_stop(self) -> None:
         """End the listing once the web server has been told to stop. Its signal handler only sets a flag."""
         self._withdraws_on_stop = True
-        check_at = trio.current_time() + SERVER_START_S
+        check_at = trio.current_time() + HANDLER_CHECK_S
         while not self._listing.cancel_called:
             self._withdraw_if_stopping()
             if trio.current_time() >= check_at:
-                check_at = math.inf
+                check_at = trio.current_time() + HANDLER_CHECK_S
                 if servers.hides_stopping():
+                    check_at = math.inf
                     reason = (
                         "replikv cannot tell when this server is told to stop, because the server is not supported or"
                         " the application has replaced its SIGTERM handler; drain the address before you stop it"

@@ -19,7 +19,7 @@ from replikv.store.entry import Entry
 from replikv.store.grants import not_granted
 from replikv.store.store import Store
 from replikv.store.transact import Transaction
-from replikv.store.txn import Compare
+from replikv.store.txn import Compare, Delete, Get
 
 __all__ = ["PREFIX", "EndpointKeys"]
 
@@ -80,6 +80,7 @@ class EndpointKeys:
                 except OutcomeUnknownError as exc:
                     raise not_granted() from exc
             if (was_listed := await root.transact(self._commit, earlier, keeps_earlier, lease)) is not None:
+                await self._revoke_lease(None if keeps_earlier else earlier)
                 return Drained(was_listed, earlier is not None, keeps_earlier)
 
     async def _outlasts(self, earlier: Entry, ttl_s: float | None) -> bool:
@@ -111,12 +112,15 @@ class EndpointKeys:
 
     async def resume(self) -> bool:
         """Implement :meth:`ServiceRegistry.resume`."""
-        record = _entry(self.root, self.record)
-        was_drained = await self.root.delete(self.record)
+        record = (await self.root.txn((), [Get(self.record), Delete(self.record)])).results[0]
+        await self._revoke_lease(record)
+        return record is not None
+
+    async def _revoke_lease(self, record: Entry | None) -> None:
+        """Revoke the lease of a record that this call has deleted or replaced, so that it does not use up the quota."""
         if record is not None and record.lease is not None:
-            with contextlib.suppress(ReplikvError):  # the lease then counts against the quota until it expires
+            with contextlib.suppress(ReplikvError):
                 await self.root.revoke_lease(record.lease)
-        return was_drained
 
 
 def _entry(source: Store | Transaction, key: str) -> Entry | None:

@@ -111,3 +111,14 @@ def test_a_secret_setting_that_looks_like_an_endpoint_is_masked(tmp_path, servic
     with cluster:
         cluster.store.put("team/services/db/url", "postgres://ann:hunter2@db/shop", ttl_s=600)
         assert "db url listed **********" in services("--prefix", "team/", "--data-dir", str(tmp_path))[0]
+
+
+def test_an_import_leaves_out_the_drains_in_an_export_of_0_6(cluster, tmp_path):
+    lines = [
+        {"format": "replikv-export", "format-version": 1},
+        {"key": "_replikv/drained/1/services/payments/a:1", "value": {}},
+        {"key": "kept", "value": 1},
+    ]
+    (tmp_path / "export.jsonl").write_text("".join(f"{json.dumps(line)}\n" for line in lines), "utf-8")
+    assert 0 == main(["import", str(tmp_path / "export.jsonl")])
+    assert (["kept"], []) == (list(cluster.store), list(cluster.store.keys("_replikv/")))

@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 from collections import Counter
+from pathlib import Path
 
 import pytest
 from harness import serving
@@ -107,19 +108,25 @@ class Host:
     def start(self):
         self.process = self._project.start(self._command, **self.variables)
 
-    def run(self, line):
-        """Run a command line of the manual in a shell, and return its exit status."""
-        path = f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"
-        environment = os.environ | self.variables | {"PATH": path}
-        return subprocess.call(["sh", "-c", line], cwd=self._project.directory, env=environment, timeout=DEADLINE_S)
+    def run(self, line, check=False):
+        """Run a command line in a shell on this host."""
+        return subprocess.run(
+            ["sh", "-c", line],
+            cwd=self._project.directory,
+            env=os.environ | self.variables | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
+            stdout=subprocess.PIPE,
+            text=True,
+            timeout=DEADLINE_S,
+            check=check,
+        )
 
     def stop_as_systemd_does(self):
         for line in re.findall(r"^ExecStop=-?(.*)$", PAGE, re.MULTILINE):
-            assert 0 == self.run(line.replace("/opt/payments/.venv/bin/", ""))
+            self.run(line.replace("/opt/payments/.venv/bin/", ""), check=True)
         stop(self.process)
 
     def stop_as_kubernetes_does(self):
-        assert 0 == self.run(*shlex.split(re.search(r"command: \[sh, -c, (.*)\]", PAGE)[1]))
+        self.run(*shlex.split(re.search(r"command: \[sh, -c, (.*)\]", PAGE)[1]), check=True)
         stop(self.process)
 
     def accepts_connections(self):
@@ -127,11 +134,8 @@ class Host:
             return probe.connect_ex((HOST, self.port)) == 0
 
     def listed(self):
-        """Return the addresses that this host's peer lists."""
-        process = self._project.start("python -m replikv status", **self.variables)
-        if process.wait(DEADLINE_S):
-            return set()
-        rows = map(json.loads, self._project.cli("services --json", **self.variables).splitlines())
+        """Return the addresses that this host's peer lists, or none until it has started."""
+        rows = map(json.loads, self.run("replikv services --json").stdout.splitlines())
         return {row["address"] for row in rows if row["listed"]}
 
 
@@ -277,10 +281,10 @@ def test_a_drain_holds_for_every_worker_and_survives_a_reload(project):
     host.process.send_signal(signal.SIGHUP)
     wait_until(lambda: project.log.count("service drained") == 4)
     assert [] == registry.resolve("payments")
-    assert 1 == project.cli("doctor").count(f"notice: {host.address} is drained")
+    assert 1 == host.run("replikv doctor").stdout.count(f"notice: {host.address} is drained")
     project.cli(f"services resume payments {host.address}")
     wait_until(lambda: registry.resolve("payments"))
-    wait_until(lambda: "drained" not in project.cli("doctor"))
+    wait_until(lambda: "drained" not in host.run("replikv doctor").stdout)
 
 
 def test_a_single_host_is_listed_again_after_the_drain_of_a_restart(project):
@@ -309,7 +313,8 @@ def test_a_server_of_0_6_lists_a_drained_address_again_and_is_not_fought(project
     registry, old = ServiceRegistry(cluster.store), Host(project, "python old.py", PYTHONPATH=str(source))
     project.wait_for_notes("listed")
     with registry.register("payments", old.address):
-        assert 1 == project.start(f"python -m replikv services drain payments {old.address}").wait(DEADLINE_S)
+        drain = f"python -m replikv services drain payments {old.address}"
+        wait_until(lambda: project.start(drain).wait(DEADLINE_S) == 1)  # a slow server may escape the first check
         assert "is listed again, because a process of replikv 0.6.0 or earlier" in project.log
         revision = cluster.store.revision
         assert "drained, but listed" in project.cli("services")

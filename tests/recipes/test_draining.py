@@ -78,11 +78,31 @@ async def test_a_drain_never_shortens_an_earlier_one(autojump_clock, first_s, se
         assert (left_s and pytest.approx(left_s, abs=0.3)) == await cluster.store.ttl(RECORD)
 
 
-async def test_resuming_frees_the_lease_of_a_drain(autojump_clock):
-    async with Cluster("a") as cluster:
-        await ServiceRegistry(cluster.store).drain("payments", "here", 86_400)
-        await ServiceRegistry(cluster.store).resume("payments", "here")
-        assert [] == cluster.store.leases()
+async def test_extending_and_resuming_free_the_leases_of_drains_even_on_a_stale_replica(autojump_clock):
+    async with running() as peers:
+        leader = await peers.leader()
+        follower = peers.without(leader)[0]
+        peers.network.isolate(id_of(follower))
+        for ttl_s in (3600, 7200):
+            await ServiceRegistry(leader.store).drain("payments", "here", ttl_s)
+        peers.network.heal()
+        assert await ServiceRegistry(follower.store).resume("payments", "here")
+        assert [] == follower.store.leases()
+
+
+async def test_resuming_on_a_stale_replica_spares_a_later_lease_with_the_same_id(autojump_clock):
+    async with running() as peers:
+        leader = await peers.leader()
+        follower = peers.without(leader)[0]
+        await ServiceRegistry(follower.store).drain("payments", "here", 1)
+        lease = follower.store.entry(RECORD).lease
+        await trio.sleep(0.5)
+        peers.network.isolate(id_of(follower))
+        await until(lambda: not leader.store.leases())
+        await leader.store.put("kept", 1, lease=await leader.store.grant_lease(600, id=lease))
+        peers.network.heal()
+        assert not await ServiceRegistry(follower.store).resume("payments", "here")
+        assert 1 == await follower.store.get("kept")
 
 
 async def test_the_longest_of_concurrent_drains_stays(autojump_clock):

@@ -16,6 +16,7 @@ from structlog.testing import capture_logs
 from support.clusters import id_of, running
 from support.costs import counting_calls
 from support.polling import aio_until, until, wait_until
+from uvicorn.supervisors.basereload import BaseReload
 
 from replikv import Cluster, ClusterClosedError, ConfigurationError, EncodingError, ValueTooLargeError, aio, blocking
 from replikv.aio import recipes as aio_recipes
@@ -133,15 +134,29 @@ async def test_another_worker_lists_the_address_that_one_withdraws(autojump_cloc
             await until(lambda: listed(registry) == [{"worker": 1}], 0.5)
 
 
-@pytest.mark.parametrize("is_replaced", [False, True])
-async def test_a_replaced_signal_handler_is_reported_once(autojump_clock, sigterm, is_replaced):
+@pytest.mark.parametrize(("handler", "count"), [(None, 0), (signal.SIG_DFL, 0), (lambda *_: None, 1)])
+async def test_a_signal_handler_that_hides_the_stop_is_reported_once(autojump_clock, sigterm, handler, count):
+    """The default action ends the process at once, and is in place while some servers import the application."""
     async with Cluster("a") as cluster:
         with capture_logs() as logs:
             async with ServiceRegistry(cluster.store).register("api", "here", withdraw_on_stop=True):
-                if is_replaced:
-                    signal.signal(signal.SIGTERM, lambda *_: None)
-                await trio.sleep(10)
-    assert is_replaced == [line["event"] for line in logs].count("service will not be withdrawn")
+                await trio.sleep(7)
+                if handler is not None:
+                    signal.signal(signal.SIGTERM, handler)
+                await trio.sleep(100)
+    assert count == [line["event"] for line in logs].count("service will not be withdrawn")
+
+
+async def test_uvicorns_reloader_withdraws_only_once_it_is_told_to_stop(autojump_clock, sigterm):
+    reloader = BaseReload(uvicorn.Config(None, log_config=None), print, [])
+    signal.signal(signal.SIGTERM, reloader.signal_handler)
+    async with Cluster("a") as cluster:
+        registry = ServiceRegistry(cluster.store)
+        async with registry.register("api", "here", withdraw_on_stop=True):
+            await trio.sleep(1)
+            assert [{}] == listed(registry)
+            sigterm()
+            await until(lambda: not listed(registry), 0.5)
 
 
 async def test_a_stopping_worker_does_not_take_over_from_another(autojump_clock, sigterm):

@@ -112,9 +112,12 @@ def is_stopping() -> bool:
 
 
 def hides_stopping() -> bool:
-    """Return whether a server seems to be running whose stop :func:`is_stopping` would miss."""
-    is_visible = uvicorn.handles_sigterm() or gunicorn.shows_stopping()
-    return is_server_loaded() and not is_visible and current_role() is not Role.LOADING
+    """Return whether this process handles SIGTERM in a way that :func:`is_stopping` would miss."""
+    return _handles_sigterm() and not (uvicorn.handles_sigterm() or gunicorn.shows_stopping())
+
+
+def _handles_sigterm() -> bool:
+    return callable(signal.getsignal(signal.SIGTERM)) or uwsgi.is_loaded()  # uWSGI's handler is written in C
 
 
 def is_exiting() -> bool:
@@ -124,7 +127,7 @@ def is_exiting() -> bool:
 
 def stop_server() -> bool:
     """Send SIGTERM to this process if it handles that signal, as servers do, and return whether it was sent."""
-    if handled := callable(signal.getsignal(signal.SIGTERM)) or uwsgi.is_loaded():  # uWSGI's handler is written in C
+    if handled := _handles_sigterm():
         if sys.platform == "win32":  # os.kill would terminate the process without running the handler
             signal.raise_signal(signal.SIGTERM)
         else:

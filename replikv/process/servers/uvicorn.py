@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
+import threading
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -40,11 +41,16 @@ def _role(stack: MainStack) -> Role | None:
     return Role.MASTER if stack.runs("uvicorn.supervisors.multiprocess:run") else None
 
 
+def _is_stopping() -> bool:
+    should_exit = getattr(sigterm_owner("uvicorn"), "should_exit", False)
+    return should_exit.is_set() if isinstance(should_exit, threading.Event) else should_exit  # an event in a supervisor
+
+
 ADAPTER: Final = Adapter(
     ("uvicorn",),
     _role,
     launchers=("fastapi_cli", "uvicorn.main"),
-    is_stopping=lambda: getattr(sigterm_owner("uvicorn"), "should_exit", False),
+    is_stopping=_is_stopping,
     is_worker=lambda: sigterm_owner("uvicorn") is not None,
 )
 
