@@ -98,7 +98,7 @@ class ExportReader:
         self._keys = self._count(header, "keys")
 
     def items(self) -> Iterator[tuple[str, bytes]]:
-        """Yield each key with its encoded value, except for those that have a lease but no TTL."""
+        """Yield each key with its encoded value, except for drains, and for keys that have a lease but no TTL."""
         seen: set[str] = set()
         while (line := self._next()) is not None:
             if "key" not in line or "value" not in line:
@@ -114,6 +114,8 @@ class ExportReader:
             if key in seen:
                 raise self._error(f"the key {key!r} occurs twice")
             seen.add(key)
+            if key.startswith(DRAINS_PREFIX):  # 0.6.0 exports these
+                continue
             if self._version == TTL_VERSION and "ttl_s" in line:
                 self.ttls_ms[self._prefix + key] = self._ttl_ms(line["ttl_s"])
             elif line.get("lease"):

@@ -109,8 +109,8 @@ class ServiceRegistry:
                 errors are logged and retried.
             withdraw_on_stop: End the listing within half a second once uvicorn or gunicorn has told this process to
                 stop, instead of after its last request. The body keeps running, and other workers that have registered
-                the address list it again. Under other servers, or if the application replaces the server's SIGTERM
-                handler, this only logs a warning.
+                the address list it again. This has no effect under other servers, or if the application replaces the
+                server's SIGTERM handler. A warning is logged if such a handler is installed.
 
         Raises:
             ConfigurationError: The name is invalid, or the address is not a str.
@@ -151,6 +151,8 @@ class ServiceRegistry:
             service: The name of the service.
             address: The address, exactly as it is registered.
             ttl_s: End the drain after this many seconds, not counting time during which the cluster has no leader.
+                This takes a lease, which counts against ``settings.leases_max`` for the whole TTL, even if you resume
+                the address sooner.
 
         Raises:
             ConfigurationError: An argument is invalid, or nothing would list the endpoint again, because an etcd client
@@ -357,7 +359,7 @@ class Balancer:
                 if endpoint.address >= start and (where is None or where(endpoint)):
                     yield endpoint
 
-        # Choose with ``secrets``, because a program may give ``random`` the same seed in every process.
+        # A random start uses ``secrets``, because a program may give ``random`` the same seed in every process.
         if (start := self._rotation().start) is None:
             if not self._random_start:
                 start = "\0"

@@ -1,11 +1,12 @@
 """Drains, which keep a registered endpoint out of its service's list.
 
 A drain is recorded under ``_replikv/drained/1/KEY``, where KEY is the endpoint's key in the whole map. The value is a
-dict, whose fields are ignored. A drain with a TTL has a lease that nothing renews.
+dict, whose fields are ignored. A drain with a TTL has a lease that nothing renews. Nothing revokes it either, because a
+revocation that an outage delays could hit a later lease with the same ID.
 
 Invariant: the record is written in the transaction that deletes the endpoint's key, and a registration creates that key
-only in a transaction that finds no record. Nothing else deletes the key, so if a process of 0.6.0 or earlier creates it
-again, it stays.
+only in a transaction that finds no record. A process of 0.6.0 or earlier creates the key regardless. It is then left in
+place, because deleting it again would start an endless exchange of writes.
 """
 
 from __future__ import annotations
@@ -13,13 +14,13 @@ from __future__ import annotations
 import contextlib
 from typing import Final, NamedTuple
 
-from replikv.errors import ConfigurationError, OutcomeUnknownError, ReplikvError, ValueTooLargeError
+from replikv.errors import ConfigurationError, OutcomeUnknownError, ValueTooLargeError
 from replikv.machine.reserved_keys import DRAINS_PREFIX
 from replikv.store.entry import Entry
 from replikv.store.grants import not_granted
 from replikv.store.store import Store
 from replikv.store.transact import Transaction
-from replikv.store.txn import Compare, Delete, Get
+from replikv.store.txn import Compare
 
 __all__ = ["PREFIX", "EndpointKeys"]
 
@@ -80,7 +81,6 @@ class EndpointKeys:
                 except OutcomeUnknownError as exc:
                     raise not_granted() from exc
             if (was_listed := await root.transact(self._commit, earlier, keeps_earlier, lease)) is not None:
-                await self._revoke_lease(None if keeps_earlier else earlier)
                 return Drained(was_listed, earlier is not None, keeps_earlier)
 
     async def _outlasts(self, earlier: Entry, ttl_s: float | None) -> bool:
@@ -88,7 +88,8 @@ class EndpointKeys:
         return earlier.lease is None or (ttl_s is not None and (await self.root.ttl(self.record) or 0.0) >= ttl_s)
 
     def _commit(self, tx: Transaction, earlier: Entry | None, keeps_earlier: bool, lease: int | None) -> bool | None:
-        if _entry(tx, self.record) != earlier:
+        current = _entry(tx, self.record)
+        if (current and current.mod_revision) != (earlier and earlier.mod_revision):
             return None
         self._check_registered(tx)
         if not keeps_earlier:
@@ -112,15 +113,7 @@ class EndpointKeys:
 
     async def resume(self) -> bool:
         """Implement :meth:`ServiceRegistry.resume`."""
-        record = (await self.root.txn((), [Get(self.record), Delete(self.record)])).results[0]
-        await self._revoke_lease(record)
-        return record is not None
-
-    async def _revoke_lease(self, record: Entry | None) -> None:
-        """Revoke the lease of a record that this call has deleted or replaced, so that it does not use up the quota."""
-        if record is not None and record.lease is not None:
-            with contextlib.suppress(ReplikvError):
-                await self.root.revoke_lease(record.lease)
+        return await self.root.delete(self.record)
 
 
 def _entry(source: Store | Transaction, key: str) -> Entry | None:

@@ -120,5 +120,5 @@ def test_an_import_leaves_out_the_drains_in_an_export_of_0_6(cluster, tmp_path):
         {"key": "kept", "value": 1},
     ]
     (tmp_path / "export.jsonl").write_text("".join(f"{json.dumps(line)}\n" for line in lines), "utf-8")
-    assert 0 == main(["import", str(tmp_path / "export.jsonl")])
-    assert (["kept"], []) == (list(cluster.store), list(cluster.store.keys("_replikv/")))
+    assert 0 == main(["import", str(tmp_path / "export.jsonl"), "--prefix", "team/"])
+    assert (["team/kept"], []) == (list(cluster.store), list(cluster.store.keys("_replikv/")))

@@ -78,18 +78,6 @@ async def test_a_drain_never_shortens_an_earlier_one(autojump_clock, first_s, se
         assert (left_s and pytest.approx(left_s, abs=0.3)) == await cluster.store.ttl(RECORD)
 
 
-async def test_extending_and_resuming_free_the_leases_of_drains_even_on_a_stale_replica(autojump_clock):
-    async with running() as peers:
-        leader = await peers.leader()
-        follower = peers.without(leader)[0]
-        peers.network.isolate(id_of(follower))
-        for ttl_s in (3600, 7200):
-            await ServiceRegistry(leader.store).drain("payments", "here", ttl_s)
-        peers.network.heal()
-        assert await ServiceRegistry(follower.store).resume("payments", "here")
-        assert [] == follower.store.leases()
-
-
 async def test_resuming_on_a_stale_replica_spares_a_later_lease_with_the_same_id(autojump_clock):
     async with running() as peers:
         leader = await peers.leader()
@@ -161,6 +149,13 @@ async def test_an_export_omits_drains(tmp_path, with_ttl):
     assert ["kept"] == [json.loads(line)["key"] for line in lines]
     assert 1 == export.keys == json.loads(header)["keys"]
     import_map([line.encode() for line in (header, *lines)], tmp_path / "imported", "b")
+
+
+async def test_a_new_cluster_leaves_out_the_drains_in_an_export_of_0_6(tmp_path):
+    lines = [{"format": "replikv-export", "format-version": 1, "keys": 1}, {"key": RECORD, "value": {}}]
+    import_map([json.dumps(line).encode() for line in lines], tmp_path / "b", "b")
+    async with Cluster("b", data_dir=tmp_path / "b") as cluster:
+        assert await cluster.store.get(RECORD) is None
 
 
 @pytest.mark.parametrize("kind", ["no lease", "ttl", "chosen lease"])

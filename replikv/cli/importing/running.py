@@ -25,7 +25,7 @@ from replikv.errors import (
 )
 from replikv.machine.commands import ITEM, UPDATE
 from replikv.machine.json_values import from_json, to_json
-from replikv.machine.reserved_keys import DRAINS_PREFIX, HISTORY_PREFIX, LIMITS_PREFIX, RESERVED_PREFIX
+from replikv.machine.reserved_keys import HISTORY_PREFIX, LIMITS_PREFIX, RESERVED_PREFIX
 from replikv.machine.values import decode_value, encode_value
 from replikv.store.bound.credentials import Credentials
 from replikv.store.bound.effective import LAST_VALID_PREFIX
@@ -91,10 +91,9 @@ def fit_to_settings(
     items and their TTLs.
 
     The history of settings in an export is left out. It is that of another cluster, and an undo must restore the value
-    that this one had. The same goes for the copies of bound settings' last valid values, for rate limit windows,
-    and for the drains that 0.6.0 exports.
+    that this one had. The same goes for the copies of bound settings' last valid values, and for rate limit windows.
     """
-    left_out = (HISTORY_PREFIX, DRAINS_PREFIX, LIMITS_PREFIX, *(LAST_VALID_PREFIX + key for key in fields.keys))
+    left_out = (HISTORY_PREFIX, LIMITS_PREFIX, *(LAST_VALID_PREFIX + key for key in fields.keys))
     fitted: dict[str, bytes] = {}
     names: dict[str, str] = {}
     for name, value in items.items():
