@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import json
 import re
 import threading
@@ -11,22 +12,14 @@ import time
 import pytest
 
 from replikv.blocking.recipes import Schedule
-from replikv.cli import main
 from replikv.jobs.state import JobHistory, JobKeys, JobState, PastRun
 
 NEW_YEAR = 1_704_067_200.0  # 2024-01-01 00:00:00 UTC
 
 
 @pytest.fixture
-def jobs(capsys):
-    """Run the command, check its exit code, and return its stdout and stderr with runs of spaces collapsed."""
-
-    def run(*words, code=0):
-        capsys.readouterr()
-        assert code == main(["jobs", *words])
-        return [re.sub(" +", " ", text).replace(" \n", "\n") for text in capsys.readouterr()]
-
-    return run
+def jobs(run_collapsed):
+    return functools.partial(run_collapsed, "jobs")
 
 
 def declare(cluster, name, function=lambda: None):

@@ -1,7 +1,7 @@
 """The ``replikv services`` command, against a peer with real registrations."""
 
+import functools
 import json
-import re
 
 import pytest
 from pydantic import BaseModel, SecretStr
@@ -14,15 +14,8 @@ from replikv.cli import main
 
 
 @pytest.fixture
-def services(capsys):
-    """Run the command, check its exit code, and return its stdout and stderr with runs of spaces collapsed."""
-
-    def run(*words, code=0):
-        capsys.readouterr()
-        assert code == main(["services", *words])
-        return [re.sub(" +", " ", text).replace(" \n", "\n") for text in capsys.readouterr()]
-
-    return run
+def services(run_collapsed):
+    return functools.partial(run_collapsed, "services")
 
 
 def test_endpoints_are_listed_drained_and_resumed(cluster, services):

@@ -29,11 +29,15 @@ async def start_one(hosts, name, is_current, location):
     await hosts.start(name, package, members=members, join=True, backup=location, settings=SLOW_DOWNLOADS)
 
 
+async def back_up_large_value(location):
+    async with replikv.Cluster("a", backup=location) as cluster:
+        await cluster.store.put("large", os.urandom(60_000))
+
+
 async def test_older_members_get_their_votes_before_the_first_write(autojump_clock, tmp_path):
     location = tmp_path / "backups"
     async with mixed_cluster(tmp_path) as hosts:
-        async with replikv.Cluster("a", backup=location) as cluster:
-            await cluster.store.put("large", os.urandom(60_000))
+        await back_up_large_value(location)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(start, hosts, "a", location)
             await until(lambda: "a" in hosts.running, 30)
@@ -50,8 +54,7 @@ async def test_older_members_get_their_votes_before_the_first_write(autojump_clo
 async def test_the_first_member_can_roll_back_during_a_restore(autojump_clock, tmp_path):
     location = tmp_path / "backups"
     async with mixed_cluster(tmp_path) as hosts:
-        async with replikv.Cluster("a", backup=location) as cluster:
-            await cluster.store.put("large", os.urandom(60_000))
+        await back_up_large_value(location)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(start, hosts, "", location, "bc")
             members = {each: f"memory-{each}" for each in "abc"}

@@ -79,7 +79,7 @@ def project(tmp_path):
         yield project
 
 
-def separate_hosts(nodes):
+def variables_of(nodes):
     """Return each node's variables. Workers listen above their host's port, so the web server's port is below it."""
     first = ports_in_a_row(10 * len(nodes))
     ports = {node: first + 10 * number + 1 for number, node in enumerate(nodes)}
@@ -144,7 +144,7 @@ class Deployment:
 
     def __init__(self, project, command, method):
         self.project = project
-        *servers, client = separate_hosts("abcd")
+        *servers, client = variables_of("abcd")
         self.hosts = [Host(project, command, **variables) for variables in servers]
         project.write(CLIENT, name="client.py")
         self._client = project.start("python client.py", METHOD=method, no_proxy="*", **client)
@@ -197,7 +197,7 @@ def test_a_reload_and_recycled_workers_lose_no_call(project, server, method):
 
 @pytest.mark.parametrize("server", ["fastapi", "flask", long("grpc")])
 def test_a_server_that_starts_without_a_quorum_serves_and_is_listed_later(project, server):
-    a, b, c = (Host(project, SERVERS[server], **variables) for variables in separate_hosts("abc"))
+    a, b, c = (Host(project, SERVERS[server], **variables) for variables in variables_of("abc"))
     wait_until(lambda: len(a.listed()) == 3)
     for host in (a, b, c):
         stop(host.process)
