@@ -54,6 +54,7 @@ from replikv.store.watches.watch import Watch
 from replikv.transport.base import Channel, Hello, Receiver, Transport
 from replikv.transport.memory import MemoryNetwork, MemoryTransport
 from replikv.transport.tcp import TcpTransport
+from replikv.transport.tls_files import TlsFiles
 
 __all__ = [
     "ABSENT",
@@ -114,6 +115,7 @@ __all__ = [
     "Store",
     "Subscription",
     "TcpTransport",
+    "TlsFiles",
     "Transaction",
     "Transport",
     "Txn",

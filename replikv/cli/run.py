@@ -38,7 +38,8 @@ Run a peer until SIGTERM or Ctrl-C. With --etcd, the peer also serves etcd clien
 A single-member cluster only needs --data-dir. To bootstrap several members, start each with the same --members, and
 pass their addresses to --join as well. To add a member later, start it with --node-id, --address and --join. The data
 directory remembers the peer's identity and membership for the next start, but not the other arguments. Peers read their
-shared secret from the REPLIKV_SECRET environment variable, and their zone from REPLIKV_ZONE unless --set gives one.
+shared secret from the REPLIKV_SECRET environment variable, and their zone from REPLIKV_ZONE unless --set gives one. To
+use TLS between peers, set REPLIKV_TLS_CERT, REPLIKV_TLS_KEY and REPLIKV_TLS_CA to the paths of PEM files.
 
 --config reads arguments from a TOML file. Arguments on the command line override those in the file:
 

@@ -198,7 +198,8 @@ class Cluster(ClusterBase):
 
         The variables are REPLIKV_NODE (which defaults to the hostname), REPLIKV_MEMBERS, REPLIKV_JOIN, REPLIKV_ADDRESS,
         REPLIKV_LISTEN, REPLIKV_EXPECT, REPLIKV_DATA_DIR, REPLIKV_EPHEMERAL, REPLIKV_BACKUP, REPLIKV_SECRET,
-        REPLIKV_LEARNER (which applies if ``learner`` is false) and REPLIKV_ZONE (if ``settings.zone`` is empty).
+        REPLIKV_LEARNER (which applies if ``learner`` is false), REPLIKV_ZONE (if ``settings.zone`` is empty) and the
+        TLS variables of :class:`TcpTransport` (which a single-host cluster ignores).
         Explicit arguments take precedence, and have the same meaning as for :class:`Cluster`. If no address is set,
         processes that share a data directory form a single-host cluster, even from separate containers. The default
         directory is the nearest ``.replikv`` up to the project root (marked by ``.git`` or ``pyproject.toml``), or a

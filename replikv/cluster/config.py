@@ -15,6 +15,7 @@ from replikv.storage.locations import BackupLocation
 from replikv.transport.addresses import Address, parse_address
 from replikv.transport.base import Transport
 from replikv.transport.tcp import TcpTransport
+from replikv.transport.tls_files import TlsVariables
 
 __all__ = ["ClusterConfig", "check_address", "check_node_id", "host_and_port"]
 
@@ -42,6 +43,10 @@ class ClusterConfig:
     transport: Transport | None = None
     machine: StateMachine | None = None
     secret: str | bytes | Sequence[str | bytes] | None = dataclasses.field(default=None, repr=False)
+    tls_variables: TlsVariables | None = dataclasses.field(default_factory=TlsVariables.read, compare=False)
+    """The TLS files of the default transport. A process's peers share the object, and thus the last good files."""
+    host_id: str = ""
+    """For a worker's own peer or a guest, the node id of its host."""
     from_env: bool = False
     """Whether ``Cluster.from_env`` created this configuration."""
     lazy: bool = False

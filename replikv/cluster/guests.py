@@ -21,6 +21,7 @@ from replikv.peer.peer import Peer
 from replikv.process.exception_groups import sole_error
 from replikv.raft.membership import ChangeKind, MemberChange
 from replikv.transport.addresses import Address
+from replikv.transport.tcp import TcpTransport
 
 __all__ = ["guest_config", "run_guest"]
 
@@ -34,7 +35,8 @@ def guest_config(config: ClusterConfig) -> ClusterConfig | None:
         return None
     listen, suffix = config.listen or address, f".guest-{secrets.token_hex(3)}"
     dialed, bound = host_and_port(address, config.transport), host_and_port(listen, config.transport, listening=True)
-    port = _free_port(bound.host) if bound and config.transport is None else secrets.choice(EPHEMERAL_PORTS)
+    is_tcp = isinstance(config.transport, TcpTransport | None)
+    port = _free_port(bound.host) if bound and is_tcp else secrets.choice(EPHEMERAL_PORTS)
     return for_learner(
         config,
         node_id=f"{config.node_id or 'host':.40}{suffix}",

@@ -58,7 +58,7 @@ class Startup:
         self._data_dir = self._given_dir.absolute() if self._given_dir is not None else None
         self._transport = config.transport
         # Created now, so that an invalid secret raises immediately.
-        self._tcp = TcpTransport(secret=config.secret) if config.transport is None else None
+        self._tcp = TcpTransport(secret=config.secret, tls=config.tls_variables) if config.transport is None else None
         # A snapshot of the state machine's initial state, used to reset the state machine on a restart. If taking the
         # snapshot failed, this holds the exception instead. It is None until the cluster is first started.
         self._first_state: list[bytes] | Exception | None = None
@@ -272,6 +272,7 @@ class Startup:
             backup=config.backup,
             directory=self._data_dir,
             host=self._host_peer,
+            host_id=config.host_id,
             must_exist=self.must_exist,
             taken_over=self._is_takeover,
             empty_warning=self._empty_warning(),

@@ -15,6 +15,7 @@ from typing import Any, Final
 from replikv.cluster.config import ClusterConfig
 from replikv.errors import ConfigurationError
 from replikv.transport.base import Transport
+from replikv.transport.tcp import TcpTransport, ignore_tls_variables
 
 __all__ = ["for_host", "for_isolation", "for_learner", "for_sandbox", "for_single_host"]
 
@@ -46,7 +47,7 @@ def for_single_host(config: ClusterConfig, node_id: str, address: str, secret: s
 
 def for_host(config: ClusterConfig, data_dir: Path | None) -> ClusterConfig:
     """Return the configuration of the peer that a host's workers share. It has its own transport and state machine."""
-    transport = _copy_transport(config.transport)
+    transport = _copy_transport(config)
     try:
         machine = copy.deepcopy(config.machine)
     except TypeError as exc:
@@ -70,7 +71,8 @@ def for_learner(
         listen=listen,
         join=tuple(dict.fromkeys(join)),
         learner=True,
-        transport=_copy_transport(config.transport),
+        host_id=config.node_id or "",
+        transport=_copy_transport(config),
     )
 
 
@@ -89,11 +91,14 @@ def _for_other_member(config: ClusterConfig, **changes: Any) -> ClusterConfig:
     return replace(config, **_MEMBER_DEFAULTS | changes)
 
 
-def _copy_transport(transport: Transport | None) -> Transport | None:
+def _copy_transport(config: ClusterConfig) -> Transport | None:
     """Return a new transport with the same configuration. Raises ConfigurationError."""
-    if transport is not None and not hasattr(transport, "__copy__"):
+    if (transport := config.transport) is not None and not hasattr(transport, "__copy__"):
         raise ConfigurationError(
             f"workers=True needs a second transport for the host's peer; give {type(transport).__name__} a"
             " __copy__ method that returns a new transport with the same configuration"
         )
-    return copy.copy(transport)
+    twin = copy.copy(transport)
+    if config.single_host and isinstance(twin, TcpTransport):
+        ignore_tls_variables(twin)  # the certificate is for the host's address, and this cluster uses loopback
+    return twin

@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import itertools
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -16,6 +17,7 @@ from typing import Any, Final, NamedTuple
 import trio
 
 from replikv.demo.pipes import Line, encode_line, read_lines
+from replikv.transport.tls_files import without_tls_variables
 
 __all__ = ["DemoError", "MemberProcess", "Notifier", "ObservedChange"]
 
@@ -124,6 +126,7 @@ class MemberProcess:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
+                env=without_tls_variables(os.environ),
                 **NEW_GROUP,
             )
         try:

@@ -50,6 +50,8 @@ class PeerConfig:
     """The data directory, or None for an in-memory peer."""
     host: HostPeer | None = None
     """In a worker process, this peer's view of the host's peer (the peer that stores the host's data and votes)."""
+    host_id: str = ""
+    """For a worker's own peer or a guest, the node id of its host, whose certificate covers it."""
     taken_over: bool = False
     """Whether this is a host's peer that was running as a member in another worker, and so has not been restarted."""
     must_exist: bool = False

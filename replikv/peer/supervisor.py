@@ -90,6 +90,7 @@ from replikv.storage.lease_notes import LeaseNotes
 from replikv.storage.memory import VolatileStorage
 from replikv.transport.base import Transport
 from replikv.transport.tcp import TcpTransport
+from replikv.transport.tls import HOST
 from replikv.version import __version__
 
 __all__ = ["Supervisor", "own_identity"]
@@ -210,6 +211,7 @@ class Supervisor:
             RUN: f"{self._random.getrandbits(64):x}" if config.ephemeral and config.directory else "",
             RECOVERS: f"{dns_staleness_max_s(settings):.3f}" if config.recovers_quorum else "",
             BACKUP: "yes" if config.backup else "",
+            HOST: config.host_id,
             **announced(settings),
         }
         return {name: value for name, value in attributes.items() if value} | {ORIGIN: ""}

@@ -40,6 +40,7 @@ from replikv.transport.addresses import Address, parse_address
 from replikv.transport.base import Channel, Hello
 from replikv.transport.sending import NoSigpipeStream
 from replikv.transport.tcp import TcpTransport
+from replikv.transport.tls_files import TlsFiles
 
 __all__ = ["Faults", "RoutedTransport", "TcpProxy", "reserve_port"]
 
@@ -446,7 +447,8 @@ class RoutedTransport(TcpTransport):
     mapping is consulted whenever this peer is given an address. Because each peer has its own routes, the two
     directions between a pair of peers can use different proxies. An address that is missing from ``routes`` is never
     dialed, so no connection can bypass the proxies: a joining peer's call raises OSError, and a member stays
-    disconnected.
+    disconnected. With workers, their addresses and that of this host's own peer therefore need routes too. To dial an
+    address directly, map it to itself.
 
     Args:
         routes: maps each advertised address to the address to dial instead.
@@ -458,7 +460,7 @@ class RoutedTransport(TcpTransport):
         routes: Mapping[str, str],
         *,
         secret: str | bytes | Sequence[str | bytes] | None = None,
-        tls: ssl.SSLContext | tuple[ssl.SSLContext, ssl.SSLContext] | None = None,
+        tls: TlsFiles | ssl.SSLContext | tuple[ssl.SSLContext, ssl.SSLContext] | None = None,
         tls_names: bool = False,
     ) -> None:
         super().__init__(secret=secret, tls=tls, tls_names=tls_names)

@@ -41,6 +41,6 @@ def expiry_warning(owner: str, validity: Validity, now: float) -> str | None:
         return None
     until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(validity.end))
     if left_s <= 0:
-        return f"the certificate of {owner} has expired ({until}), so other peers reject it: load a new one"
+        return f"the certificate of {owner} has expired ({until}), so other peers reject it: renew it"
     left = f"{left_s / DAY_S:.0f} days" if left_s >= 2 * DAY_S else f"{left_s / 3600:.1f} hours"
-    return f"the certificate of {owner} expires in {left} ({until}): load a new one into its SSL contexts before then"
+    return f"the certificate of {owner} expires in {left} ({until}): renew it before then"

@@ -185,9 +185,9 @@ class Connection(trio.abc.AsyncResource):
                 )
             outgoing = handshake.receive(await self._receive_exactly(frame_length(header, HANDSHAKE_BYTES_MAX)))
 
-    def certificate_mismatch(self, hello: Hello) -> str | None:
-        """Return the reason why the remote peer's certificate does not match its hello, or None if it matches."""
-        return None if self._tls is None else self._tls.certificate_mismatch(hello)
+    def identify(self, hello: Hello) -> Hello | str:
+        """Return the remote peer's hello for the receiver, or the reason why its certificate does not match."""
+        return hello if self._tls is None else self._tls.identify(hello)
 
     def validity(self) -> Validity | None:
         """Return the validity period of the remote peer's certificate, or None without TLS."""

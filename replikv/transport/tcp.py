@@ -7,10 +7,9 @@ import errno
 import functools
 import random
 import ssl
-import time
 import weakref
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, Self, TypeAlias
 
 import trio
 
@@ -22,7 +21,6 @@ from replikv.transport.addresses import Address, is_ip_address, parse_address
 from replikv.transport.authentication import SharedSecret
 from replikv.transport.base import Channel, Hello, Receiver
 from replikv.transport.binding import is_exposed, listen_failure, may_succeed_later, open_listeners
-from replikv.transport.certificates import Validity, expiry_warning
 from replikv.transport.connection import (
     Connection,
     ConnectionLostError,
@@ -34,10 +32,12 @@ from replikv.transport.dialing import Dialer
 from replikv.transport.handshake import CALL, CHANNEL, FRAMES, Initiator, Responder
 from replikv.transport.links import Backoff, Link, LinkedTransport, admit_expected, admit_non_member
 from replikv.transport.outbox import Outbox
+from replikv.transport.renewal import RenewalWatch
 from replikv.transport.tls import TlsContexts
+from replikv.transport.tls_files import TlsFiles, TlsVariables
 from replikv.transport.wire import PeerConnectionError, RefusedError, UnauthenticatedError
 
-__all__ = ["TcpTransport"]
+__all__ = ["TcpTransport", "ignore_tls_variables"]
 
 HANDSHAKES_MAX: Final = 64
 """The maximum number of inbound handshakes in progress. At this limit, a new connection evicts the oldest handshake.
@@ -52,9 +52,6 @@ CHANNELS_PER_PEER_MAX: Final = 8
 
 BIND_RETRY_S: Final = 3.0
 """How long to retry binding a port that is in use, since this peer's previous process may still be shutting down."""
-
-CERTIFICATE_CHECK_INTERVAL_S: Final = 3600.0
-"""The interval between certificate expiry checks."""
 
 ACCEPT_RETRY_ERRNOS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
 """The transient ``accept`` errors, which mean that the process or host is out of descriptors or memory."""
@@ -78,14 +75,18 @@ class TcpTransport(LinkedTransport):
         secret: a shared secret of at least 16 bytes. Both sides of a connection prove that they know it, and every
             frame carries a MAC, so an attacker cannot modify or replay frames. Frames are not encrypted. To rotate the
             secret, pass a list. Any two peers must have at least one secret in common.
-        tls: the SSL contexts used to encrypt all connections. Each side needs a certificate from a CA that the other
-            side trusts. Pass two contexts, one for accepting and one for dialing, or a single ``ssl.PROTOCOL_TLS``
-            context for both. The contexts must require certificates.
-        tls_names: whether a peer's certificate must list its node id as a DNS name. If false, any trusted certificate
-            is accepted for any member.
+        tls: the credentials used to encrypt all connections. Each side needs a certificate from a CA that the other
+            side trusts. Pass :class:`TlsFiles`, or two SSL contexts, one for accepting and one for dialing, or a single
+            ``ssl.PROTOCOL_TLS`` context for both. The contexts must require certificates.
+        tls_names: whether a peer's certificate must list its node id, or for a worker or a command, that of its host,
+            as a DNS name. If false, any trusted certificate is accepted for any member.
 
     If ``secret`` is not given, the ``REPLIKV_SECRET`` environment variable is used if it is set. It may contain several
-    secrets, one per line.
+    secrets, one per line. Likewise, ``tls`` defaults to the files in ``REPLIKV_TLS_CERT``, ``REPLIKV_TLS_KEY`` and
+    ``REPLIKV_TLS_CA``, together with ``REPLIKV_TLS_NAMES`` and ``REPLIKV_TLS_CHECK_HOSTNAME``.
+
+    Each peer runs a shallow copy of the transport, so all copies share the attributes that a subclass adds. Override
+    ``__copy__`` if they must not.
 
     Raises:
         ConfigurationError: a secret is too short, or a context does not require certificates.
@@ -95,13 +96,21 @@ class TcpTransport(LinkedTransport):
         self,
         *,
         secret: str | bytes | Sequence[str | bytes] | None = None,
-        tls: ssl.SSLContext | tuple[ssl.SSLContext, ssl.SSLContext] | None = None,
+        tls: TlsFiles | ssl.SSLContext | tuple[ssl.SSLContext, ssl.SSLContext] | None = None,
         tls_names: bool = False,
     ) -> None:
         self._secret = SharedSecret.from_environment() if secret is None else SharedSecret(secret)
-        self._tls = None if tls is None else TlsContexts(tls, names=tls_names)
+        tls = TlsVariables.read() if tls is None else tls
         if tls_names and tls is None:
-            raise ConfigurationError("tls_names=True checks the names in certificates, so it needs tls=")
+            raise ConfigurationError(
+                "tls_names=True checks the names in certificates, so it needs tls= or the REPLIKV_TLS_* variables"
+            )
+        names = tls_names or (isinstance(tls, TlsVariables) and tls.names)
+        self._tls = None if tls is None else TlsContexts(tls, names=names)
+        self.__reset()
+
+    def __reset(self) -> None:
+        """Create the state that belongs to a single peer."""
         super().__init__()
         self._listeners: list[trio.SocketListener] = []
         self._random = random.Random()  # noqa: S311 - for jitter, not for secrets
@@ -118,18 +127,21 @@ class TcpTransport(LinkedTransport):
         self._accepted: dict[Connection, _Inbound] = {}
         """The inbound connections. Each is added as soon as it is admitted, so that connection limits are enforced
         exactly and removing a peer closes all of its connections."""
-        self._certificates: dict[str, Validity] = {}
-        """Maps each node id, including our own, to the validity period of its latest certificate."""
+        self._renewal = RenewalWatch()
         self._listen_problems: list[str] = []
         """The problems with the listen address that :meth:`doctor` reports."""
         self._channels_out: weakref.WeakSet[Connection] = weakref.WeakSet()
         """The connections that carry outbound channels. Each belongs to the caller that opened it, but is also closed
         when ``run`` exits."""
 
-    def __copy__(self) -> TcpTransport:
-        """Return a new transport with the same arguments."""
-        twin = TcpTransport()
-        twin._secret, twin._tls = self._secret, self._tls
+    def __copy__(self) -> Self:
+        """Return a new transport with the same class and arguments."""
+        twin = object.__new__(type(self))
+        vars(twin).update(vars(self))
+        if isinstance(state := object.__getstate__(self), tuple):  # a subclass has __slots__
+            for name, value in state[1].items():
+                setattr(twin, name, value)
+        twin.__reset()
         return twin
 
     async def run(
@@ -146,6 +158,8 @@ class TcpTransport(LinkedTransport):
         because a container's name appears in DNS a few seconds after its processes start. Until then, the problem is
         logged and reported by :meth:`doctor`.
 
+        Raises ConfigurationError if the TLS files cannot be loaded.
+
         An exception raised by the receiver stops the transport and propagates in an exception group. Connection errors
         never stop it.
         """
@@ -153,13 +167,17 @@ class TcpTransport(LinkedTransport):
         self._receiver, self._settings = receiver, settings
         self._node_id = receiver.hello().node_id
         self._log = self._log.bind(node=self._node_id)
+        if self._tls is not None:
+            # Only a peer that has been a member before can be starting in the middle of a renewal.
+            await self._renewal.reload(self._tls, may_wait=bool(receiver.hello().bound_index))
         listeners = self._listeners = await self._listen(address)
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 self._start_links()
                 if self._tls is not None:
-                    nursery.start_soon(self._watch_certificates, self._tls)
+                    nursery.start_soon(self._renewal.watch_own, self._tls, receiver.hello)
+                    nursery.start_soon(self._renewal.watch_others, self._probe_certificate)
                 bound = Address(address.host, listeners[0].socket.getsockname()[1])
                 task_status.started(str(bound))
                 self._start_accepting(nursery)
@@ -201,37 +219,20 @@ class TcpTransport(LinkedTransport):
         return listeners
 
     def doctor(self) -> list[str]:
-        """Implement :meth:`Transport.doctor`. Reports listen address problems and certificates that expire soon."""
-        now = time.time()
-        warnings = [expiry_warning(node_id, validity, now) for node_id, validity in sorted(self._certificates.items())]
-        return [*self._listen_problems, *filter(None, warnings)]
+        """Implement :meth:`Transport.doctor`. Reports problems with the listen address and with certificates."""
+        return [*self._listen_problems, *self._renewal.findings()]
 
     @trio.lowlevel.enable_ki_protection
-    async def _watch_certificates(self, tls: TlsContexts) -> None:
-        """Periodically log a warning for each certificate that expires soon.
-
-        Our own certificate is reread each time, because it can be replaced at run time.
-        """
+    async def _probe_certificate(self, node_id: str) -> None:
+        """Look at a member's current certificate. This works even if the member rejects ours."""
         assert self._receiver is not None
-        while True:
-            with contextlib.suppress(ConfigurationError):  # our hello has no address, so no peer can dial us
-                own = tls.own_validity(parse_address(self._receiver.hello().address).host)
-                if own is not None:
-                    self._certificates[self._node_id] = own
-            for node_id, validity in self._certificates.items():
-                self._log_expiry(node_id, validity)
-            await trio.sleep(CERTIFICATE_CHECK_INTERVAL_S)
-
-    def _record_certificate(self, node_id: str, connection: Connection) -> None:
-        validity = connection.validity()
-        if validity is not None:
-            self._certificates[node_id] = validity
-            self._log_expiry(node_id, validity)
-
-    def _log_expiry(self, node_id: str, validity: Validity) -> None:
-        reason = expiry_warning(node_id, validity, time.time())
-        if reason is not None:
-            self._log.bind(reason=reason).warning("certificate expires", owner=node_id)
+        if (address := self._addresses.get(node_id)) is None:
+            self._renewal.forget(node_id)  # it is reported by the voters, which dial every member
+            return
+        record = functools.partial(self._renewal.record, node_id)
+        with contextlib.suppress(PeerConnectionError):
+            timeout_s = self._settings.connect_timeout_s
+            await (await self._dial(address, self._receiver.hello, CALL, lambda _: None, timeout_s, record)).aclose()
 
     def _after_fork_in_child(self) -> None:
         """Close a forked child's copies of the listening sockets. The parent keeps listening."""
@@ -265,6 +266,8 @@ class TcpTransport(LinkedTransport):
         ``settings.connect_timeout_s`` limits the time to dial and complete the handshake, and
         ``settings.frame_bytes_max`` limits the frame size.
         """
+        if self._tls is not None and self._nursery is None:  # otherwise, run() keeps the files up to date
+            await self._renewal.reload(self._tls)
         theirs: list[Hello] = []
         try:
             connection = await self._dial(address, lambda: hello, CALL, theirs.append, settings.connect_timeout_s)
@@ -307,7 +310,7 @@ class TcpTransport(LinkedTransport):
         assert receiver is not None
         admit = functools.partial(admit_expected, receiver, node_id, address)
         connection = await self._dial(address, receiver.hello, purpose, admit, self._settings.connect_timeout_s)
-        self._record_certificate(node_id, connection)
+        self._renewal.record(node_id, connection)
         return connection
 
     async def _dial(
@@ -317,10 +320,12 @@ class TcpTransport(LinkedTransport):
         purpose: str,
         admit: Callable[[Hello], str | None],
         timeout_s: float,
+        on_tls: Callable[[Connection], None] = lambda _: None,
     ) -> Connection:
         """Open a connection and complete its handshake within ``timeout_s``. Raises PeerConnectionError.
 
-        ``hello`` is called only once the connection is open, so that its result is up to date.
+        ``hello`` is called only once the connection is open, so that its result is up to date. ``on_tls`` is called
+        once the remote peer's certificate has been verified.
         """
         with trio.move_on_after(timeout_s):
             host, port = parse_address(address)
@@ -333,14 +338,9 @@ class TcpTransport(LinkedTransport):
                 set_tcp_options(stream, timeout_s)
                 if self._tls is not None:
                     await connection.start_tls(self._tls.dial(self._names.get(address, host)))
-                await connection.do_handshake(
-                    Initiator(
-                        hello(),
-                        purpose,
-                        lambda theirs: connection.certificate_mismatch(theirs) or admit(theirs),
-                        self._secret,
-                    )
-                )
+                    on_tls(connection)
+                check = functools.partial(_admit_identified, connection, admit)
+                await connection.do_handshake(Initiator(hello(), purpose, check, self._secret))
             except BaseException:
                 await connection.aclose()
                 raise
@@ -378,7 +378,7 @@ class TcpTransport(LinkedTransport):
                 self._log.info("connection not admitted", reason=str(error))
             else:
                 if purpose != CALL:
-                    self._record_certificate(hello.node_id, connection)
+                    self._renewal.record(hello.node_id, connection)
                 await self._serve(connection, hello, purpose)
             finally:
                 self._accepted.pop(connection, None)
@@ -397,17 +397,19 @@ class TcpTransport(LinkedTransport):
                     await connection.start_tls(self._tls.accept())
                 handshake = Responder(self._receiver.hello(), functools.partial(self._admit, connection), self._secret)
                 try:
-                    return await connection.do_handshake(handshake), handshake.purpose
+                    hello = connection.identify(await connection.do_handshake(handshake))
                 except RefusedError as refusal:
-                    if handshake.theirs is not None and connection.certificate_mismatch(handshake.theirs) is None:
-                        self._receiver.turned_away(handshake.theirs, str(refusal))
+                    if handshake.theirs and isinstance(theirs := connection.identify(handshake.theirs), Hello):
+                        self._receiver.turned_away(theirs, str(refusal))
                     raise
+                assert isinstance(hello, Hello), "the peer was admitted"
+                return hello, handshake.purpose
             finally:
                 self._handshakes.pop(scope, None)
         raise ConnectionLostError("the handshake timed out")
 
     def _admit(self, connection: Connection, hello: Hello, purpose: str) -> str | None:
-        reason = connection.certificate_mismatch(hello) or self._decide(hello, purpose)
+        reason = _admit_identified(connection, lambda theirs: self._decide(theirs, purpose), hello)
         if reason is None:
             inbound = _Inbound(hello.node_id, purpose)
             if purpose == FRAMES:  # replace the previous connection, which could stay half-open forever
@@ -431,7 +433,7 @@ class TcpTransport(LinkedTransport):
         return reason
 
     def _hang_up(self, node_id: str) -> None:
-        self._certificates.pop(node_id, None)
+        self._renewal.forget(node_id)
         self._close(_Inbound(node_id, FRAMES), _Inbound(node_id, CHANNEL))
 
     def _close(self, *unwanted: _Inbound) -> None:
@@ -474,6 +476,18 @@ class TcpTransport(LinkedTransport):
             self._count_received(node_id, len(frames))
             for frame in frames:
                 receive(node_id, frame)
+
+
+def ignore_tls_variables(transport: TcpTransport) -> None:
+    """Make a transport that has not started use TLS only if it was given ``tls=``."""
+    if transport._tls is not None and isinstance(transport._tls.files, TlsVariables):
+        transport._tls = None
+
+
+def _admit_identified(connection: Connection, admit: Callable[[Hello], str | None], hello: Hello) -> str | None:
+    """Return the reason to refuse a peer, if any. ``admit`` is asked only if the certificate matches the hello."""
+    identified = connection.identify(hello)
+    return identified if isinstance(identified, str) else admit(identified)
 
 
 class _Inbound(NamedTuple):

@@ -8,6 +8,8 @@ that the remote peer learns the reason.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
+import re
 import ssl
 from typing import Any, Final
 
@@ -15,9 +17,10 @@ from replikv.errors import ConfigurationError
 from replikv.transport.base import Hello
 from replikv.transport.certificates import Validity
 from replikv.transport.refusals import CERTIFICATE, TLS
-from replikv.transport.wire import PeerConnectionError, UnauthenticatedError
+from replikv.transport.tls_files import TlsFiles
+from replikv.transport.wire import PeerConnectionError, RenewalNeededError, UnauthenticatedError
 
-__all__ = ["TlsContexts", "TlsSession"]
+__all__ = ["HOST", "HOST_CERTIFICATE", "TlsContexts", "TlsSession", "complete_handshake", "name_mismatch"]
 
 RECORDS_BYTES_MAX: Final = 64 * 1024
 """The maximum size of one SSLObject.read call. A single socket read rarely returns more."""
@@ -27,70 +30,93 @@ ROUNDS_MAX: Final = 4
 
 BOTH: Final = ssl.PROTOCOL_TLS
 
+DATE_ERRORS: Final = frozenset({9, 10})
+"""OpenSSL's verification codes for a certificate that is not valid yet, and for one that has expired."""
+
+HOST: Final = "host"
+"""The attribute in which a worker or a guest names its host, whose certificate it shares."""
+HOST_CERTIFICATE: Final = "host-certificate"
+"""The attribute that the transport adds to a received hello if the certificate names the sender's host, but not the
+sender. The receiver must then check that the node id does not belong to a voter or another host. It is never sent."""
+
 
 class TlsContexts:
     """The SSL contexts for inbound and outbound connections. Both use mutual TLS, so each side needs a certificate."""
 
-    def __init__(self, tls: ssl.SSLContext | tuple[ssl.SSLContext, ssl.SSLContext], *, names: bool) -> None:
+    def __init__(self, tls: TlsFiles | ssl.SSLContext | tuple[ssl.SSLContext, ssl.SSLContext], *, names: bool) -> None:
         """Validate the contexts, or raise ConfigurationError.
 
         If ``names`` is true, each peer's certificate must match its node id.
         """
-        contexts: Any = (tls, tls) if isinstance(tls, ssl.SSLContext) else tls
-        pair = isinstance(contexts, tuple | list) and len(contexts) == 2
-        if not (pair and all(isinstance(context, ssl.SSLContext) for context in contexts)):
-            raise ConfigurationError(f"tls must be an ssl.SSLContext, or a tuple of two, not {tls!r}")
-        self._accepting, self._dialing = contexts
+        self.files = tls if isinstance(tls, TlsFiles) else None
+        self._given = None if isinstance(tls, TlsFiles) else _checked(tls)
         self._names = names
-        for context, side, protocol in (
-            (self._accepting, "accepting", ssl.PROTOCOL_TLS_SERVER),
-            (self._dialing, "dialing", ssl.PROTOCOL_TLS_CLIENT),
-        ):
-            if context.protocol not in (protocol, BOTH):
-                raise ConfigurationError(
-                    f"tls has a {context.protocol.name} context for the {side} side. A peer both accepts and dials, so"
-                    " it needs two contexts: tls=(accepting, dialing), using PROTOCOL_TLS_SERVER and"
-                    " PROTOCOL_TLS_CLIENT"
-                )
-            if context.verify_mode is not ssl.CERT_REQUIRED:
-                raise ConfigurationError(
-                    f"the {side} context of tls has verify_mode {context.verify_mode.name}, so it accepts peers"
-                    " without a certificate: set verify_mode = ssl.CERT_REQUIRED, and load your cluster's CA"
-                    " certificate"
-                )
+        self.unloaded_reason = f"the {CERTIFICATE} has not been loaded"
+        """Why no session can be created, unless :attr:`is_loaded` is true."""
+
+    @property
+    def is_loaded(self) -> bool:
+        """Whether there are contexts. Once this is true, it stays true."""
+        return self.files is None or self.files._loaded is not None
+
+    def _contexts(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+        if self._given is not None:
+            return self._given
+        if self.files is None or (loaded := self.files._loaded) is None:
+            raise RenewalNeededError(self.unloaded_reason)
+        return loaded.accepting, loaded.dialing
 
     def accept(self) -> TlsSession:
-        """Create a session for an inbound connection."""
-        return TlsSession(self._accepting, None, names=self._names)
+        """Create a session for an inbound connection. Raises RenewalNeededError."""
+        return TlsSession(self._contexts()[0], None, names=self._names)
 
     def dial(self, host: str) -> TlsSession:
-        """Create a session for dialing ``host``. Raises UnauthenticatedError if the name is not valid for TLS."""
+        """Create a session for dialing ``host``. Raises UnauthenticatedError, as for a name that is not valid."""
         try:
-            return TlsSession(self._dialing, host, names=self._names)
+            return TlsSession(self._contexts()[1], host, names=self._names)
         except (ValueError, ssl.SSLError) as exc:
             raise UnauthenticatedError(f"no {CERTIFICATE} can match the name {host!r}: {exc}") from exc
 
-    def own_validity(self, host: str) -> Validity | None:
-        """Return the validity period of our certificate. If each context has its own, use the one that expires first.
 
-        An SSLContext does not expose its certificate, so two sessions perform an in-memory handshake and each reports
-        the other's certificate. Returns None if that handshake fails. In that case, handshakes with other peers will
-        fail too, and the reason is reported then.
-        """
-        try:
-            sides = self.accept(), self.dial(host)
-        except UnauthenticatedError:
-            return None
-        answered = b""
-        for _ in range(ROUNDS_MAX):
-            for side, other in (sides[1], sides[0]), (sides[0], sides[1]):
-                if side.do_handshake(answered) is not None:
-                    return None
-                answered = side.outgoing()
-                if side.established and other.established:
-                    found = [found for one in sides if (found := one.validity()) is not None]
-                    return min(found, key=lambda validity: validity.end, default=None)
-        return None
+def _checked(tls: object) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+    """Return the accepting and the dialing context. Raises ConfigurationError."""
+    contexts: Any = (tls, tls) if isinstance(tls, ssl.SSLContext) else tls
+    pair = isinstance(contexts, tuple | list) and len(contexts) == 2
+    if not (pair and all(isinstance(context, ssl.SSLContext) for context in contexts)):
+        raise ConfigurationError(f"tls must be an ssl.SSLContext, or a tuple of two, or a TlsFiles, not {tls!r}")
+    accepting, dialing = contexts
+    for context, side, protocol in (
+        (accepting, "accepting", ssl.PROTOCOL_TLS_SERVER),
+        (dialing, "dialing", ssl.PROTOCOL_TLS_CLIENT),
+    ):
+        if context.protocol not in (protocol, BOTH):
+            raise ConfigurationError(
+                f"tls has a {context.protocol.name} context for the {side} side. A peer both accepts and dials, so"
+                " it needs two contexts: tls=(accepting, dialing), using PROTOCOL_TLS_SERVER and"
+                " PROTOCOL_TLS_CLIENT"
+            )
+        if context.verify_mode is not ssl.CERT_REQUIRED:
+            raise ConfigurationError(
+                f"the {side} context of tls has verify_mode {context.verify_mode.name}, so it accepts peers"
+                " without a certificate: set verify_mode = ssl.CERT_REQUIRED, and load your cluster's CA"
+                " certificate"
+            )
+    return accepting, dialing
+
+
+def complete_handshake(accepting: TlsSession, dialing: TlsSession) -> Validity:
+    """Connect two of our own sessions in memory, and return the validity of the certificate that expires first.
+
+    This is the only way to learn it, because an SSLContext does not expose its certificate. Raises PeerConnectionError.
+    """
+    answered = b""
+    for side in (dialing, accepting) * ROUNDS_MAX:
+        if (error := side.do_handshake(answered)) is not None:
+            raise error
+        answered = side.outgoing()
+        if dialing.established and accepting.established:
+            return min(filter(None, (dialing.validity(), accepting.validity())), key=lambda validity: validity.end)
+    raise UnauthenticatedError(f"the {TLS} handshake did not finish")
 
 
 class TlsSession:
@@ -157,25 +183,40 @@ class TlsSession:
         """Return the validity period of the remote peer's certificate."""
         return Validity.of(self._object.getpeercert() or {})
 
-    def certificate_mismatch(self, hello: Hello) -> str | None:
-        """Check that the certificate matches the node id in ``hello``, and return an error message if it does not.
+    def identify(self, hello: Hello) -> Hello | str:
+        """Check that the certificate matches the node id in ``hello``, unless ``names`` is false.
 
-        Returns None if they match or if ``names`` is false.
+        Returns the hello to pass to the receiver, or else the reason for refusing the peer.
         """
         if not self.names:
-            return None
+            return hello
         certificate = self._object.getpeercert() or {}
         alternatives: Any = certificate.get("subjectAltName", ())
         names = [value for kind, value in alternatives if kind == "DNS"]
         if hello.node_id in names:
-            return None
-        return f"{hello.node_id!r} sent a {CERTIFICATE} for {', '.join(names) or 'no name'}, not for {hello.node_id!r}"
+            return hello
+        if (host := hello.attributes.get(HOST, "")) in names and _is_derived(hello.node_id, host):
+            return dataclasses.replace(hello, attributes={**hello.attributes, HOST_CERTIFICATE: "yes"})
+        return name_mismatch(hello.node_id, ", ".join(names) or "no name")
+
+
+def _is_derived(node_id: str, host: str) -> bool:
+    """Return whether this is the id of one of the host's workers or guests (``docs/format.md``)."""
+    return bool(re.fullmatch(rf"{re.escape(host)}\.[1-9][0-9]*|{re.escape(host[:40])}\.guest-[0-9a-f]{{6}}", node_id))
+
+
+def name_mismatch(node_id: str, names: str) -> str:
+    """Return the refusal for a peer whose certificate has only these names."""
+    return f"{node_id!r} sent a {CERTIFICATE} for {names}, not for {node_id!r}"
 
 
 def _tls_error(exc: ssl.SSLError) -> UnauthenticatedError:
     reason = exc.reason or str(exc)
     if isinstance(exc, ssl.SSLCertVerificationError):
-        return UnauthenticatedError(f"the remote peer's {CERTIFICATE} was rejected: {exc.verify_message}")
+        error = RenewalNeededError if exc.verify_code in DATE_ERRORS else UnauthenticatedError
+        return error(f"the remote peer's {CERTIFICATE} was rejected: {exc.verify_message}")
+    if reason.endswith("ALERT_CERTIFICATE_EXPIRED"):
+        return RenewalNeededError(f"the remote peer rejected our {CERTIFICATE}, which has expired: {reason}")
     if "ALERT" in reason:
         return UnauthenticatedError(f"the remote peer rejected our {CERTIFICATE} or our {TLS} configuration: {reason}")
     if "PEER_DID_NOT_RETURN_A_CERTIFICATE" in reason:

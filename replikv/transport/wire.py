@@ -13,6 +13,7 @@ __all__ = [
     "PeerConnectionError",
     "ProtocolError",
     "RefusedError",
+    "RenewalNeededError",
     "UnauthenticatedError",
     "encode_frames",
     "frame_length",
@@ -46,6 +47,10 @@ class UnauthenticatedError(PeerConnectionError):
 
     Do not act on anything that the remote peer sent.
     """
+
+
+class RenewalNeededError(UnauthenticatedError):
+    """A certificate is outside its validity period, or is being replaced. A running cluster can get into this state."""
 
 
 def encode_frames(frames: Iterable[bytes]) -> bytes:

@@ -12,7 +12,8 @@ from certificates import contexts
 from replikv import Cluster, Settings, TcpTransport
 from replikv.demo.ports import HOST, free_ports
 from replikv.transport.certificates import Validity, expiry_warning
-from replikv.transport.tls import TlsContexts
+from replikv.transport.tls import TlsContexts, complete_handshake
+from replikv.transport.wire import RenewalNeededError
 
 DAY_S = 86_400.0
 NOW = datetime.datetime.now(datetime.UTC).replace(microsecond=0)
@@ -38,14 +39,17 @@ def test_the_expiry_warning_begins_in_time(life_days: float, left_days: float, w
     assert words is None if told is None else words is not None and words in told
 
 
-def test_the_validity_of_the_local_certificate_is_read() -> None:
-    """The validity of the own certificate is the earlier end of both contexts. None if no peer would accept it."""
+def own_validity(pair):
+    tls = TlsContexts(pair, names=False)
+    return complete_handshake(tls.accept(), tls.dial(HOST))
+
+
+def test_the_local_certificate_that_expires_first_counts() -> None:
     early, late = contexts(not_after=SOON), contexts(not_after=SOON + datetime.timedelta(days=9))
     for pair in ((early[0], late[1]), (late[0], early[1])):
-        validity = TlsContexts(pair, names=False).own_validity(HOST)
-        assert validity is not None
-        assert SOON.timestamp() == validity.end
-    assert None is TlsContexts(contexts(not_after=NOW), names=False).own_validity(HOST)
+        assert SOON.timestamp() == own_validity(pair).end
+    with pytest.raises(RenewalNeededError, match="expired"):
+        own_validity(contexts(not_after=NOW))
 
 
 async def test_the_doctor_and_the_log_warn_of_expiring_certificates() -> None:

@@ -224,7 +224,7 @@ class Decisions:
 
     def _on_hello(self, address: str, hello: Hello) -> None:
         runtime, name = self._runtime, self._runtime.settings.cluster_name
-        if hello.node_id == self._node_id:
+        if hello.node_id == self._node_id or runtime.admission.certificate_refusal(hello):
             return
         if runtime.admission.other_cluster(hello) is None:
             runtime.record_hello(hello)

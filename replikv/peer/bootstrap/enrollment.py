@@ -79,7 +79,8 @@ class Enrollment:
             self.step = joiner
             await joiner.join(storage, lambda: joining.members, wait_for_cluster=not self._config.must_exist)
             if storage.identity is None:
-                raise NoClusterError(f"no member of a cluster answers at {', '.join(joining.members)}")
+                addresses = ", ".join(joining.members)
+                raise joiner.rejection or NoClusterError(f"no member of a cluster answers at {addresses}")
         self.step = None
         return joiner.loaded
 

@@ -32,13 +32,14 @@ from replikv.peer.membership.attributes import (
     REPLACES,
     WORKER_OF,
 )
-from replikv.peer.membership.changes import MembershipChanges
 from replikv.peer.membership.messages import (
     Accepted,
+    Answer,
     ChangeRequest,
     Denial,
     Denied,
     JoinRequest,
+    Request,
     decode_answer,
     decode_request,
     encode_answer,
@@ -53,7 +54,8 @@ from replikv.process.logs import Logger, get_logger
 from replikv.settings import Settings
 from replikv.storage.base import Identity, Storage, StorageFullError
 from replikv.transport.base import Channel, Hello, Transport
-from replikv.transport.refusals import Refused, code_of
+from replikv.transport.refusals import Cause, Refused, Rejection, code_of
+from replikv.transport.wire import DeclinedError, RefusedError, RenewalNeededError
 
 __all__ = ["Joiner", "serve_joiner"]
 
@@ -102,6 +104,10 @@ class Joiner:
         self._loader = loader
         self.loaded: Replica | None = None
         """After a successful join, the state of the storage's snapshot if that snapshot came by reference."""
+        self.rejection: AuthenticationError | None = None
+        """Set if no address accepted this peer's credentials in the last round, and at least one rejected them."""
+        self.awaits_renewal = False
+        """Whether :attr:`rejection` is due to a certificate that has expired or is being replaced."""
         self._previous_incarnation = previous_incarnation
         self._recognizes = recognizes
         self._reason_suffix = f" ({rejoin_reason})" if rejoin_reason else ""
@@ -136,6 +142,8 @@ class Joiner:
 
     def _waiting_for(self) -> str:
         """Return the latest denial reason, preferring denials from members that know the cluster's state."""
+        if self.rejection is not None:
+            return str(self.rejection)
         answers = [*self._answers.values()]
         members = [answer for answer in answers if answer.denial is not Denial.ELSEWHERE]
         return (members or answers)[-1].reason if answers else ""
@@ -151,7 +159,8 @@ class Joiner:
 
         Raises:
             WrongClusterError: the node id is in use, its disk was lost, or the addresses lead to a different cluster.
-            AuthenticationError: every address responds, but none accepts our secret or certificate.
+            AuthenticationError: every address responds, but none accepts our secret or certificate. A worker or a
+                former member instead waits for an expired certificate to be renewed.
             ConfigurationError: an address or another part of the request is invalid.
             UpgradeRequiredError: the cluster uses commands that this program does not support.
             StorageError: this peer's disk failed.
@@ -196,9 +205,7 @@ class Joiner:
         """Return the addresses to try in this round. May raise AuthenticationError or WrongClusterError."""
         found = await self._call_all(addresses, hello, straggler_wait_s)
         self._answers = {address: denied for address, denied in self._answers.items() if address in found}
-        rejections = [answer for answer in found.values() if isinstance(answer, AuthenticationError)]
-        if rejections and len(rejections) == len(found):
-            raise rejections[-1]
+        self._check_credentials(list(found.values()))
         self._found_peer_with_data = any(
             not isinstance(one, Exception) and not (one and EMPTY in one.attributes) for one in found.values()
         )
@@ -217,6 +224,17 @@ class Joiner:
         if self._recognizes is not None:
             return list(chosen)
         return self._of_one_cluster(chosen)
+
+    def _check_credentials(self, answers: Sequence[Hello | Exception | None]) -> None:
+        """Update :attr:`rejection`. Raises AuthenticationError if there is no point in retrying."""
+        errors = [answer for answer in answers if isinstance(answer, Exception)]
+        rejections = [error for error in errors if _is_rejection(error)] if len(errors) == len(answers) else []
+        renewals = [error for error in rejections if isinstance(error.__cause__, RenewalNeededError)]
+        self.awaits_renewal = bool(renewals)
+        self.rejection = AuthenticationError(str((renewals or rejections)[-1])) if rejections else None
+        is_outage = self.awaits_renewal and (self._loader is not None or bool(self._cluster_id))
+        if rejections and all(isinstance(error, AuthenticationError) for error in errors) and not is_outage:
+            raise errors[-1]
 
     def _of_one_cluster(self, origins: Mapping[str, str]) -> list[str]:
         """Return the addresses if they all belong to one cluster, or else an empty list.
@@ -387,13 +405,20 @@ async def _resolve(loader: ReferenceLoader, storage: Storage, index: int, positi
     return loaded
 
 
+def _is_rejection(error: Exception) -> bool:
+    """Return whether a call failed because of either side's credentials, including the names in a certificate."""
+    if isinstance(refusal := error.__cause__, RefusedError | DeclinedError):
+        return Rejection.parse(str(refusal)).cause is Cause.TLS
+    return isinstance(error, AuthenticationError)
+
+
 def _unreachable(error: Exception, hint: str = "") -> Denied:
     return Denied(Denial.ELSEWHERE, (getattr(error, "strerror", None) or str(error)) + hint)
 
 
 async def serve_joiner(
     channel: Channel,
-    membership_changes: MembershipChanges,
+    submit: Callable[[Request, float], Awaitable[Answer]],
     deadline: float,
     send_snapshot: Callable[[Channel, str, int], Awaitable[None]],
     log: Logger,
@@ -413,7 +438,7 @@ async def serve_joiner(
         return  # only members may request changes
     if isinstance(request, JoinRequest):
         log.info("join request received", newcomer=request.node_id, address=request.address)
-    answer = await membership_changes.submit(request, deadline)
+    answer = await submit(request, deadline)
     await channel.send(encode_answer(answer))
     if isinstance(answer, Accepted) and isinstance(request, JoinRequest):
         await send_snapshot(channel, request.node_id, answer.index)

@@ -48,6 +48,7 @@ from replikv.raft.membership import ChangeKind, MemberChange, MemberRecord, Memb
 from replikv.storage.base import Identity
 from replikv.transport.base import Hello
 from replikv.transport.refusals import FOR_SILENCE, FORGOTTEN, Refused, not_incarnation
+from replikv.transport.tls import HOST, HOST_CERTIFICATE, name_mismatch
 
 __all__ = ["Admission", "cluster_id_of", "may_be_member", "name_mismatch_reason"]
 
@@ -196,12 +197,23 @@ class Admission:
         data. It therefore never mixes data from two clusters, even if both have admitted it.
         """
         hello = self._hellos.get(node_id)
-        if self.is_superseded(node_id):
+        if self.is_superseded(node_id) or (hello is not None and self.certificate_refusal(hello)):
             return False
         if hello is None or not (theirs := hello.attributes.get(ORIGIN)):
             return True
         self.origin = self.origin or theirs
         return theirs == self.origin
+
+    def certificate_refusal(self, hello: Hello) -> str | None:
+        """Return why a peer that has only its host's certificate must not use its node id, or None if it may.
+
+        Invariant: such a certificate covers no voter, and no member that has not joined as that host's worker or guest.
+        """
+        if HOST_CERTIFICATE not in hello.attributes or (record := self.membership.members.get(hello.node_id)) is None:
+            return None
+        host = hello.attributes.get(HOST, "")
+        is_worker = record.attributes.get(HOST) == host and not self.membership.is_voter(hello.node_id)
+        return None if is_worker else name_mismatch(hello.node_id, repr(host))
 
     def is_superseded(self, node_id: str) -> bool:
         """Return whether an admitted peer would now be refused because the log records another incarnation for its
@@ -418,7 +430,7 @@ class Admission:
 
     def _refusal(self, hello: Hello) -> str | None:
         node_id, own = hello.node_id, self._identity
-        if (reason := self.other_cluster(hello)) is not None:
+        if (reason := self.other_cluster(hello) or self.certificate_refusal(hello)) is not None:
             return reason
         if node_id == own.node_id:
             if hello.incarnation == own.incarnation:

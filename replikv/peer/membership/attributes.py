@@ -9,6 +9,8 @@ import enum
 from collections.abc import Mapping
 from typing import Final
 
+from replikv.transport.tls import HOST_CERTIFICATE
+
 __all__ = [
     "ANNOUNCEMENT_PREFIX",
     "BACKUP",
@@ -124,6 +126,7 @@ SILENT: Final = "silent"
 """The attribute that is set on a removal if the leader removed the member for being unreachable."""
 UNRECORDED: Final = frozenset(
     {CATCHING_UP, EMPTY, PREVIOUS_INCARNATION, INITIAL_MEMBERS, PARTNER, REJOINS, REPLACES, RUN, STRANDED, SUCCEEDS}
+    | {HOST_CERTIFICATE}
 )
 """The attributes that are never stored in the membership."""
 GRANTED: Final = frozenset({LEARNER, RECOVERED, RESTORING})

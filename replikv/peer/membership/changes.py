@@ -68,6 +68,7 @@ from replikv.settings import Settings
 from replikv.storage.base import Identity
 from replikv.transport.base import Channel, Transport
 from replikv.transport.refusals import Refused, with_force_flag
+from replikv.transport.tls import HOST_CERTIFICATE
 
 __all__ = ["MembershipChanges"]
 
@@ -412,7 +413,7 @@ class MembershipChanges:
                     continue
                 evicted = []
             invalid = validation_error(membership, request.changes, evicted) or self._address_error(request.changes)
-            if invalid is not None:
+            if invalid := invalid or self._certificate_error(request.changes):
                 return Denied(Denial.INVALID, invalid)
             changes = with_final_attributes(membership, request.changes)
             changes += tuple(MemberChange(ChangeKind.REMOVE, each, attributes={SILENT: "yes"}) for each in evicted)
@@ -537,6 +538,13 @@ class MembershipChanges:
                     self._transport.check_address(change.address)
             except ConfigurationError as exc:
                 return f"{change.node_id!r} could not be dialed: {exc}"
+        return None
+
+    def _certificate_error(self, changes: Iterable[MemberChange]) -> str | None:
+        for change in changes:
+            attributes = self._driver.admission.attributes_of(change.node_id)
+            if change.kind is ChangeKind.ADD_VOTER and HOST_CERTIFICATE in attributes:
+                return f"{change.node_id!r} cannot vote, because its certificate lists only the name of its host"
         return None
 
     def _transfer_before_removal(self, membership: Membership, after: Membership) -> bool:

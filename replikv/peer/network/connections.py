@@ -10,8 +10,8 @@ import trio
 from replikv.errors import ClusterClosedError, ConfigurationError, UnavailableError
 from replikv.peer.bootstrap.cloned_directory import deny_copy, is_copy
 from replikv.peer.bootstrap.joining import serve_joiner
-from replikv.peer.membership.attributes import CATCHING_UP, EMPTY, REJOINS, WORKER_OF
-from replikv.peer.membership.messages import is_request
+from replikv.peer.membership.attributes import CATCHING_UP, EMPTY, REJOINS, WORKER_OF, is_permanent_learner
+from replikv.peer.membership.messages import Answer, Denial, Denied, JoinRequest, Request, is_request
 from replikv.peer.monitoring.full_disks import DISK_FULL
 from replikv.peer.network.protocol import MalformedFrameError, SnapshotHeader, decode
 from replikv.peer.runtime import Runtime
@@ -21,6 +21,7 @@ from replikv.settings import Settings
 from replikv.storage.base import StorageFullError
 from replikv.transport.base import Channel, Hello, Transport
 from replikv.transport.refusals import Refused, code_of, not_incarnation
+from replikv.transport.tls import HOST, HOST_CERTIFICATE, name_mismatch
 
 __all__ = ["Connections"]
 
@@ -168,7 +169,23 @@ class Connections:
             return
         is_own_worker = hello.attributes.get(WORKER_OF) == self._node_id
         send = runtime.send_reference if is_own_worker else runtime.send_first_snapshot
+
+        async def submit(request: Request, deadline: float) -> Answer:
+            reason = runtime.admission.certificate_refusal(hello) or _unlike_worker(hello, request)
+            return (
+                Denied(Denial.LATER, reason) if reason else await runtime.membership_changes.submit(request, deadline)
+            )
+
         try:
-            await serve_joiner(channel, runtime.membership_changes, runtime.driver.deadline(), send, self._log)
+            await serve_joiner(channel, submit, runtime.driver.deadline(), send, self._log)
         except (UnavailableError, StorageFullError, ClusterClosedError, TransferError) as exc:
             self._log.info("join request failed", newcomer=hello.node_id, reason=str(exc))
+
+
+def _unlike_worker(hello: Hello, request: Request) -> str | None:
+    """Return a refusal if a caller that has only its host's certificate asks for more than a worker's membership."""
+    if HOST_CERTIFICATE not in hello.attributes or not isinstance(request, JoinRequest):
+        return None
+    host = hello.attributes.get(HOST)
+    is_same = (request.node_id, request.attributes.get(HOST)) == (hello.node_id, host)
+    return None if is_same and is_permanent_learner(request.attributes) else name_mismatch(request.node_id, repr(host))

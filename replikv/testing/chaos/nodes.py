@@ -19,6 +19,7 @@ from replikv.testing.chaos.disks import Disk
 from replikv.testing.chaos.network import Network
 from replikv.testing.chaos.options import Options
 from replikv.testing.proxy import reserve_port
+from replikv.transport.tls_files import without_tls_variables
 
 __all__ = ["CommandError", "Node", "Nodes"]
 
@@ -228,6 +229,7 @@ class Nodes:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
+                env=without_tls_variables(os.environ),
                 process_group=0,  # only the parent receives Ctrl-C; see also member.py
             )
         node.attach(process)
