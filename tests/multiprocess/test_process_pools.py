@@ -1,5 +1,6 @@
 """The children of a process pool can have live settings, but leave jobs to the process that created them."""
 
+import contextlib
 import dataclasses
 import os
 import pickle
@@ -211,7 +212,7 @@ def test_the_replacement_of_a_worker_is_not_a_standby(project, parts, command):
 ASYNC_SHOP = (CLUSTER.replace("blocking", "aio"), SETTINGS)
 
 POOL_APP = """
-    import asyncio, contextlib, multiprocessing
+    import asyncio, contextlib, fcntl, multiprocessing
     from replikv.aio.recipes import Schedule
     from starlette.applications import Starlette
     from starlette.responses import JSONResponse
@@ -219,10 +220,11 @@ POOL_APP = """
     multiprocessing.set_start_method(os.environ["METHOD"], force=True)
 
     from shop.cluster import cluster, live_settings
-    from shop.pool import pool
+    from shop.pool import lifespan
 
     @cluster.on_change("settings/discount")
     async def changed():
+        fcntl.flock(os.open("notes", os.O_RDONLY), fcntl.LOCK_SH)  # held until this process exits
         note("changed", discount=live_settings.discount)
 
     @Schedule(cluster).every(seconds=0.2)
@@ -230,46 +232,80 @@ POOL_APP = """
         note("run")
 
     def compute():
-        return {"pid": os.getpid(), "discount": live_settings.discount}
+        return {"discount": live_settings.discount}
 
     async def endpoint(request):
-        return JSONResponse(await asyncio.get_running_loop().run_in_executor(pool, compute))
+        loop, pool = asyncio.get_running_loop(), request.app.state.pool
+        # Two tasks at once, because a pool that does not fork creates its processes on demand.
+        result, _ = await asyncio.gather(loop.run_in_executor(pool, compute), loop.run_in_executor(pool, compute))
+        return JSONResponse(result)
 
     @contextlib.asynccontextmanager
-    async def lifespan(app):
-        async with cluster.lifespan():
-            with pool:
-                yield
-            note("pool closed")
+    async def observed_lifespan(app):
+        async with lifespan(app):
+            yield
+            children = multiprocessing.active_children()
+        note("stopped", exit_codes=[child.exitcode for child in children])
 
-    app = Starlette(lifespan=lifespan)
+    app = Starlette(lifespan=observed_lifespan)
     app.add_route("/", endpoint)
 """
 
+START_METHODS = [slow("fork"), long("forkserver"), long("spawn")]
 
-@pytest.mark.parametrize("method", [slow("fork"), long("forkserver"), long("spawn")])
-def test_the_manuals_pool_follows_the_settings_and_exits_cleanly(project, method):
+
+def serve_the_manuals_pool(project, method):
+    """Return uvicorn's process, once both processes of its pool have started the cluster."""
     pytest.importorskip("pydantic")
     pytest.importorskip("starlette")
-    cluster = project.join()
     (project.directory / "shop").mkdir()
     files = files_of("docs/frameworks.md", "FastAPI") | files_of("docs/host-process.md", "Process pools")
     for name, code in files.items():
-        project.write(code.replace("ProcessPoolExecutor(2,", "ProcessPoolExecutor(1,"), name=name)
+        project.write(code, name=name)
     project.write(POOL_APP, name="shop/__init__.py")
     project.write()  # the package hides this shop.py, which the harness requires
     server = project.start(UVICORN, METHOD=method)
-    child = project.get()["pid"]
+    project.get()
+    project.wait_for_notes("changed", 3, discount=0)
+    return server
+
+
+def have_all_exited(project):
+    """Return whether the server and its pool have exited. A pid would not tell, because an orphan may stay a zombie."""
+    import fcntl  # noqa: PLC0415  # Windows has no such module
+
+    with (project.directory / "notes").open() as notes, contextlib.suppress(BlockingIOError):
+        fcntl.flock(notes, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return True
+    return False
+
+
+@pytest.mark.parametrize("method", START_METHODS)
+def test_the_manuals_pool_follows_the_settings_and_exits_cleanly(project, method):
+    cluster = project.join()
+    server = serve_the_manuals_pool(project, method)
 
     cluster.store["settings/discount"] = 15
-    wait_until(lambda: project.get() == {"pid": child, "discount": 15})
-    assert {server.pid, child} == project.wait_for_notes("changed", 2, discount=15)
-    assert 1 == candidates(cluster, 2)
+    assert 3 == len(project.wait_for_notes("changed", 3, discount=15))
+    assert 15 == project.get()["discount"]
+    assert 2 == candidates(cluster, 3)
 
     stop(server)
-    assert [server.pid] == project.pids("pool closed")
+    assert [[0, 0]] == [note["exit_codes"] for note in project.notes("stopped")]
     wait_until(lambda: not cluster.store.count("_replikv/leading/"), 5)  # a crash would leave the keys for their TTL
+    assert {server.pid} >= set(project.pids("run"))
     assert "Traceback" not in project.log
+
+
+@pytest.mark.parametrize("method", START_METHODS)
+def test_the_manuals_pool_exits_if_the_server_is_killed(project, method):
+    server = serve_the_manuals_pool(project, method)
+    project.wait_for_notes("run")
+
+    stop(server, signal.SIGKILL)
+
+    wait_until(lambda: have_all_exited(project), DEADLINE_S)
+    assert {server.pid} == set(project.pids("run"))
 
 
 IN_CHILD = """
