@@ -10,6 +10,7 @@ import pytest
 import trio
 from support import pages
 from support.pages import ROOT
+from support.polling import until
 from support.programs import run_program
 
 from replikv import Cluster, Settings
@@ -69,6 +70,35 @@ async def test_a_watch_takes_a_prefix_unless_it_is_given_a_key(autojump_clock):
             await store.put("pool/size_max", 20)
             await store.put("pool/size", 10)
             assert ["pool/size_max", "pool/size"] == [(await anext(watch)).key for watch in (by_prefix, by_key)]
+
+
+@pytest.mark.parametrize(
+    ("section", "prefix", "cache"),
+    [("Keeping a consistent cache", "routes/", "routes"), ("Resuming a watch", "orders/", "index")],
+    ids=["cache", "resuming"],
+)
+async def test_a_coalesced_recipe_survives_the_deletion_of_a_key_that_it_never_saw(
+    autojump_clock, section, prefix, cache
+):
+    [block] = pages.blocks_of("docs/watches.md", section)
+    code = block.code.replace(") as changes:", ", coalesce=True) as changes:")
+    code = re.sub(r"( +)if change.last:\n.*\n", r"\g<0>\1await resume.wait()\n", code)  # makes the reader slow
+    assert all(edit in code for edit in ("coalesce=True", "resume.wait()"))
+    async with Cluster("a") as cluster, trio.open_nursery() as nursery:
+        store, resume = cluster.store, trio.Event()
+        names = {"store": store, "resume": resume}
+        await store.put(f"{prefix}old", 1)
+        nursery.start_soon(eval, dataclasses.replace(block, code=code).compiled(), names)
+        await until(lambda: names.get(cache))
+
+        await store.put(f"{prefix}brief", 2)
+        await store.delete(f"{prefix}brief")
+        await store.put(f"{prefix}new", 3)
+        resume.set()
+
+        await until(lambda: f"{prefix}new" in names[cache])
+        assert {f"{prefix}old": 1, f"{prefix}new": 3} == names[cache]
+        nursery.cancel_scope.cancel()
 
 
 async def test_on_change_is_called_at_startup_only_if_there_is_a_value(autojump_clock):
