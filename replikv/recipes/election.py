@@ -138,7 +138,8 @@ class Election:
         """Return a context manager that waits to be elected, publishes ``value``, and resigns on exit.
 
         If the call is cancelled while waiting, the candidacy is withdrawn. Raises RuntimeError if this task is already
-        campaigning.
+        campaigning. Unlike ``cluster.leading()``, a waiting candidate raises LeaseExpiredError if an outage outlasts
+        its lease.
         """
         elected = None
         try:

@@ -169,6 +169,36 @@ async def test_a_leader_that_is_cut_off_is_deposed_and_proclaims_nothing(autojum
                     assert "other" == leader.value
 
 
+async def test_a_long_outage_fails_a_waiting_campaign_but_not_leading(autojump_clock: trio.abc.Clock) -> None:
+    async with running() as peers:
+        holder = await peers.leader()
+        waiter, _ = await peers.followers()
+        outcomes: list[str] = []
+
+        async def campaign() -> None:
+            with pytest.raises(LeaseExpiredError):
+                async with election_of(waiter.store).campaign():
+                    pytest.fail("elected while another candidate leads")
+            outcomes.append("campaign raised")
+
+        async def lead() -> None:
+            async with waiter.leading("job", ttl_s=TTL_S):
+                outcomes.append("leading entered")
+
+        with trio.fail_after(3 * EXPIRED_S):
+            async with trio.open_nursery() as nursery, election_of(holder.store).campaign(), holder.leading("job"):
+                nursery.start_soon(campaign)
+                nursery.start_soon(lead)
+                await until_keys(waiter.store, KEYS, 2)
+                await until_keys(waiter.store, "_replikv/leading/job/", 2)
+                await trio.sleep(1.0)  # both are now waiting for their turn
+                peers.network.isolate(id_of(waiter))
+                await trio.sleep(EXPIRED_S)
+                assert ["campaign raised"] == outcomes
+                peers.network.heal()
+        assert ["campaign raised", "leading entered"] == outcomes
+
+
 async def test_a_deposed_leader_does_not_come_back_by_proclaiming() -> None:
     """If its key was deleted, ``proclaim`` must not put the key again, because there may be another leader."""
     async with Cluster("a") as cluster:

@@ -50,7 +50,8 @@ class Election(RecipeWrapper[recipes.Election]):
         """Return a context manager that waits to be elected, publishes ``value``, and resigns on exit.
 
         If the call is cancelled while waiting, the candidacy is withdrawn. Raises RuntimeError if this task is already
-        campaigning.
+        campaigning. Unlike ``cluster.leading()``, a waiting candidate raises LeaseExpiredError if an outage outlasts
+        its lease.
         """
         return self._block(lambda: self._wrapped.campaign(value), Elected)
 

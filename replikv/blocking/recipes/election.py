@@ -51,7 +51,8 @@ class Election(RecipeWrapper[recipes.Election]):
         """Return a context manager that waits to be elected, publishes ``value``, and resigns on exit.
 
         If the call times out or is interrupted while waiting, the candidacy is withdrawn. Raises RuntimeError if this
-        thread is already campaigning.
+        thread is already campaigning. Unlike ``cluster.leading()``, a waiting candidate raises LeaseExpiredError if an
+        outage outlasts its lease.
 
         ``timeout_s`` is the maximum number of seconds to wait when entering the ``with`` block before raising
         TimeoutError. It does not limit how long the body runs. With 0, entering waits only for the cluster to respond.
