@@ -210,6 +210,7 @@ async def test_a_deposed_leader_does_not_come_back_by_proclaiming() -> None:
                     with pytest.raises(LeaseExpiredError, match="leadership was lost"):
                         await elected.proclaim("b")
                     assert [] == list(cluster.store.keys(KEYS))
+                await trio.sleep_forever()  # until the campaign's watch has seen the deletion
 
         with pytest.raises(LeaseExpiredError):
             await lead()
