@@ -48,8 +48,9 @@ class EtcdGateway(GatewayBase):
     that user's tokens.
 
     If a lease holds an internal key or a key outside ``prefix``, clients cannot list, renew or revoke it, or attach
-    keys to it. The member list shows the gateways that have the same ``prefix`` and ``read_only`` as this one.
-    Overwriting a lock's key changes only what ``Lock.owners()`` reports.
+    keys to it. The member list shows the gateways that have the same ``prefix`` and ``read_only`` as this one. A worker
+    that has had no quorum since it started lists only its own gateways. Overwriting a lock's key changes only what
+    ``Lock.owners()`` reports.
 
     A few things look different from Python than they do to etcd clients:
 

@@ -349,9 +349,8 @@ class Cluster(ClusterBase):
         With ``workers``, they describe only the worker's own learner, which has no disk. The Prometheus collector also
         covers the host's peer.
 
-        Like :meth:`status`, this can be called from any thread, and it raises the same errors. A worker process that
-        starts without a quorum has no metrics until it has joined. See docs/monitoring.md for the list of metrics and
-        advice on which ones to watch.
+        Like :meth:`status`, this can be called from any thread, and it raises the same errors. See docs/monitoring.md
+        for the list of metrics and advice on which ones to watch.
         """
         return self._for_read().metrics()
 

@@ -356,7 +356,7 @@ class Runner:
                         await nursery.start(peer.supervisor.run)
                         starting.cancel_scope.cancel()
                 else:
-                    peer = await start_worker(nursery, peer, socket)
+                    await start_worker(nursery, peer, socket)
                 self.peer = peer
                 self.hub = WatchHub(peer, runs_callbacks=self.runs_callbacks)
                 bindings = self.registrations.bindings

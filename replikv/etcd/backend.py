@@ -160,7 +160,8 @@ class Backend:
 
         A leader transfers leadership if its application appears CPU-bound. Serving clients should not have that effect.
         """
-        self.peer.supervisor.driver.placement.operations += OPERATIONS_PER_SLICE
+        if (runtime := self.peer.supervisor.current) is not None:
+            runtime.driver.placement.operations += OPERATIONS_PER_SLICE
 
     async def grant_lease(self, ttl_s: float) -> int:
         """Grant a client's lease, with a random ID if every member supports that.

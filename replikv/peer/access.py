@@ -1,15 +1,18 @@
-"""Checks that a peer is open, and that it is called from the right thread and process."""
+"""The state of a peer, and the checks that it is called in the right state, thread and process."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import enum
+from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-from replikv.errors import ClusterClosedError, WrongThreadError
+import trio
+
+from replikv.errors import ClusterClosedError, UnavailableError, WrongThreadError
 from replikv.process.forked import forked_error
 from replikv.process.loop_thread import LoopThread
 
-__all__ = ["Access"]
+__all__ = ["Access", "PeerState"]
 
 T = TypeVar("T")
 
@@ -18,15 +21,28 @@ class ClosedInOtherThreadError(ClusterClosedError, WrongThreadError):
     """The peer has stopped, and ran in a different thread from the caller. Programs catch either class."""
 
 
+class PeerState(enum.Enum):
+    """The states of a peer, in order. A peer may skip states, but never returns to an earlier one."""
+
+    STARTING = enum.auto()
+    WAITING = enum.auto()
+    """A worker that has yet to join. It serves reads from a copy of its host's replica, and may have no runtime."""
+    OPEN = enum.auto()
+    STOPPED = enum.auto()
+    FORKED = enum.auto()
+    """A forked child's view of a peer that keeps running in the parent."""
+
+
 class Access:
-    """Guards the calls into one peer. Every method works from any thread."""
+    """Guards the calls into one peer. Every method except :meth:`enter` works from any thread."""
 
     def __init__(self, node_id: str) -> None:
         self._node_id = node_id
+        self.state = PeerState.STARTING
         self.is_open = False
-        """Whether the peer accepts operations."""
-        self.has_stopped = False
-        """Whether the peer has been open, and never will be again."""
+        """Whether the state is ``OPEN``. This is not a property, because every read and write tests it."""
+        self.settled = trio.Event()
+        """Set once the peer has opened or stopped."""
         self.thread: LoopThread | None = None
         """The thread that runs the peer, or None before it starts."""
         self.failure: BaseException | None = None
@@ -37,15 +53,29 @@ class Access:
         """Whether this process was forked from the process that runs the peer."""
         return self.thread is not None and self.thread.forked
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the state is ``WAITING``."""
+        return self.state is PeerState.WAITING
+
+    def enter(self, state: PeerState) -> None:
+        """Advance to a state, unless the peer is already past it or has stopped."""
+        if self.state.value < min(state.value, PeerState.STOPPED.value):
+            self.state, self.is_open = state, state is PeerState.OPEN
+            if state in (PeerState.OPEN, PeerState.STOPPED):  # a forked child must not wake its parent's tasks
+                self.settled.set()
+
     def check_open(self) -> None:
-        """Raise ClusterClosedError unless the peer is open."""
-        if not self.is_open:
+        """Raise ClusterClosedError unless the peer serves reads, which a waiting worker does too."""
+        # One read of the state decides, because the peer's thread may open the peer between two reads.
+        if not self.is_open and self.state not in (PeerState.WAITING, PeerState.OPEN):
             raise self.closed_error()
 
     def check_thread(self) -> None:
         """Raise WrongThreadError unless the caller is running in the peer's event loop."""
         if self.thread is not None:
-            if self.has_stopped and not self.thread.is_current:  # a restarted cluster may run in another thread
+            # A restarted cluster may run in another thread.
+            if not self.is_open and self.state is PeerState.STOPPED and not self.thread.is_current:
                 raise ClosedInOtherThreadError(str(self.closed_error()))
             self.thread.check()
 
@@ -55,9 +85,9 @@ class Access:
             self.thread.check_same_thread()
 
     def check(self) -> None:
-        """Combine :meth:`check_open` and :meth:`check_thread`."""
+        """Raise :meth:`refusal` unless the peer is open, and then do the same as :meth:`check_thread`."""
         if not self.is_open or self.thread is None:
-            raise self.closed_error()
+            raise self.refusal()
         self.thread.check()
 
     def call_soon(self, function: Callable[[], object]) -> None:
@@ -76,6 +106,13 @@ class Access:
         """Remember why the peer stopped, so that later calls can report it. The first failure wins."""
         if self.failure is None:
             self.failure = failure
+
+    def refusal(self, findings: Sequence[str] = ()) -> UnavailableError | ClusterClosedError:
+        """Return the error for a call that needs the other members, on a peer that is not open."""
+        if not self.is_waiting:
+            return self.closed_error()
+        reasons = "; ".join([f"{self._node_id} has had no majority since it started", *findings])
+        return UnavailableError(f"{reasons}; nothing was changed, so it is safe to try again")
 
     def closed_error(self) -> ClusterClosedError:
         """Return the error that explains why the peer cannot be used."""

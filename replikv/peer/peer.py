@@ -61,13 +61,22 @@ class Peer:
 
     @property
     def identity(self) -> Identity:
-        """The identity of this peer. Raises ClusterClosedError until it is a member of a cluster."""
+        """The identity of this peer. Raises ClusterClosedError until it is a member of a cluster.
+
+        A waiting worker has no incarnation or addresses.
+        """
+        if self.supervisor.current is None and (copied := self.monitor.copied) is not None:
+            return Identity(copied.cluster_id, self.node_id, incarnation="", address="", listen="")
         return self.supervisor.runtime.identity
 
     # -- the store's replicator ----------------------------------------------------------------------------------------
 
     def propose(self, kind: int, payload: bytes, deadline: float | None = None) -> Coroutine[Any, Any, bytes]:
         """Implement :meth:`Replicator.propose`."""
+        if not self.access.is_open and self.access.is_waiting:
+            self.check_thread()
+            latest = trio.current_time() + self.settings.request_budget_s
+            return self._propose_once_open(kind, payload, latest if deadline is None else min(deadline, latest))
         self.access.check()
         runtime = self.supervisor.runtime
         driver = runtime.driver
@@ -104,6 +113,14 @@ class Peer:
         driver.proposals.add(proposal)
         return proposal
 
+    async def _propose_once_open(self, kind: int, payload: bytes, deadline: float) -> bytes:
+        try:
+            await self.supervisor.wait_open(deadline)
+        except UnavailableError:
+            self.supervisor.proposals.failed += 1
+            raise
+        return await self.propose(kind, payload, deadline)
+
     async def _propose_removed(self, kind: int, payload: bytes) -> bytes:
         """Propose a command after this peer has been removed. Wait only briefly, as the result may never arrive."""
         deadline = trio.current_time() + 2 * self.settings.heartbeat_interval_s
@@ -136,6 +153,8 @@ class Peer:
         )
 
     async def _wait_versions(self, wanted: Versions, rule: str) -> None:
+        if self.access.is_waiting:
+            await self.supervisor.wait_open()
         deadline = self.supervisor.driver.deadline()
         while not self.replica.cluster_settings.versions.covers(wanted):
             self.check_open()
@@ -152,14 +171,14 @@ class Peer:
 
     async def outcome(self, token: tuple[int, int]) -> Outcome:
         """Implement :meth:`Cluster.outcome`."""
-        self.access.check()
+        await self.supervisor.wait_open()
         driver = self.supervisor.driver
         driver.wake()
         return outcome_of(token, await driver.proposals.settle(token, driver.deadline()))
 
     async def query_lease(self, lease: int, *, renew: bool) -> tuple[float, int, int]:
         """Implement :meth:`Replicator.query_lease`."""
-        self.access.check()
+        await self.supervisor.wait_open()
         driver = self.supervisor.driver
         driver.wake()
         return await driver.lease_messages.lease_client.request(lease, renew=renew, deadline=driver.deadline())
@@ -177,6 +196,8 @@ class Peer:
 
     async def hold_lease(self, lease: int) -> None:
         """Implement :meth:`Replicator.hold_lease`."""
+        if self.access.is_waiting:
+            await self.supervisor.wait_open()
         in_use = ChainMap[int, Any](self.lease_holders.ungranted, self.replica.map.leases.table)
         await self.supervisor.notes.add(lease, in_use)
 
@@ -222,7 +243,7 @@ class Peer:
 
     async def transfer_leadership(self, to: str | None) -> None:
         """Implement :meth:`Cluster.transfer_leadership`."""
-        self.access.check()
+        await self.supervisor.wait_open()
         driver = self.supervisor.driver
         node = driver.node
         if to is not None and to not in node.raft.membership.voters:
@@ -265,7 +286,7 @@ class Peer:
 
         Raises StorageError if the disk is full.
         """
-        self.access.check()
+        await self.supervisor.wait_open()
         driver = self.supervisor.driver
         driver.snapshots.requested = True
         driver.wake()
@@ -275,5 +296,5 @@ class Peer:
 
     async def change_membership(self, changes: Sequence[MemberChange], *, forced: bool) -> None:
         """Implement :meth:`Cluster.change_members`."""
-        self.access.check()
+        await self.supervisor.wait_open()
         await self.supervisor.runtime.membership_changes.change(changes, forced=forced)

@@ -2,7 +2,7 @@
 
 On startup, a peer restores its newest snapshot and replays its log up to the saved commit index, so local reads work as
 soon as the cluster is open. A sole voter replays its whole log. The commit index is saved on a graceful shutdown, and
-once per election timeout if it has changed.
+once per election timeout if it has changed. A worker that cannot join serves reads in the ``WAITING`` state instead.
 
 During a graceful shutdown, the peer keeps serving while jobs finish. It then cancels the ``with`` blocks that hold
 leases, and each block revokes its lease as it exits. Meanwhile, an in-memory or ephemeral voter demotes itself to a
@@ -31,7 +31,7 @@ from replikv.errors import (
 )
 from replikv.machine.base import StateMachine
 from replikv.machine.replica import NUMBERS_LEFT_OUT
-from replikv.peer.access import Access
+from replikv.peer.access import Access, PeerState
 from replikv.peer.bootstrap.cloned_directory import check_for_original
 from replikv.peer.bootstrap.enrollment import Enrollment
 from replikv.peer.bootstrap.expect import dns_staleness_max_s
@@ -134,6 +134,7 @@ class Supervisor:
         self._attributes = self._hello_attributes(has_machine=machine is not None)
         # Pending calls and listeners outlive a runtime, so that they continue when the peer rejoins.
         self._pending_requests = PendingRequests(node_id, settings, self._random)
+        self.proposals = self._pending_requests.proposals
         self.listeners: list[Callable[[], None]] = []
         self.lease_holders = LeaseHolders(
             lambda: self.runtime.admission.recovers_after_s(),  # noqa: PLW0108  # no runtime yet
@@ -158,14 +159,15 @@ class Supervisor:
         self._is_seeding = False
         self.caught_up = False
         """Whether this peer has a leader, and has applied every entry committed before it discovered a leader."""
-        # The nursery for the store's tasks.
+        # The nursery for the store's tasks, and the scope that stops them.
         self._nursery: trio.Nursery | None = None
+        self._tasks = trio.CancelScope()
         self._log = get_logger("peer", node=node_id)
         self.connections = Connections(
             node_id, transport, settings, runtime=lambda: self.runtime, progress=self._progress
         )
         """The Receiver that the transport reports connections and frames to."""
-        self.announcements = Announcements(lambda: self.runtime, self.start_soon)
+        self.announcements = Announcements(node_id, self.access, lambda: self.runtime, self.start_soon)
         self.backup = None if config.backup is None else ContinuousBackup(config.backup, settings, lambda: self.runtime)
         self._recovery = None
         may_await_restore = config.expect and self.backup and (storage.identity is None or storage.unused)
@@ -185,9 +187,9 @@ class Supervisor:
 
     @property
     def runtime(self) -> Runtime:
-        """The current runtime. Raises ClusterClosedError until the peer is a member of a cluster."""
+        """The current runtime. Raises :meth:`Access.refusal` until the peer is a member of a cluster."""
         if self.current is None:
-            raise self.access.closed_error()
+            raise self.access.refusal()
         return self.current
 
     @property
@@ -245,11 +247,13 @@ class Supervisor:
     # -- running -------------------------------------------------------------------------------------------------------
 
     @trio.lowlevel.enable_ki_protection
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+    async def run(
+        self, *, early_tasks: bool = False, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
         """Run the peer until cancelled.
 
         ``task_status.started()`` is called once the peer is a member, its state has been restored and the transport is
-        listening.
+        listening. With ``early_tasks``, the caller may put the peer in the ``WAITING`` state before then.
 
         On shutdown, a leader transfers leadership, queued writes are flushed to disk and the storage is closed. Pending
         calls raise ClusterClosedError, or OutcomeUnknownError if their command was already proposed.
@@ -260,14 +264,7 @@ class Supervisor:
         self.access.thread = LoopThread()
         try:
             self._check_addresses()
-            if self.config.joining is not None and self.current is None:
-                await self._join(self.config.joining)
-            else:
-                await self.runtime.restore()
-            runtime = self.runtime
-            with trio.move_on_after(self._settings.election_timeout_s):
-                await check_for_original(self._transport, self._settings, runtime.identity, runtime.admission)
-            await self._run_open(task_status)
+            await (self._run_with_early_tasks if early_tasks else self._run_member)(task_status=task_status)
         except BaseExceptionGroup as group:
             error = sole_error(group)
             if isinstance(error, RemovedError):
@@ -275,6 +272,26 @@ class Supervisor:
             raise error from None
         finally:
             await self._close_storage()
+
+    async def _run_with_early_tasks(self, *, task_status: trio.TaskStatus[None]) -> None:
+        """Accept the store's tasks before joining. If the peer then opens, they outlast its graceful shutdown."""
+        async with trio.open_nursery() as nursery:
+            try:
+                await nursery.start(self._run_tasks)
+                await self._run_component(partial(self._run_member, has_tasks=True), task_status=task_status)
+            finally:
+                self._tasks.cancel()
+                self._close(PeerState.STOPPED)
+
+    async def _run_member(self, *, has_tasks: bool = False, task_status: trio.TaskStatus[None]) -> None:
+        if self.config.joining is not None and self.current is None:
+            await self._join(self.config.joining)
+        else:
+            await self.runtime.restore()
+        runtime = self.runtime
+        with trio.move_on_after(self._settings.election_timeout_s):
+            await check_for_original(self._transport, self._settings, runtime.identity, runtime.admission)
+        await self._run_open(task_status, has_tasks=has_tasks)
 
     async def _join(self, joining: Joining) -> None:
         loaded = await self._enrollment.join(self.storage, joining)
@@ -304,13 +321,14 @@ class Supervisor:
         with trio.CancelScope(shield=True):
             await call_storage(self.storage, self.storage.close)
 
-    async def _run_open(self, task_status: trio.TaskStatus[None]) -> None:
+    async def _run_open(self, task_status: trio.TaskStatus[None], *, has_tasks: bool) -> None:
         """Serve until cancelled, then shut down gracefully before stopping the components that the shutdown needs."""
-        components, tasks = trio.CancelScope(), trio.CancelScope()
+        components = trio.CancelScope()
         async with trio.open_nursery() as nursery:
             await nursery.start(self._run_components, components)
             try:
-                await nursery.start(self._run_tasks, tasks)
+                if not has_tasks:
+                    await nursery.start(self._run_tasks)
                 if self.backup is not None and self.storage.image.last_index() == 0:
                     await self._wait_bootstrap()
                 with contextlib.suppress(ClusterClosedError):  # a component failed, and its task raises the cause
@@ -322,7 +340,7 @@ class Supervisor:
                     with trio.CancelScope(shield=True):
                         await self._shut_down()
                 finally:
-                    tasks.cancel()
+                    self._tasks.cancel()
                     components.cancel()
 
     def _start_background_tasks(self) -> None:
@@ -397,13 +415,13 @@ class Supervisor:
         )
 
     @trio.lowlevel.enable_ki_protection
-    async def _run_tasks(self, scope: trio.CancelScope, *, task_status: trio.TaskStatus[None]) -> None:
+    async def _run_tasks(self, *, task_status: trio.TaskStatus[None]) -> None:
         """Run the store's background tasks, which must keep leases alive until :meth:`_shut_down` has finished.
 
         If a task raises an exception (for example, Ctrl-C in a callback), the peer shuts down gracefully, just as if it
         had been cancelled.
         """
-        with scope:
+        with self._tasks as scope:
             async with trio.open_nursery() as nursery:
                 # Trio ignores ``started()`` after a cancellation, so shielding would leave this task running forever.
                 if trio.current_effective_deadline() > -math.inf:
@@ -419,12 +437,14 @@ class Supervisor:
     async def _run_components(self, scope: trio.CancelScope, *, task_status: trio.TaskStatus[None]) -> None:
         with scope:
             async with trio.open_nursery() as nursery:
-                self.access.is_open = True
+                if not self.access.is_waiting:  # otherwise, calls keep waiting until the components are running
+                    self.access.enter(PeerState.OPEN)
                 try:
                     seeds = self.backup or self._recovery
                     await nursery.start(self._run_component, self._run_seeding if seeds else self._run_runtimes)
                     await nursery.start(self._run_component, self._run_transport)
                     self._listening = True
+                    self.access.enter(PeerState.OPEN)
                     if isinstance(self._transport, TcpTransport) and self.config.listen and self.config.host is None:
                         nursery.start_soon(self._loopback.run)
                     # A pending cancellation has already reached the components, so shielding them would be too late.
@@ -433,9 +453,7 @@ class Supervisor:
                     task_status.started()
                     await trio.sleep_forever()
                 finally:
-                    self.access.is_open, self.access.has_stopped = False, True
-                    # Clear the cache, because a read that hits it does not check whether the peer is still open.
-                    self.replica.keyspace.value_cache.clear()
+                    self._close(PeerState.STOPPED)
                     self.lease_holders.abort()
                     self._pending_requests.fail_all(self.access.closed_error)
 
@@ -586,12 +604,28 @@ class Supervisor:
 
     def _after_fork_in_child(self) -> None:
         """Close the peer in a forked child. It keeps running in the parent."""
-        self.access.is_open = False
-        self.replica.keyspace.value_cache.clear()
+        self._close(PeerState.FORKED)
         self._nursery = None
+
+    def _close(self, state: PeerState) -> None:
+        self.access.enter(state)
+        # Clear the cache, because a read that hits it does not check whether the peer is still open.
+        self.replica.keyspace.value_cache.clear()
+
+    async def wait_open(self, deadline: float = math.inf) -> None:
+        """Like :meth:`Access.check`, but give a waiting worker until the deadline or the request timeout to join."""
+        if self.access.is_waiting:
+            self.access.check_thread()
+            with trio.move_on_at(min(deadline, trio.current_time() + self._settings.request_budget_s)):
+                await self.access.settled.wait()
+            if not self.access.is_open:
+                raise self.access.refusal(self.diagnose())
+        self.access.check()
 
     async def barrier(self) -> None:
         """Implement :meth:`Replicator.barrier`."""
+        if not self.access.is_open:
+            await self.wait_open()
         self.access.check()
         driver = self.driver
         driver.wake()
@@ -605,7 +639,7 @@ class Supervisor:
         term, so the barrier covers everything that earlier leaders committed.
         """
         while True:
-            if not may_wait() and not self.driver.node.raft.leader:
+            if not may_wait() and (self.access.is_waiting or not self.driver.node.raft.leader):
                 check_may_wait()
             with contextlib.suppress(UnavailableError):
                 await self.barrier()

@@ -333,7 +333,7 @@ ROWS = [
     ),
     Row("Cluster.doctor", LOCAL, gives=list),
     Row("Cluster.status", IN_LOOP, gives="Status"),
-    Row("Cluster.metrics", IN_LOOP | {"waiting_worker": CLOSED}, gives="Metrics"),
+    Row("Cluster.metrics", IN_LOOP, gives="Metrics"),
     Row("Cluster.digest", IN_LOOP, gives=tuple),
     Row("Cluster.machine_version", LOCAL, gives=1),
     Row("Cluster.propose", WRITE, b"1", gives=b""),

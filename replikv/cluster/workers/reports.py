@@ -34,7 +34,7 @@ class PeerReport:
     """The metrics and ``doctor()`` findings of one peer."""
 
     metrics: Metrics | None
-    """None if the peer is not running, is stalled, or has not joined yet."""
+    """None if the peer is not running or is stalled."""
     problems: tuple[str, ...] = ()
     """Excludes the findings about jobs. Every host has the same ones, so each would raise an alert for a failed job."""
 

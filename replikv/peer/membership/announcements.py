@@ -15,6 +15,7 @@ from typing import Final
 
 import trio
 
+from replikv.peer.access import Access
 from replikv.peer.cluster_settings import versions_in
 from replikv.peer.membership.attributes import ANNOUNCEMENT_PREFIX
 from replikv.peer.runtime import Runtime
@@ -51,13 +52,17 @@ def announced_with(runtime: Runtime, prefix: str) -> dict[str, str]:
 
 
 class Announcements:
-    """Publishes this peer's announcements and looks up those of other members."""
+    """Publishes this peer's announcements and looks up those of other members, which a waiting worker does not know."""
 
     def __init__(
         self,
+        node_id: str,
+        access: Access,
         runtime: Callable[[], Runtime],
         start_soon: Callable[[Callable[[], Awaitable[None]], str], None],
     ) -> None:
+        self._node_id = node_id
+        self._access = access
         self._runtime = runtime
         self._start_soon = start_soon
         self._active: list[str] = []
@@ -83,12 +88,16 @@ class Announcements:
 
     def of(self, node_id: str) -> set[str]:
         """Return a member's announcements."""
-        return set(self._active) if node_id == self._runtime().identity.node_id else self._recorded(node_id)
+        if node_id == self._node_id:
+            return set(self._active)
+        return set() if self._access.is_waiting else self._recorded(node_id)
 
     def supported_by_all(self) -> bool:
         """Return False if any member is known to run a release that does not support announcements."""
+        if self._access.is_waiting:
+            return True
         runtime = self._runtime()
-        others = runtime.admission.membership.ids - {runtime.identity.node_id}
+        others = runtime.admission.membership.ids - {self._node_id}
         known = (versions_in(runtime.admission.attributes_of(node_id)) for node_id in others)
         return all(versions is None or versions.commands >= FIRST_COMMANDS for versions in known)
 
@@ -105,10 +114,11 @@ class Announcements:
 
         They can become stale if a new leader has an old hello from this peer, or if this peer rejoins.
         """
+        if self._access.is_waiting:
+            await self._access.settled.wait()
         while True:
             self._changed = trio.Event()
-            runtime = self._runtime()
-            own = runtime.identity.node_id
+            runtime, own = self._runtime(), self._node_id
             runtime.admission.set_announcements(self._active)
             with trio.move_on_after(runtime.settings.connect_timeout_s):
                 async with trio.open_nursery() as nursery:

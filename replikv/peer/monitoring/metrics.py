@@ -9,14 +9,16 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from replikv.machine.replica import Replica
 from replikv.peer.driver import Driver
 from replikv.peer.membership.attributes import ZONE
-from replikv.peer.monitoring.histograms import Histogram
+from replikv.peer.monitoring.histograms import Distribution, Histogram
+from replikv.peer.monitoring.status import Status
 from replikv.peer.monitoring.unavailability import unreachable_voters
 from replikv.raft.roles import Role
 from replikv.storage.base import Storage
 
-__all__ = ["Histogram", "Metrics", "metrics_of"]
+__all__ = ["Histogram", "Metrics", "metrics_of", "waiting_metrics"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +84,39 @@ class Metrics:
     as in a graceful shutdown, are not counted, and neither is the first leader after this peer starts."""
     zone_voters: Mapping[str, int] = field(default_factory=dict)
     """The number of voters in each ``Settings.zone``. Voters without a zone are left out."""
+
+
+def waiting_metrics(status: Status, replica: Replica, *, watches: int, failed_proposals: int) -> Metrics:
+    """Return the metrics of a worker that has yet to join. It has no log, and has neither sent nor applied anything."""
+    voters = [member for member in status.members.values() if member.role == "voter"]
+    return Metrics(
+        node_id=status.node_id,
+        leader=None,
+        term=status.term,
+        commit_latency_s=Distribution().histogram(),
+        sync_s=Distribution().histogram(),
+        proposals=0,
+        failed_proposals=failed_proposals,
+        applied_commands=0,
+        leader_changes=0,
+        commit_index=status.commit_index,
+        applied_index=status.applied_index,
+        log_entries=0,
+        log_bytes=0,
+        snapshot_bytes=0,
+        state_bytes=replica.keyspace.state_bytes,
+        history_bytes=replica.keyspace.history_bytes,
+        disk_free_bytes=None,
+        keys=len(replica.keyspace),
+        sessions=len(replica.sessions.table),
+        leases=len(replica.map.leases),
+        watches=watches,
+        voters=len(voters),
+        zone_voters=dict(Counter(member.zone for member in voters if member.zone)),
+        learners=len(status.members) - len(voters),
+        unreachable_voters=sum(not member.reachable for member in voters),
+        lags={},
+    )
 
 
 def metrics_of(storage: Storage, driver: Driver, *, watches: int, failing_backups: int) -> Metrics:

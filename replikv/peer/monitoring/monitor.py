@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 from collections.abc import Sequence
 
 import trio
 
 from replikv.errors import ClusterClosedError, UnavailableError
+from replikv.peer.access import PeerState
 from replikv.peer.membership.announcements import backup_failures
 from replikv.peer.membership.readiness import unready_reason
 from replikv.peer.monitoring.doctor import worker_notices
-from replikv.peer.monitoring.metrics import Metrics, metrics_of
+from replikv.peer.monitoring.metrics import Metrics, metrics_of, waiting_metrics
 from replikv.peer.monitoring.status import Status, status_of
 from replikv.peer.monitoring.unavailability import unreachable_voters
 from replikv.peer.supervisor import Supervisor
@@ -23,13 +25,21 @@ __all__ = ["Monitor"]
 
 
 class Monitor:
-    """A read-only view of a peer. Everything except :meth:`wait_ready` works from any thread."""
+    """A view of a peer. Everything except :meth:`start_waiting` and :meth:`wait_ready` works from any thread."""
 
     def __init__(self, supervisor: Supervisor) -> None:
         self._supervisor = supervisor
         self._access = supervisor.access
         self._settings = supervisor.config.settings
         self._log = get_logger("peer", node=supervisor.node_id)
+        self.copied: Status | None = None
+        """The status to report while the peer is ``WAITING``, as of the moment that it copied its host's replica."""
+        self._copied_at = 0.0
+
+    def start_waiting(self, copied: Status) -> None:
+        """Put the peer in the ``WAITING`` state, now that it has copied its host's replica and status."""
+        self.copied, self._copied_at = copied, trio.current_time()
+        self._access.enter(PeerState.WAITING)
 
     @property
     def is_leader(self) -> bool:
@@ -52,7 +62,8 @@ class Monitor:
 
     async def wait_ready(self) -> None:
         """Implement :meth:`Cluster.wait_ready`."""
-        self._access.check()
+        self._access.check_open()
+        self._access.check_thread()
         if not may_wait():
             await self._supervisor.wait_leader()  # fails at once if there is none
         warn_at, logged = trio.current_time() + self._settings.request_timeout_s, ""
@@ -80,6 +91,9 @@ class Monitor:
         self._access.check_open()
 
         def read() -> Status:
+            if (copied := self.copied) is not None and self._access.is_waiting:
+                waited_s = trio.current_time() - self._copied_at
+                return dataclasses.replace(copied, leader_for_s=copied.leader_for_s + waited_s)
             runtime, health = self._supervisor.runtime, self._supervisor.health
             leader_for_s = 0.0 if health is None else health.leader_for_s
             return status_of(runtime.identity, runtime.driver, self._supervisor.backup, leader_for_s=leader_for_s)
@@ -91,6 +105,9 @@ class Monitor:
         self._access.check_open()
 
         def read() -> Metrics:
+            if self.copied is not None and self._access.is_waiting:
+                failed = self._supervisor.proposals.failed
+                return waiting_metrics(self.copied, self._supervisor.replica, watches=watches, failed_proposals=failed)
             storage, runtime = self._supervisor.storage, self._supervisor.runtime
             return metrics_of(storage, runtime.driver, watches=watches, failing_backups=len(backup_failures(runtime)))
 
