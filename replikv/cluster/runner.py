@@ -267,6 +267,8 @@ class Runner:
                 if not isinstance(refusal, NoClusterError):
                     raise refusal from exc
                 raise NoClusterError(f"{refusal}, and {exc}") from None
+        if (peer := self.stopped_peer) and (joiner := peer.supervisor.joiner) and joiner.rejection:
+            raise joiner.rejection
         advice = "run 'replikv doctor' to find out why, or pass a longer timeout_s if the map is large"
         raise UnavailableError(
             f"cannot connect to the cluster within {timeout_s:g} s; {self._connectivity_finding or advice}"

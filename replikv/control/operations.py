@@ -538,19 +538,20 @@ class Operations:
         """See ``Cluster.snapshot``."""
         await self._cluster.snapshot()
 
-    async def stranded_state(self, by_reference: bool = False) -> dict[str, Any] | None:
+    async def stranded_state(self, by_reference: bool = False, despite_quorum: bool = False) -> dict[str, Any] | None:
         """Stream a snapshot of this replica in Base64 chunks, then return the peer's status.
 
-        A worker process calls this when it cannot join the cluster because there is no quorum. If this peer has no data
-        or can reach a quorum, return None without streaming anything. With ``by_reference``, stream a reference to a
-        snapshot file instead.
+        A worker process calls this when it cannot join the cluster. If this peer has no data, or can reach a quorum and
+        ``despite_quorum`` is false, return None without streaming anything. With ``by_reference``, stream a reference
+        to a snapshot file instead.
         """
         status, driver = await self.status(), self._lifecycle.open_peer().supervisor.driver
         replica = driver.replica
         voters = {name: member for name, member in status["members"].items() if member["role"] == "voter"}
         # Joining is a write, so a full disk prevents it just as a lost quorum does.
         writable = {name for name, member in voters.items() if member["reachable"]}.difference(full_voters(driver))
-        if (2 * len(writable) > len(voters) and not driver.persister.full) or not replica.position:
+        can_join = 2 * len(writable) > len(voters) and not driver.persister.full
+        if (can_join and not despite_quorum) or not replica.position:
             return None
         chunks = (await driver.snapshots.reference(driver.applier.index))[1] if by_reference else replica.snapshot()
         for chunk in filter(None, chunks):

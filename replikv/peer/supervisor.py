@@ -35,6 +35,7 @@ from replikv.peer.access import Access, PeerState
 from replikv.peer.bootstrap.cloned_directory import check_for_original
 from replikv.peer.bootstrap.enrollment import Enrollment
 from replikv.peer.bootstrap.expect import dns_staleness_max_s
+from replikv.peer.bootstrap.joining import Joiner
 from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery
 from replikv.peer.bootstrap.rejoining import Rejoin
 from replikv.peer.bootstrap.seeding import Seeder
@@ -196,6 +197,11 @@ class Supervisor:
     def driver(self) -> Driver:
         """The driver of the current runtime."""
         return self.runtime.driver
+
+    @property
+    def joiner(self) -> Joiner | None:
+        """The attempt to join that has not succeeded yet, if any."""
+        return step if isinstance(step := self._enrollment.step, Joiner) else None
 
     def _hello_attributes(self, *, has_machine: bool) -> dict[str, str]:
         """Return the attributes that this peer announces in every handshake."""

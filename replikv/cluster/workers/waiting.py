@@ -5,6 +5,8 @@ replica of the host's peer over the control socket, and enters ``PeerState.WAITI
 copy, and all other operations wait until the worker has joined. Reads never go back in time: the copy contains only
 committed commands, and the worker only accepts a snapshot that it requested after making the copy, which covers
 everything that was committed by then.
+
+An expired certificate has the same effect, even though the host's peer may keep its quorum over older connections.
 """
 
 from __future__ import annotations
@@ -44,7 +46,9 @@ async def start_worker(nursery: trio.Nursery, peer: Peer, socket: Path) -> None:
         while status is None:
             await trio.sleep(ASK_S)
             try:
-                status = await _copy(peer, socket, loader)
+                status = await _copy(peer, socket, loader, {})
+                if status is None and (joiner := peer.supervisor.joiner) is not None and joiner.awaits_renewal:
+                    status = await _copy(peer, socket, loader, {"despite_quorum": True})
             except OSError:
                 pass  # the host's peer is starting or moving to another process
             except TransferError:
@@ -59,21 +63,21 @@ async def _run(peer: Peer, copying: trio.CancelScope) -> None:
         copying.cancel()
 
 
-async def _copy(peer: Peer, path: Path, loader: ReferenceLoader | None) -> Status | None:
+async def _copy(peer: Peer, path: Path, loader: ReferenceLoader | None, arguments: dict[str, bool]) -> Status | None:
     """Copy the state from the host's peer into ``peer``, and return the status that the host's peer reported.
 
-    Return None if the host's peer has no data, or if it has a quorum, in which case no copy is needed. With a loader,
+    Return None if the host's peer declines, as ``stranded_state`` describes for these ``arguments``. With a loader,
     the state is copied by reference. Raises TransferError if that is not possible.
     """
     if loader is None:
         state = Replica(OpaqueMachine())
         restorer = state.restorer()
-        if not (status := await _ask(path, {}, restorer.feed)):
+        if not (status := await _ask(path, arguments, restorer.feed)):
             return None
         restorer.finish()
     else:
         reference: list[bytes] = []
-        if not (status := await _ask(path, {"by_reference": True}, reference.append)):
+        if not (status := await _ask(path, {**arguments, "by_reference": True}, reference.append)):
             return None
         state = await loader.load(iter(reference))
     if peer.supervisor.storage.identity is not None:  # the peer has joined in the meantime

@@ -131,8 +131,8 @@ class Joiner:
 
     @property
     def is_slow(self) -> bool:
-        """Whether joining is taking longer than is normal for processes that start together."""
-        return trio.current_time() >= self._since + REPORT_AFTER_S
+        """Whether joining is taking, or will take, longer than is normal for processes that start together."""
+        return self.awaits_renewal or trio.current_time() >= self._since + REPORT_AFTER_S
 
     def diagnosis(self) -> str:
         """Return a message that explains what this peer is waiting for."""
@@ -213,7 +213,7 @@ class Joiner:
         chosen, foreign = {}, []
         for address, answer in found.items():
             if isinstance(answer, Exception):
-                self._record_denial(address, _unreachable(answer, hint))
+                self._record_denial(address, _unreachable(answer, "" if _is_rejection(answer) else hint))
             elif (reason := self._other_cluster(answer)) is not None:
                 foreign.append(f"{address} refused {self._node_id}: {reason}")
                 self._record_denial(address, Denied(Denial.ELSEWHERE, reason))
@@ -231,7 +231,8 @@ class Joiner:
         rejections = [error for error in errors if _is_rejection(error)] if len(errors) == len(answers) else []
         renewals = [error for error in rejections if isinstance(error.__cause__, RenewalNeededError)]
         self.awaits_renewal = bool(renewals)
-        self.rejection = AuthenticationError(str((renewals or rejections)[-1])) if rejections else None
+        reason = _unreachable((renewals or rejections)[-1]).reason if rejections else ""
+        self.rejection = AuthenticationError(reason) if reason else None
         is_outage = self.awaits_renewal and (self._loader is not None or bool(self._cluster_id))
         if rejections and all(isinstance(error, AuthenticationError) for error in errors) and not is_outage:
             raise errors[-1]
