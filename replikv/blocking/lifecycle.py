@@ -173,10 +173,12 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         if not lifecycle.is_wanted:
             return
         self._forget_parent()
-        # Bound settings, callbacks and a server's jobs need a running cluster, but nothing would start it for them.
+        # Bound settings and callbacks need a running cluster, but nothing would start it for them. In a server's
+        # worker, so do jobs and a state machine, unless the cluster cannot run beside the parent's.
+        config = lifecycle.runner.config
         if lifecycle.registrations.bindings or lifecycle.registrations.callbacks:
             start_in_background(self._start_on_first_use)
-        elif lifecycle.jobs.has_jobs:
+        elif lifecycle.jobs.has_jobs or (config.machine is not None and (config.workers or config.single_host)):
             start_in_background(lambda: self._start_on_first_use() if current_role() is Role.WORKER else None)
 
     def _forget_parent(self) -> None:

@@ -7,6 +7,7 @@ import errno
 import math
 import sys
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -19,6 +20,7 @@ from replikv.cluster.config import ClusterConfig
 from replikv.cluster.environment import is_sandboxed
 from replikv.cluster.guests import guest_config, run_guest
 from replikv.cluster.host_snapshots import HostSnapshots
+from replikv.cluster.machines import MachineKeeper
 from replikv.cluster.registrations import Registrations
 from replikv.cluster.startup import Startup
 from replikv.cluster.state_dir import create_for_workers, prepare_state_dir
@@ -45,6 +47,7 @@ from replikv.errors import (
     UnavailableError,
 )
 from replikv.jobs.status import log_stuck_jobs
+from replikv.machine.base import StateMachine
 from replikv.peer.bootstrap.enrollment import NoClusterError
 from replikv.peer.peer import Peer
 from replikv.process.exception_groups import sole_error
@@ -97,11 +100,12 @@ class Runner:
         self.link = Link(config.settings, self.registrations.bindings)
         self.forget_run()
         if config.workers:
-            self._for_workers(config)  # validates the arguments
+            self._for_workers(config, config.machine)  # validates the arguments
 
     def configure(self, config: ClusterConfig) -> None:
         """Set the configuration, before the first run."""
         self.config = config
+        self._machines = MachineKeeper(config.machine)
         self.startup = Startup(config, local_dir=Path(STATE_DIR, LOCAL_NODE_DIR))
 
     def forget_run(self) -> object:
@@ -164,15 +168,15 @@ class Runner:
         of_recipes = [] if run is None else list(dict.fromkeys(run.notices.copy()))
         return self.registrations.notices() + of_recipes + ([] if peer is None else peer.monitor.notices())
 
-    def _for_workers(self, config: ClusterConfig) -> tuple[WorkerSlots, Lifecycle]:
+    def _for_workers(self, config: ClusterConfig, template: StateMachine | None) -> tuple[WorkerSlots, Lifecycle]:
         """Create the worker slots and the host's peer. This is done each time the cluster starts."""
         slots = WorkerSlots(config, self.data_dir, waits=self._mode is not Mode.CONNECTION)
-        host = self._new_host(variants.for_host(config, self.data_dir), self)
+        host = self._new_host(variants.for_host(replace(config, machine=template), self.data_dir), self)
         host.runner.startup.must_exist = self._mode is Mode.CONNECTION
         host.runner.startup.seen_by_worker = slots.host_peer
         return slots, host
 
-    def prepare(self, mode: Mode, connect_timeout_s: float, *, is_application: bool = False) -> None:
+    def prepare(self, mode: Mode, connect_timeout_s: float, *, is_application: bool, is_heir: bool) -> None:
         """Prepare the next run. Raises ConfigurationError."""
         if self._worker is None and not getattr(sys, "_is_gil_enabled", lambda: True)():
             reason = (
@@ -182,6 +186,8 @@ class Runner:
             get_logger("startup").warning("running without the GIL", reason=reason)
         if self.config.from_env and mode is not Mode.ISOLATED and is_sandboxed(self.data_dir):
             self._stay_in_sandbox()
+        # A forked worker serves requests while it starts.
+        self._machines.prepare(keeps_state=is_heir and Mode.ISOLATED not in (mode, self._mode))
         self.startup.prepare()
         self.startup.is_application = is_application if self._worker is None else self._worker.startup.is_application
         self.forget_run()
@@ -290,7 +296,7 @@ class Runner:
                 )
             if (host_socket := control_path(data_dir, self._settings.control_socket)) is not None:
                 self.socket = worker_socket(data_dir, slot)
-            slots, self.host = self._for_workers(config)
+            slots, self.host = self._for_workers(config, self._machines.template())
             self.host_snapshots = HostSnapshots(self.host, host_socket, self._settings)
             if ConnectivityCheck.supports(config):
                 host = self.host
@@ -331,6 +337,7 @@ class Runner:
         except BaseException:
             storage.close()
             raise
+        self._machines.attach(peer.replica, may_be_inherited=self.config.from_env)
         self.created_peer, peer.needs_check = peer, self.registrations.bindings.may_concern
         if self._worker is None:  # the application's holders never use the host's peer
             peer.lease_holders.watchdog = self.registrations.holders

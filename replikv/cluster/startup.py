@@ -59,9 +59,7 @@ class Startup:
         self._transport = config.transport
         # Created now, so that an invalid secret raises immediately.
         self._tcp = TcpTransport(secret=config.secret, tls=config.tls_variables) if config.transport is None else None
-        # A snapshot of the state machine's initial state, used to reset the state machine on a restart. If taking the
-        # snapshot failed, this holds the exception instead. It is None until the cluster is first started.
-        self._first_state: list[bytes] | Exception | None = None
+        self._has_started = False
         self._host_peer = host
         self._local_dir = local_dir
         # If not passed in, this stays None until the data directory is open.
@@ -89,26 +87,11 @@ class Startup:
         return self._data_dir
 
     def prepare(self) -> None:
-        """Prepare to start the peer. On a restart, reset the state machine and the transport.
-
-        Raises ConfigurationError.
-        """
-        machine = self._config.machine
-        if self._first_state is None:
+        """Prepare to start the peer. On a restart, reset the transport."""
+        if not self._has_started:
+            self._has_started = True
             self._find_data()
-            try:
-                self._first_state = [] if machine is None else list(machine.snapshot())
-            except Exception as exc:  # only matters if the cluster is restarted
-                self._first_state = exc
             return
-        if isinstance(self._first_state, Exception):
-            raise ConfigurationError(
-                "this Cluster cannot be restarted, because its StateMachine's snapshot() failed before the first start;"
-                " create a new Cluster with a new state machine"
-            ) from self._first_state
-        if machine is not None:  # the log will be applied again from the beginning
-            machine.activate(1)
-            machine.restore(iter(self._first_state))
         self._tcp = copy.copy(self._tcp)
         if hasattr(self._transport, "__copy__"):
             self._transport = copy.copy(self._transport)

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from replikv.cluster.config import ClusterConfig
+from replikv.cluster.machines import copy_machine
 from replikv.errors import ConfigurationError
 from replikv.transport.base import Transport
 from replikv.transport.tcp import TcpTransport, ignore_tls_variables
@@ -48,13 +49,7 @@ def for_single_host(config: ClusterConfig, node_id: str, address: str, secret: s
 def for_host(config: ClusterConfig, data_dir: Path | None) -> ClusterConfig:
     """Return the configuration of the peer that a host's workers share. It has its own transport and state machine."""
     transport = _copy_transport(config)
-    try:
-        machine = copy.deepcopy(config.machine)
-    except TypeError as exc:
-        raise ConfigurationError(
-            f"workers=True needs a second {type(config.machine).__name__} for the host's peer, but copy.deepcopy"
-            f" failed: {exc}; give the class a __deepcopy__ method"
-        ) from exc
+    machine = copy_machine(config.machine)
     # The worker has already applied everything that these three flags stand for.
     explicit = replace(config, workers=False, from_env=False, single_host=False)
     return replace(explicit, data_dir=data_dir, transport=transport, machine=machine)

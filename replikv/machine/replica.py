@@ -12,6 +12,7 @@ import itertools
 import struct
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Final
 
 from replikv.errors import InternalError, UpgradeRequiredError
@@ -135,6 +136,12 @@ class Replica:
         This becomes true when the cluster enables the StateMachine's commands. Until then, replicas have identical
         state and snapshots whether or not they were given a StateMachine.
         """
+        self.initial_custom: Sequence[bytes] | None = None
+        """A snapshot of the StateMachine's initial state, if one is known."""
+        self.predecessor: Replica | None = None
+        """The replica whose state the StateMachine still holds, as after a fork. No command is applied on top of it."""
+        self.custom_guard: AbstractContextManager[object] = nullcontext()
+        """Entered around calls to the StateMachine."""
         self._replaced: list[Keyspace] = []
         """Keyspaces that were replaced, or left incomplete by a failed restore. :meth:`trim` frees them gradually."""
         self.supported_versions = Versions(KNOWN_VERSION, custom.version if custom is not None else 0)
@@ -181,6 +188,12 @@ class Replica:
         """
         if not commands:
             return []
+        with self.custom_guard:
+            if self.predecessor is not None:  # the log is being replayed from its beginning
+                self._restore_custom(self.initial_custom, 1)
+            return self._apply_some(commands)
+
+    def _apply_some(self, commands: Sequence[bytes]) -> list[bytes]:
         apply = self._apply
         keyspace = self.map.keyspace
         size = sum(map(len, commands))
@@ -380,7 +393,8 @@ class Replica:
             sections.insert(0, (_SETTINGS_SECTION, iter([self.cluster_settings.encode()])))
             sections.insert(2, (_LEASES_SECTION, self.map.leases.snapshot()))
         if self.custom is not None and self.has_custom_state:
-            sections.append((_CUSTOM_SECTION, split_chunks(self.custom.snapshot())))
+            with self.custom_guard:
+                sections.append((_CUSTOM_SECTION, split_chunks(self.custom.snapshot())))
         chunks = _chunks(header, sections)
         return chunks if empty_chunks else filter(None, chunks)
 
@@ -395,34 +409,46 @@ class Replica:
             restorer.feed(chunk)
         restorer.finish()
 
-    def adopt(self, other: Replica) -> None:
+    def adopt(self, other: Replica, *, is_provisional: bool = False) -> None:
         """Take over the state of another replica, which must not be used afterwards.
+
+        A provisional state is only read, until the next call replaces it. The StateMachine therefore keeps the state of
+        the :attr:`predecessor` if that is newer.
 
         If this raises, for example in ``StateMachine.restore``, nothing is changed.
         """
         versions = other.cluster_settings.versions
         if not self.supported_versions.covers(versions):
             raise self.upgrade_required("the cluster uses", versions)
-        if other.has_custom_state and other.custom is not None:
-            if self.custom is None:
-                raise self.upgrade_required("the cluster uses", Versions(0, 1))
-            self._restore_custom(self.custom, other.custom.snapshot(), versions.machine)
+        source = other.custom if other.has_custom_state else None
+        if source is not None and self.custom is None:
+            raise self.upgrade_required("the cluster uses", Versions(0, 1))
+        with self.custom_guard:
+            if not (is_provisional and self.predecessor is not None and self.predecessor.position > other.position):
+                if source is not None:
+                    self._restore_custom(source.snapshot(), versions.machine)
+                elif self.has_custom_state or self.predecessor is not None:
+                    self._restore_custom(self.initial_custom, 1)
+            self.position = other.position
         self.digests.clear()
         self.discard(self.keyspace)
         self.map.replace_keyspace(other.keyspace)
-        self.sessions, self.position = other.sessions, other.position
+        self.sessions = other.sessions
         self.map.leases = other.map.leases
         self.urgency = Urgency()
         self.has_custom_state = other.has_custom_state
         self.cluster_settings = self.map.cluster_settings = other.cluster_settings
 
-    def _restore_custom(self, custom: StateMachine, chunks: Iterator[bytes], version: int) -> None:
+    def _restore_custom(self, chunks: Iterable[bytes] | None, version: int) -> None:
+        if (custom := self.custom) is None or chunks is None:
+            return
         custom.activate(max(1, version))
         try:
-            custom.restore(chunks)
+            custom.restore(iter(chunks))
         except BaseException:
-            custom.activate(max(1, self.cluster_settings.versions.machine))
+            custom.activate(max(1, (self.predecessor or self).cluster_settings.versions.machine))
             raise
+        self.predecessor = None
 
     def discard(self, keyspace: Keyspace) -> None:
         """Queue a keyspace for :meth:`trim` to free gradually. Freeing it in one go could stall the event loop."""

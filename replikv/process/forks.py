@@ -18,16 +18,43 @@ import signal
 import sys
 import threading
 import weakref
-from typing import NoReturn, Protocol, Self
+from typing import Final, NoReturn, Protocol, Self
 
 __all__ = [
     "ForkAware",
+    "ForkGuard",
     "ProcessLocal",
     "fork_count",
     "is_multiprocessing_child",
     "multiprocessing_parent",
     "register_at_fork",
 ]
+
+FORK_WAIT_S: Final = 1.0
+"""How long a fork waits for a ForkGuard. The thread that holds it may in turn be waiting for the thread that forks."""
+
+
+class ForkGuard:
+    """Delays a fork while another thread holds ``lock``. A guard lasts as long as the process.
+
+    Hold it around application code that may take locks of its own, for which the child would wait forever.
+    """
+
+    def __init__(self) -> None:
+        self.lock = threading.RLock()
+        self._forking = threading.local()
+        if hasattr(os, "register_at_fork"):
+            os.register_at_fork(before=self._acquire, after_in_parent=self._release, after_in_child=self._replace)
+
+    def _acquire(self) -> None:
+        self._forking.holds = self.lock.acquire(timeout=FORK_WAIT_S)
+
+    def _release(self) -> None:
+        if self._forking.holds:
+            self.lock.release()
+
+    def _replace(self) -> None:
+        self.lock = threading.RLock()  # the thread that may have held it does not exist in the child
 
 
 class ForkAware(Protocol):

@@ -15,7 +15,6 @@ from __future__ import annotations
 import contextlib
 import inspect
 import logging
-import os
 import re
 import threading
 import time
@@ -26,6 +25,8 @@ from typing import Any, Final
 
 import structlog
 
+from replikv.process.forks import ForkGuard
+
 __all__ = ["CAUSES_MAX", "REPEAT_S", "Logger", "describe", "get_logger"]
 
 REPEAT_S: Final = 60.0
@@ -35,48 +36,14 @@ CAUSES_MAX: Final = 64
 """The maximum number of distinct lines that a logger remembers. This also limits how many it writes within
 ``REPEAT_S``. The limit is needed because some lines contain text sent by other processes."""
 
-FORK_WAIT_S: Final = 1.0
-"""How long a fork waits for another thread to finish writing a log line."""
-
 _LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 
 _FRAME: Final = re.compile(r'\n([ |]+)File "[^"\n]*", line \d+(?:, in \S+)?$(?:\n\1  .*)*', re.MULTILINE)
 """A frame in a traceback: its location, and its source code."""
 
-
-class _ForkGuard:
-    """Delays a fork until no other thread is writing a log line.
-
-    The application's logging may use locks, such as structlog's per-file lock. If another thread held such a lock
-    during a fork, the child would wait for it forever.
-    """
-
-    def __init__(self) -> None:
-        self.writing = threading.RLock()
-        self._forking = threading.local()
-
-    def before_fork(self) -> None:
-        """Acquire the write lock with a timeout, since the thread that is logging may be waiting for this thread."""
-        self._forking.holds = self.writing.acquire(timeout=FORK_WAIT_S)
-
-    def after_fork_in_parent(self) -> None:
-        """Allow other threads to log again."""
-        if self._forking.holds:
-            self.writing.release()
-
-    def _after_fork_in_child(self) -> None:
-        """Replace the lock, because the thread that may have held it does not exist in the child."""
-        self.writing = threading.RLock()
-
-
-_fork_guard: Final = _ForkGuard()
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(
-        before=_fork_guard.before_fork,
-        after_in_parent=_fork_guard.after_fork_in_parent,
-        after_in_child=_fork_guard._after_fork_in_child,
-    )
+_fork_guard: Final = ForkGuard()
+"""Delays a fork until no other thread is writing a log line. The application's logging may use locks, such as
+structlog's per-file lock."""
 
 
 class Logger:
@@ -141,7 +108,7 @@ class Logger:
                     return
                 if repeated:
                     fields["repeated"] = repeated
-            with _fork_guard.writing:
+            with _fork_guard.lock:
                 self._emit(level, event, {**self._bound, **fields}, error)
         except structlog.DropEvent:
             pass  # raised by a processor inside a ``logging`` formatter, where structlog cannot catch it

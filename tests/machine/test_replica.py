@@ -450,3 +450,12 @@ def test_positions_and_revisions_can_be_skipped() -> None:
         assert bytes([ResultStatus.OK]) + (1).to_bytes(8) == replica.apply(put("a", 2, 1, 0))
         assert bytes([ResultStatus.OK]) + (1002).to_bytes(8) == replica.apply(put("a", 2, 1, 1))
         assert bytes([ResultStatus.OK]) + (1005).to_bytes(8) == replica.apply(REGISTER)
+
+
+def test_a_machine_is_reset_by_a_state_from_before_its_activation():
+    """A quorum recovery can lose the activation, and the peers that had applied it then rejoin."""
+    replica = Replica(machine := Tally())
+    replica.initial_custom = []
+    replica.apply(custom(b"lost"))
+    replica.restore(Replica().snapshot())
+    assert [] == machine.seen

@@ -82,7 +82,7 @@ async def _copy(peer: Peer, path: Path, loader: ReferenceLoader | None, argument
         state = await loader.load(iter(reference))
     if peer.supervisor.storage.identity is not None:  # the peer has joined in the meantime
         return None
-    peer.replica.adopt(state)
+    peer.replica.adopt(state, is_provisional=True)
     return _status(peer, status)
 
 

@@ -1,0 +1,79 @@
+"""Carries the application's StateMachine from one run of a cluster to the next."""
+
+from __future__ import annotations
+
+import copy
+from typing import Final
+
+from replikv.errors import ConfigurationError
+from replikv.machine.base import StateMachine
+from replikv.machine.replica import Replica
+from replikv.process.forks import ForkGuard
+
+__all__ = ["MachineKeeper", "copy_machine"]
+
+_fork_guard: Final = ForkGuard()
+"""Keeps a child from inheriting a half-applied command, or a lock that ``apply`` holds."""
+
+
+class MachineKeeper:
+    """Remembers a state machine's initial state, to which every replay of the log has to return."""
+
+    def __init__(self, machine: StateMachine | None) -> None:
+        self._machine = machine
+        # A snapshot from before the first start, or the exception that taking it raised.
+        self._initial: list[bytes] | Exception | None = None
+        self._template: StateMachine | None = None
+        # The last replica that was given the state machine, unless that has been reset since.
+        self._replica: Replica | None = None
+
+    def prepare(self, *, keeps_state: bool) -> None:
+        """Prepare for a run. Raises ConfigurationError.
+
+        With ``keeps_state``, the application can go on reading the current state until the next replica replaces it.
+        """
+        if self._machine is not None and self._initial is None:
+            try:
+                self._initial = list(self._machine.snapshot())
+            except Exception as exc:  # only matters if the cluster is restarted
+                self._initial = exc
+        elif isinstance(self._initial, Exception):
+            raise ConfigurationError(
+                "this Cluster cannot be restarted, because its StateMachine's snapshot() failed before the first start;"
+                " create a new Cluster with a new state machine"
+            ) from self._initial
+        elif not keeps_state:
+            self._reset()
+
+    def _reset(self) -> None:
+        if self._machine is not None and self._replica is not None and isinstance(self._initial, list):
+            self._machine.activate(1)
+            self._machine.restore(iter(self._initial))
+            self._replica = None
+
+    def template(self) -> StateMachine | None:
+        """Return a copy in the initial state, from which each run copies the state machine of the host's peer."""
+        if self._template is None:
+            self._reset()
+            self._template = copy_machine(self._machine)
+        return self._template
+
+    def attach(self, replica: Replica, *, may_be_inherited: bool) -> None:
+        """Tell a new replica which state its state machine holds, and how to reset it."""
+        if self._machine is not None and isinstance(self._initial, list):
+            replica.initial_custom = self._initial
+            replica.predecessor = self._replica and (self._replica.predecessor or self._replica)
+            self._replica = replica
+            if may_be_inherited:
+                replica.custom_guard = _fork_guard.lock
+
+
+def copy_machine(machine: StateMachine | None) -> StateMachine | None:
+    """Return a deep copy of a state machine. Raises ConfigurationError."""
+    try:
+        return copy.deepcopy(machine)
+    except TypeError as exc:
+        raise ConfigurationError(
+            f"workers=True needs a second {type(machine).__name__} for the host's peer, but copy.deepcopy"
+            f" failed: {exc}; give the class a __deepcopy__ method"
+        ) from exc
