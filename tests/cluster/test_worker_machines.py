@@ -2,9 +2,12 @@
 
 import pytest
 import trio
+from support.mixed_releases import mixed_cluster, release
 from support.workers import Total, start_hosts, starter
 
-from replikv import MemoryNetwork
+import replikv
+from replikv import Cluster, MemoryNetwork, MemoryTransport, UnavailableError
+from replikv.cluster.workers.slots import VACANT_S
 
 
 @pytest.fixture
@@ -61,3 +64,67 @@ async def test_a_forked_worker_takes_over_its_hosts_peer_without_copying_the_inh
     await worker.propose(b"3")
     await start("one", machine=(later := Total()))
     assert 5 == later.total
+
+
+class NewTotal(Total):
+    version = 2
+
+
+async def test_a_machine_is_usable_right_after_the_reload_that_adds_or_upgrades_it(autojump_clock, start):
+    workers = [await start("one") for _ in range(2)]
+    for machine in Total, NewTotal:
+        old, workers = workers, [await start("one", machine=machine()) for _ in range(2)]
+        for worker in old:
+            await worker.shutdown()
+        await trio.sleep(VACANT_S / 4)
+        assert machine.version == workers[0].machine_version
+        await workers[0].propose(b"1")
+
+
+async def test_a_command_does_not_hasten_an_upgrade_while_older_workers_restart(
+    autojump_clock, start, network, tmp_path
+):
+    for worker in [await start("one", machine=Total()) for _ in range(2)]:
+        await worker.shutdown()
+    place = {"address": "one:7000", "data_dir": tmp_path / "one", "transport": MemoryTransport(network)}
+    async with Cluster("one", workers=True, machine=NewTotal(), **place).connect() as command:
+        await trio.sleep(VACANT_S / 2)
+        assert 1 == command.machine_version
+
+
+@pytest.mark.slow
+async def test_only_workers_that_have_exited_are_removed_for_an_upgrade(autojump_clock, tmp_path):
+    """The leader and the old worker run 0.6.0. That worker is partitioned first, and then exits unnoticed."""
+    old_release = release("992b0f6")
+    old_release.StateMachine.register(Total)
+    async with mixed_cluster(tmp_path) as hosts, trio.open_nursery() as nursery:
+
+        async def start_worker(package, **more):
+            cluster = package.Cluster(
+                "c",
+                members={name: f"memory-{name}" for name in "abc"},
+                data_dir=tmp_path / "c",
+                workers=True,
+                transport=MemoryTransport(hosts.network),
+                settings=package.Settings(control_socket="", wal_segment_bytes=1 << 16),
+                **more,
+            )
+            await nursery.start(cluster.run)
+            return cluster
+
+        async with trio.open_nursery() as starting:
+            starting.start_soon(hosts.start, "ab", old_release)
+            new = await start_worker(replikv, machine=Total())
+        old = await start_worker(old_release)
+        for name in "ab":
+            await hosts.stop(name)
+            await hosts.start(name, old_release, machine=Total())
+        await hosts.elect("a")
+        hosts.network.isolate("c.2")
+        with pytest.raises(UnavailableError, match=r"c\.2 has no StateMachine"):
+            await new.propose(b"1")
+        await old.shutdown()
+        await trio.sleep(1)
+        assert (1, {"a", "b", "c", "c.1"}) == (new.machine_version, new.status().members.keys())
+        await new.propose(b"1")
+        nursery.cancel_scope.cancel()

@@ -14,7 +14,8 @@ Instead, each host has two kinds of peers:
     left behind (``storage/lease_notes.py``).
 
 A learner that never comes back would stay a member forever, so the worker that runs the host's peer removes the members
-whose slots are free. It holds the slot's lock while doing so, to keep a new worker from taking the slot.
+whose slots are free. It holds the slot's lock while doing so, to keep a new worker from taking the slot. A
+paused or partitioned worker still holds its lock, and so is never removed this way.
 
 A starting worker reads the map from the newest snapshot in the data directory, and receives only the later commands
 from the host's peer (``peer/snapshots/references.py``). If there are many of those, or the cluster has a state machine,
@@ -74,6 +75,9 @@ If a slot is free in two consecutive scans, the member that used it is removed f
 ``doctor()`` would report the member as missing. A worker that takes the slot later joins like any new worker.
 """
 
+UPGRADE_S: Final = 0.25
+"""How often to check whether workers that have exited are blocking the upgrade of a state machine."""
+
 SPARE_PORTS: Final = 200
 """The number of fallback ports for one member's workers.
 
@@ -94,6 +98,9 @@ class HostedPeer:
     """Wait until the worker's own peer has no connection to the given node."""
     when_released: Callable[[Callable[[], None]], None] = lambda callback: callback()
     """Call a function, in any thread, once the stopped peer no longer writes to the data directory."""
+    wanted_version: int = 0
+    """The state machine version for which workers that have exited are removed at once. A command wants none, because
+    those workers may be about to restart with the server's older code."""
 
 
 class WorkerSlots:
@@ -181,6 +188,8 @@ class WorkerSlots:
                     await hosted.wait_disconnected(self._node_id)
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._remove_vacant, hosted)
+                    if hosted.wanted_version:
+                        nursery.start_soon(self._unblock_upgrade, hosted)
                     await self._run_unless_removed(hosted, removal)
             finally:
                 hosted.when_released(slot.close)
@@ -241,20 +250,31 @@ class WorkerSlots:
         vacant: set[int] = set()
         while True:
             await trio.sleep(VACANT_S)
-            still_vacant = set()
-            for number in self._members(hosted):
-                slot = await run_in_thread(open_lock, self._directory / str(number))
-                try:
-                    if not slot.try_lock():
-                        continue
-                    still_vacant.add(number)
-                    if number in vacant:
-                        with contextlib.suppress(ReplikvError):  # retried in the next scan
-                            removal = MemberChange(ChangeKind.REMOVE, f"{self._node_id}.{number}")
-                            await hosted.open_peer().change_membership([removal], forced=False)
-                finally:
-                    slot.close()
-            vacant = still_vacant
+            vacant = {
+                number for number in self._members(hosted) if await self._probe(hosted, number, remove=number in vacant)
+            }
+
+    async def _unblock_upgrade(self, hosted: HostedPeer) -> None:
+        """Until the state machine's version is active, remove the workers that block it as soon as they have exited."""
+        while True:
+            await trio.sleep(UPGRADE_S)
+            with contextlib.suppress(ClusterClosedError):  # not open yet
+                peer = hosted.open_peer()
+                if peer.replica.cluster_settings.versions.machine >= hosted.wanted_version:
+                    return
+                blocking = peer.supervisor.driver.settings_keeper.blocking_members()
+                for number in self._members(hosted):
+                    if f"{self._node_id}.{number}" in blocking and peer.supervisor.caught_up:
+                        await self._probe(hosted, number, remove=True)
+
+    async def _probe(self, hosted: HostedPeer, number: int, *, remove: bool) -> bool:
+        """Return whether a slot is unoccupied. If it is, optionally try to remove its member."""
+        with contextlib.closing(await run_in_thread(open_lock, self._directory / str(number))) as slot:
+            if (is_vacant := slot.try_lock()) and remove:
+                with contextlib.suppress(ReplikvError):  # retried in the next scan
+                    removal = MemberChange(ChangeKind.REMOVE, f"{self._node_id}.{number}")
+                    await hosted.open_peer().change_membership([removal], forced=False)
+            return is_vacant
 
     def _members(self, hosted: HostedPeer) -> list[int]:
         """Return the slot numbers of this host's workers that are cluster members."""
