@@ -459,3 +459,22 @@ def test_a_machine_is_reset_by_a_state_from_before_its_activation():
     replica.apply(custom(b"lost"))
     replica.restore(Replica().snapshot())
     assert [] == machine.seen
+
+
+class Versioned(Tally):
+    version, active = 2, 1
+
+    def activate(self, version: int) -> None:
+        self.active = version
+
+
+@pytest.mark.parametrize(("version", "seen"), [(0, []), (1, [(2, b"restored")])])
+def test_an_inherited_state_gives_way_to_a_cluster_with_a_lower_version(version, seen):
+    parent, restored = Replica(machine := Versioned()), Replica(Tally())
+    parent.apply_many([envelope(CommandKind.CLUSTER, encode_upgrade(Versions(2, 2))), *[custom(b"inherited")] * 3])
+    if version:
+        restored.apply_many([envelope(CommandKind.CLUSTER, encode_upgrade(Versions(2, 1))), custom(b"restored")])
+    child = Replica(machine)
+    child.initial_custom, child.predecessor = [], parent
+    child.restore(restored.snapshot())
+    assert (1, seen) == (machine.active, machine.seen)

@@ -14,7 +14,6 @@ def project(tmp_path):
 
 
 MACHINE = """
-    import shutil
     from replikv.blocking import Cluster, Settings, StateMachine
 
     class Total(StateMachine):
@@ -54,7 +53,6 @@ CHILD_OUTLIVES_CLUSTER = """
     reader, writer = os.pipe()
     if child := os.fork():
         cluster.close()
-        {between}
         os.write(writer, b".")
         sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
     os.read(reader, 1)
@@ -71,21 +69,15 @@ def result_of(project, *parts):
     return {name: value for name, value in note.items() if name not in ("kind", "pid")}
 
 
-def test_a_child_never_returns_to_the_initial_state_but_its_hosts_peer_starts_from_it(project):
-    result = result_of(project, MACHINE, CHILD_OUTLIVES_CLUSTER.format(between=""))
+def test_a_child_never_returns_to_the_initial_state(project):
+    result = result_of(project, MACHINE, CHILD_OUTLIVES_CLUSTER)
     assert {"total": 6, "active": 2, "restored": [[2, 5]]} == result
 
 
 @pytest.mark.slow
 def test_a_child_without_workers_replays_the_log_from_the_initial_state(project):
-    result = result_of(project, "options = {'workers': False}", MACHINE, CHILD_OUTLIVES_CLUSTER.format(between=""))
+    result = result_of(project, "options = {'workers': False}", MACHINE, CHILD_OUTLIVES_CLUSTER)
     assert {"total": 6, "active": 2, "restored": [[1, 0]]} == result
-
-
-@pytest.mark.slow
-def test_a_child_drops_the_inherited_state_if_the_cluster_is_a_new_one(project):
-    result = result_of(project, MACHINE, CHILD_OUTLIVES_CLUSTER.format(between="shutil.rmtree('data')"))
-    assert (1, 2) == (result["total"], result["active"])
 
 
 FORK_DURING_APPLY = """
