@@ -329,6 +329,7 @@ class TcpTransport(LinkedTransport):
         """
         with trio.move_on_after(timeout_s):
             host, port = parse_address(address)
+            session = None if self._tls is None else self._tls.dial(self._names.get(address, host))
             try:
                 stream = await self._dialer.connect(host, port)
             except OSError as exc:
@@ -336,8 +337,8 @@ class TcpTransport(LinkedTransport):
             connection = Connection(stream)
             try:
                 set_tcp_options(stream, timeout_s)
-                if self._tls is not None:
-                    await connection.start_tls(self._tls.dial(self._names.get(address, host)))
+                if session is not None:
+                    await connection.start_tls(session)
                     on_tls(connection)
                 check = functools.partial(_admit_identified, connection, admit)
                 await connection.do_handshake(Initiator(hello(), purpose, check, self._secret))

@@ -47,7 +47,7 @@ from replikv.errors import ClusterClosedError, ConfigurationError, RemovedError,
 from replikv.peer.membership.readiness import STARTING_TIMEOUTS, HostPeer
 from replikv.peer.peer import Peer
 from replikv.peer.system import SYSTEM
-from replikv.process.exception_groups import sole_error
+from replikv.process.exception_groups import leaves, sole_error
 from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
 from replikv.raft.membership import ChangeKind, MemberChange
@@ -55,6 +55,7 @@ from replikv.storage.exclusion import peer_answers, try_exclusive_lock
 from replikv.storage.filesystem import File
 from replikv.storage.lease_notes import LeaseNotes
 from replikv.transport.addresses import Address
+from replikv.transport.tls_files import TlsFileError
 
 __all__ = [
     "HostedPeer",
@@ -142,7 +143,8 @@ class WorkerSlots:
                     hosting.cancel()
                     watching.cancel()
         except BaseExceptionGroup as group:
-            raise sole_error(group) from None
+            unloadable = group.subgroup(TlsFileError)  # both peers may have tried the same files
+            raise (leaves(unloadable)[0] if unloadable else sole_error(group)) from None
 
     def _startup(self, number: int, notes: LeaseNotes) -> Startup:
         """Create the Startup for the peer in the given slot."""
