@@ -30,7 +30,7 @@ def start_demo(directory: Path) -> subprocess.Popen[str]:
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
-        env={**os.environ, "TMPDIR": str(directory), "NO_COLOR": "1"},
+        env={**os.environ, "TMPDIR": str(directory), "NO_COLOR": "1", "REPLIKV_TLS_CERT": "the demo ignores this"},
         text=True,
     )
 

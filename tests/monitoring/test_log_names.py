@@ -65,6 +65,7 @@ EVENTS = [
     "candidacy lease expired",
     "cannot restore the backup",
     "cannot update .gitignore",
+    "certificate cannot be used",
     "certificate expires",
     "changing the membership",
     "changing voters",

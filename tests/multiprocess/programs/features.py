@@ -7,6 +7,7 @@ cluster, as under ``gunicorn --preload``.
 from __future__ import annotations
 
 import base64
+import collections
 import contextlib
 import json
 import os
@@ -20,10 +21,11 @@ from pathlib import Path
 from typing import Any
 
 from starlette.testclient import TestClient
+from support.credentials import Credentials, presented_names
 from support.polling import wait_until
 from support.workers import Total
 
-from replikv.blocking import Cluster
+from replikv.blocking import Channel, Cluster, Hello, Settings, TcpTransport
 from replikv.blocking.etcd import EtcdGateway
 from replikv.web import status_page
 
@@ -116,7 +118,51 @@ def use_machine(cluster: Cluster, options: dict[str, Any]) -> Iterator[Check]:
     yield check
 
 
+class CountingTransport(TcpTransport):
+    def __init__(self) -> None:
+        super().__init__()
+        self.uses: collections.Counter[int] = collections.Counter()
+        """The number of calls and frames by process id, shared by all copies."""
+
+    def send(self, node_id: str, frame: bytes) -> bool:
+        self.uses[os.getpid()] += 1
+        return super().send(node_id, frame)
+
+    async def call(self, address: str, hello: Hello, settings: Settings) -> Channel:
+        self.uses[os.getpid()] += 1
+        return await super().call(address, hello, settings)
+
+
+@contextlib.contextmanager
+def use_transport(cluster: Cluster, options: dict[str, Any]) -> Iterator[Check]:
+    def check(has_quorum: bool) -> None:
+        uses = options["transport"].uses
+        assert (before := uses[os.getpid()]) > 0
+        if has_quorum:
+            cluster.store["sent"] = True
+            assert uses[os.getpid()] > before
+
+    yield check
+
+
+def tls_environment(host: str, directory: Path) -> dict[str, str]:
+    return Credentials(directory, host).variables | {"REPLIKV_TLS_NAMES": "true"}
+
+
+@contextlib.contextmanager
+def use_tls(cluster: Cluster, _options: dict[str, Any]) -> Iterator[Check]:
+    def check(has_quorum: bool) -> None:
+        status = cluster.status()
+        for member in ("a", status.node_id) if has_quorum else ("a",):
+            assert "a" in presented_names(status.members[member].address, os.environ)
+        assert [] == [finding for finding in cluster.doctor() if "certificate" in finding]
+
+    yield check
+
+
 FEATURES = {
+    "transport": Feature(use_transport, options=lambda: {"transport": CountingTransport()}),
+    "tls": Feature(use_tls, environment=tls_environment),
     "gateway": Feature(use_gateway),
     "dashboard": Feature(use_dashboard),
     "machine": Feature(use_machine, options=lambda: {"machine": Total()}),
