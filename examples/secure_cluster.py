@@ -8,12 +8,11 @@ import asyncio
 import logging
 import secrets
 import shutil
-import ssl
 import subprocess
 import tempfile
 from pathlib import Path
 
-from replikv.aio import AuthenticationError, Cluster, TcpTransport
+from replikv.aio import AuthenticationError, Cluster, TcpTransport, TlsFiles
 
 MEMBERS = {"a": "127.0.0.1:7031", "b": "127.0.0.1:7032", "c": "127.0.0.1:7033"}
 
@@ -37,17 +36,6 @@ def make_certificates(directory: Path) -> None:
         )
 
 
-def contexts(directory: Path, node_id: str) -> tuple[ssl.SSLContext, ssl.SSLContext]:
-    """Return a server context and a client context, both of which trust only this cluster's certificate authority."""
-    pair = (ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
-    for context in pair:
-        context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.verify_mode = ssl.CERT_REQUIRED  # by default, a server does not request client certificates
-        context.load_verify_locations(directory / "ca.pem")
-        context.load_cert_chain(directory / f"{node_id}.pem", directory / f"{node_id}.key")
-    return pair
-
-
 async def main(directory: Path) -> None:
     secret = secrets.token_urlsafe(32)  # in production, generate it once and read it from a file or the environment
     with_tls = shutil.which("openssl") is not None
@@ -57,7 +45,8 @@ async def main(directory: Path) -> None:
     def transport(node_id: str, secret: str = secret) -> TcpTransport:
         if not with_tls:
             return TcpTransport(secret=secret)
-        return TcpTransport(secret=secret, tls=contexts(directory, node_id), tls_names=True)
+        files = TlsFiles(directory / f"{node_id}.pem", directory / f"{node_id}.key", directory / "ca.pem")
+        return TcpTransport(secret=secret, tls=files, tls_names=True)  # replacing the files renews the certificate
 
     async with (
         Cluster("a", members=MEMBERS, join=True, transport=transport("a")) as a,
