@@ -1,8 +1,11 @@
 """State machines in workers that restart, and in workers that a reload replaces."""
 
+import os
+
 import pytest
 import trio
 from support.mixed_releases import mixed_cluster, release
+from support.polling import until
 from support.workers import Total, start_hosts, starter
 
 import replikv
@@ -92,6 +95,19 @@ async def test_a_command_does_not_hasten_an_upgrade_while_older_workers_restart(
         assert 1 == command.machine_version
 
 
+async def test_another_programs_worker_is_not_removed_for_an_upgrade_while_it_is_being_replaced(
+    autojump_clock, start, monkeypatch
+):
+    recycled = await start("one", machine=Total())
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "getppid", lambda: 1_000_000_000)
+        script = await start("one", machine=NewTotal())
+        await recycled.shutdown()
+        await trio.sleep(VACANT_S / 2)
+    replacement = await start("one", machine=Total())
+    assert (1, 1) == (script.machine_version, replacement.machine_version)
+
+
 @pytest.mark.slow
 async def test_only_workers_that_have_exited_are_removed_for_an_upgrade(autojump_clock, tmp_path):
     """The leader and the old worker run 0.6.0. That worker is partitioned first, and then exits unnoticed."""
@@ -124,7 +140,7 @@ async def test_only_workers_that_have_exited_are_removed_for_an_upgrade(autojump
         with pytest.raises(UnavailableError, match=r"c\.2 has no StateMachine"):
             await new.propose(b"1")
         await old.shutdown()
-        await trio.sleep(1)
+        await until(lambda: new.machine_version, 2 * VACANT_S + 1)  # 0.6.0 leaves no mark in its slot
         assert (1, {"a", "b", "c", "c.1"}) == (new.machine_version, new.status().members.keys())
         await new.propose(b"1")
         nursery.cancel_scope.cancel()

@@ -27,8 +27,7 @@ MACHINE = """
 
         def apply(self, position, command):
             self.total += int(command) - 1
-            if self is machine:
-                halfway()
+            halfway(self)
             self.total += 1
             return b"%d" % self.total
 
@@ -39,7 +38,7 @@ MACHINE = """
             self.total = int(b"".join(chunks))
             self.restored.append([self.active, self.total])
 
-    def halfway():
+    def halfway(copy):
         pass
 
     machine, settings = Total(), Settings(wal_segment_bytes=1 << 16)
@@ -83,9 +82,13 @@ def test_a_child_without_workers_replays_the_log_from_the_initial_state(project)
 FORK_DURING_APPLY = """
     applying, forking = threading.Event(), threading.Event()
 
-    def halfway():
-        applying.set()
-        forking.wait()
+    lock = threading.Lock()
+
+    def halfway(copy):
+        if (copy is machine) == (paused == "worker"):
+            with lock:
+                applying.set()
+                forking.wait()
 
     os.register_at_fork(before=forking.set)
     sys.setswitchinterval(10)  # so that the peer's thread continues only if the fork waits
@@ -94,7 +97,7 @@ FORK_DURING_APPLY = """
     proposer.start()
     applying.wait()
     if not (child := os.fork()):
-        note("result", total=machine.total)
+        note("result", is_whole=machine.total in (0, 5), is_locked=lock.locked())
         os._exit(0)
     os.waitpid(child, 0)
     proposer.join()
@@ -103,8 +106,10 @@ FORK_DURING_APPLY = """
 
 
 @pytest.mark.slow
-def test_a_fork_waits_for_the_command_that_is_being_applied(project):
-    assert {"total": 5} == result_of(project, MACHINE, FORK_DURING_APPLY)
+@pytest.mark.parametrize("paused", ["worker", "host"])
+def test_a_fork_waits_for_the_command_that_is_being_applied(project, paused):
+    result = result_of(project, f"paused = {paused!r}", MACHINE, FORK_DURING_APPLY)
+    assert {"is_whole": True, "is_locked": False} == result
 
 
 VIEW = """

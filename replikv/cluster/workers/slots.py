@@ -32,6 +32,7 @@ from __future__ import annotations
 import contextlib
 import fnmatch
 import itertools
+import os
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -49,6 +50,7 @@ from replikv.peer.peer import Peer
 from replikv.peer.system import SYSTEM
 from replikv.process.exception_groups import leaves, sole_error
 from replikv.process.logs import get_logger
+from replikv.process.servers.masters import master_id
 from replikv.process.threads import run_in_thread
 from replikv.raft.membership import ChangeKind, MemberChange
 from replikv.storage.exclusion import peer_answers, try_exclusive_lock
@@ -79,6 +81,9 @@ If a slot is free in two consecutive scans, the member that used it is removed f
 UPGRADE_S: Final = 0.25
 """How often to check whether workers that have exited are blocking the upgrade of a state machine."""
 
+MARK_BYTES: Final = 80
+"""The size of the mark in the lock file of a slot. It is fixed, so that a new mark covers the old one."""
+
 SPARE_PORTS: Final = 200
 """The number of fallback ports for one member's workers.
 
@@ -99,9 +104,8 @@ class HostedPeer:
     """Wait until the worker's own peer has no connection to the given node."""
     when_released: Callable[[Callable[[], None]], None] = lambda callback: callback()
     """Call a function, in any thread, once the stopped peer no longer writes to the data directory."""
-    wanted_version: int = 0
-    """The state machine version for which workers that have exited are removed at once. A command wants none, because
-    those workers may be about to restart with the server's older code."""
+    machine_version: int = 0
+    """The version of this process's state machine, or 0 if it has none."""
 
 
 class WorkerSlots:
@@ -190,7 +194,7 @@ class WorkerSlots:
                     await hosted.wait_disconnected(self._node_id)
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._remove_vacant, hosted)
-                    if hosted.wanted_version:
+                    if hosted.machine_version and self._waits:
                         nursery.start_soon(self._unblock_upgrade, hosted)
                     await self._run_unless_removed(hosted, removal)
             finally:
@@ -257,16 +261,21 @@ class WorkerSlots:
             }
 
     async def _unblock_upgrade(self, hosted: HostedPeer) -> None:
-        """Until the state machine's version is active, remove the workers that block it as soon as they have exited."""
+        """Until the state machine's version is active, remove the workers that block it as soon as they have exited.
+
+        An upgrade is permanent, so this covers only the workers of this process's own server, which has been reloaded.
+        Another server may be about to replace its worker with one that runs the old code.
+        """
         while True:
             await trio.sleep(UPGRADE_S)
             with contextlib.suppress(ClusterClosedError):  # not open yet
                 peer = hosted.open_peer()
-                if peer.replica.cluster_settings.versions.machine >= hosted.wanted_version:
+                if peer.replica.cluster_settings.versions.machine >= hosted.machine_version:
                     return
                 blocking = peer.supervisor.driver.settings_keeper.blocking_members()
                 for number in self._members(hosted):
-                    if f"{self._node_id}.{number}" in blocking and peer.supervisor.caught_up:
+                    is_blocking = f"{self._node_id}.{number}" in blocking and peer.supervisor.caught_up
+                    if is_blocking and await run_in_thread(_has_own_mark, self._directory / str(number)):
                         await self._probe(hosted, number, remove=True)
 
     async def _probe(self, hosted: HostedPeer, number: int, *, remove: bool) -> bool:
@@ -295,6 +304,18 @@ def open_lock(slot: Path) -> File:
     return files.open(slot / "lock", create=True)
 
 
+def _server_mark() -> bytes:
+    """Return what a worker writes to its slot's lock file, to identify the server that started it. Blocks."""
+    return f"{master_id() or os.getppid():<{MARK_BYTES - 1}}\n".encode()
+
+
+def _has_own_mark(slot: Path) -> bool:
+    """Return whether a slot's last worker belonged to this process's server. Blocks."""
+    with contextlib.suppress(OSError), contextlib.closing(open_lock(slot)) as lock:  # Windows cannot read a held lock
+        return lock.pread(MARK_BYTES, 0) == _server_mark()
+    return False
+
+
 def _is_locked_without_peer(data_dir: Path, control_socket: str) -> bool:
     with contextlib.closing(open_lock(data_dir)) as lock:
         return not lock.try_lock() and not peer_answers(data_dir, control_socket)
@@ -309,6 +330,8 @@ def acquire_slot(data_dir: Path, held: contextlib.ExitStack, first: int = 1) -> 
         with contextlib.ExitStack() as attempt:
             slot = attempt.enter_context(contextlib.closing(open_lock(data_dir / "workers" / str(number))))
             if try_exclusive_lock(slot):
+                with contextlib.suppress(OSError):  # without the mark, an upgrade merely takes longer
+                    slot.pwrite(_server_mark(), 0)
                 held.enter_context(attempt.pop_all())
                 return number
     raise AssertionError
