@@ -140,6 +140,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
 
         Raises:
             UnavailableError: The cluster exists, but this process could not join it within ``timeout_s``.
+            AuthenticationError: A member rejected this process's secret or certificate, and none accepted it.
             DataDirInUseError: Another process is using ``data_dir``, without ``workers`` or an address to join at.
         """
         return Connection(self, lambda: self.blocking.connect(timeout_s=timeout_s), lambda: self._connect(timeout_s))

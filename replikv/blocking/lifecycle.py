@@ -252,6 +252,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
 
         Raises:
             UnavailableError: The cluster exists, but this process could not join it within ``timeout_s``.
+            AuthenticationError: A member rejected this process's secret or certificate, and none accepted it.
             DataDirInUseError: Another process is using ``data_dir``, without ``workers`` or an address to join at.
         """
         caller, lifecycle, user = self._caller, self._lifecycle, object()

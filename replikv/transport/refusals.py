@@ -17,6 +17,9 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
+from replikv.errors import AuthenticationError
+from replikv.transport.wire import DeclinedError, RefusedError
+
 __all__ = [
     "AUTHENTICATES_BY",
     "CERTIFICATE",
@@ -33,6 +36,7 @@ __all__ = [
     "Rejection",
     "code_of",
     "has_phrase",
+    "is_rejection",
     "not_incarnation",
     "with_force_flag",
 ]
@@ -177,3 +181,10 @@ class Rejection:
         if self.cause is not Cause.TLS or _cause_by_form(text):
             return False
         return has_phrase(text, "ALERT_PROTOCOL_VERSION") or has_phrase(text, f"uses {TLS}, but")
+
+
+def is_rejection(error: Exception) -> bool:
+    """Return whether a call failed because of either side's credentials, including the names in a certificate."""
+    if isinstance(refusal := error.__cause__, RefusedError | DeclinedError):
+        return Rejection.parse(str(refusal)).cause is Cause.TLS
+    return isinstance(error, AuthenticationError)

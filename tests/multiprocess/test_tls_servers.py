@@ -85,3 +85,14 @@ def test_files_work_beside_the_contexts_of_0_6(project):
     stop(other)
     project.wait_for_notes("started", 4)
     assert (None, None) == (old.poll(), waiting.poll())
+
+
+def test_a_worker_with_its_hosts_certificate_replaces_a_worker_of_0_6(project):
+    host = separate_hosts("a")["a"]
+    project.write(CLUSTER, SERVICE)
+    old = project.start("python shop.py", PYTHONPATH=str(check_out("992b0f6", project.directory / "old")), **host)
+    project.wait_for_notes("started")
+    stop(old)
+    project.start("python shop.py", REPLIKV_TLS_NAMES="true", **host, **Credentials(project.directory, "a").variables)
+    project.wait_for_notes("started", 2)
+    assert "sent a certificate" not in project.log

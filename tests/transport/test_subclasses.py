@@ -36,5 +36,4 @@ async def test_a_routed_transport_injects_faults_between_a_worker_and_its_host(t
     async with Cluster.from_env("a", address=host, data_dir=tmp_path, transport=transport, settings=QUICK) as cluster:
         await cluster.wait_ready()
         proxy.forward = Faults(drop=True)
-        await until(lambda: not cluster.ready() or cluster.doctor())
-        assert any("a.1" in finding for finding in cluster.doctor())
+        await until(lambda: any("a.1 is connected to a, but has sent nothing" in each for each in cluster.doctor()))

@@ -8,9 +8,9 @@ from support.ports import ports_in_a_row
 from support.tiers import slow
 from support.tls_hosts import QUICK, TlsHosts
 
-from replikv import AuthenticationError, ConfigurationError, Hello, TcpTransport
+from replikv import AuthenticationError, Cluster, ConfigurationError, Hello, TcpTransport
 from replikv.demo.ports import HOST
-from replikv.peer.membership.messages import Denied, JoinRequest, decode_answer, encode_request
+from replikv.peer.membership.messages import JoinRequest, decode_answer, encode_request
 
 NAMES = {"REPLIKV_TLS_NAMES": "true"}
 WORKER = {"host": "db", "storage": "memory", "learner": "always"}
@@ -25,6 +25,15 @@ async def call_as(hosts, node_id, attributes, *, certificate="db"):
     transport = TcpTransport(tls=hosts.files[certificate].files(), tls_names=True)
     hello = Hello(cluster_id="", node_id=node_id, incarnation="new", attributes=attributes)
     return await transport.call(hosts.members["web"], hello, QUICK)
+
+
+async def denial(hosts, caller, node_id, attributes):
+    """Ask to join with the certificate of db, and return the reason for the denial."""
+    channel = await call_as(hosts, caller, WORKER)
+    await channel.send(encode_request(JoinRequest(node_id, "new", f"{HOST}:1", "", attributes)))
+    answer = decode_answer(await channel.receive())
+    await channel.aclose()
+    return answer.reason
 
 
 async def test_workers_and_commands_use_their_hosts_certificate(hosts, tmp_path):
@@ -55,18 +64,13 @@ async def test_a_certificate_covers_no_other_name(hosts):
 async def test_a_hosts_certificate_gets_no_vote_and_replaces_no_other_host(hosts):
     clusters = await hosts.start_all(NAMES, workers=False)
     await clusters["db.7"].shutdown()
-    address, promotable = f"{HOST}:{ports_in_a_row(1)}", {"host": "db", "storage": "memory"}
+    promotable = {"host": "db", "storage": "memory"}
     for caller, node_id, attributes in [
         ("db.7", "db.7", WORKER | {"replaces": "yes"}),
         ("db.1", "db.7", WORKER | {"replaces": "yes"}),
         ("db.1", "db.1", promotable),
     ]:
-        channel = await call_as(hosts, caller, WORKER)
-        await channel.send(encode_request(JoinRequest(node_id, "new", address, "", attributes)))
-        answer = decode_answer(await channel.receive())
-        await channel.aclose()
-        assert isinstance(answer, Denied)
-        assert "sent a certificate for 'db'" in answer.reason
+        assert "sent a certificate for 'db'" in await denial(hosts, caller, node_id, attributes)
     assert {"db", "db.7", "web"} == clusters["web"].status().members.keys()
 
 
@@ -92,22 +96,40 @@ async def test_a_worker_can_be_promoted_only_if_the_certificate_names_it(hosts):
     assert "voter" == clusters["db"].status().members["web.1"].role
 
 
+REJECTIONS = {"secret": "authenticates by", "name": "sent a certificate for web"}
+
+
+def rejected_command(hosts, fault, **arguments):
+    if fault == "secret":
+        return hosts.create("db", NAMES, secret="the secret before the rotation", **arguments)
+    return hosts.create("db", NAMES | hosts.files["web"].variables, **arguments)
+
+
 @pytest.mark.parametrize("fault", ["secret", slow("name")])
 async def test_a_rejected_command_without_data_raises_while_a_host_is_down(hosts, tmp_path, fault):
     clusters = await hosts.start_all(NAMES, workers=False)
     await clusters["web"].shutdown()
-    secret = "the secret before the rotation" if fault == "secret" else None
-    variables = NAMES | (hosts.files["web"].variables if fault == "name" else {})
-    command = hosts.create("db", variables, data_dir=tmp_path / "empty", secret=secret)
-    with pytest.raises(AuthenticationError, match=r"authenticates by|sent a certificate for web"):
-        async with command.connect():
+    with pytest.raises(AuthenticationError, match=REJECTIONS[fault]):
+        async with rejected_command(hosts, fault, data_dir=tmp_path / "empty").connect():
             pass
 
 
 @pytest.mark.slow
-async def test_a_rejected_command_beside_its_hosts_peer_raises_while_a_host_is_down(hosts):
-    clusters = await hosts.start_all()
+@pytest.mark.parametrize("fault", ["secret", "name"])
+async def test_a_rejected_command_beside_its_hosts_peer_raises_while_a_host_is_down(hosts, fault):
+    clusters = await hosts.start_all(NAMES)
     await clusters["web"].shutdown()
-    with pytest.raises(AuthenticationError, match="authenticates by"):
-        async with hosts.create("db", secret="the secret before the rotation").connect(timeout_s=2):
+    with pytest.raises(AuthenticationError, match=REJECTIONS[fault]):
+        async with rejected_command(hosts, fault).connect(timeout_s=3):
             pass
+
+
+@pytest.mark.slow
+async def test_a_hosts_certificate_does_not_replace_an_in_memory_learner_elsewhere(hosts):
+    clusters = await hosts.start_all(NAMES, workers=False)
+    hosts.files["web"].renew(also=["db.3"])
+    transport, address = TcpTransport(tls=hosts.files["web"].files()), f"{HOST}:{ports_in_a_row(1)}"
+    join = list(hosts.members.values())
+    async with Cluster("db.3", address=address, join=join, learner=True, transport=transport, settings=QUICK):
+        await clusters["web"].store.barrier()
+        assert "sent a certificate for 'db'" in await denial(hosts, "db.3", "db.3", WORKER)

@@ -54,8 +54,8 @@ from replikv.process.logs import Logger, get_logger
 from replikv.settings import Settings
 from replikv.storage.base import Identity, Storage, StorageFullError
 from replikv.transport.base import Channel, Hello, Transport
-from replikv.transport.refusals import Cause, Refused, Rejection, code_of
-from replikv.transport.wire import DeclinedError, RefusedError, RenewalNeededError
+from replikv.transport.refusals import Refused, code_of, is_rejection
+from replikv.transport.wire import RenewalNeededError
 
 __all__ = ["Joiner", "serve_joiner"]
 
@@ -213,7 +213,7 @@ class Joiner:
         chosen, foreign = {}, []
         for address, answer in found.items():
             if isinstance(answer, Exception):
-                self._record_denial(address, _unreachable(answer, "" if _is_rejection(answer) else hint))
+                self._record_denial(address, _unreachable(answer, "" if is_rejection(answer) else hint))
             elif (reason := self._other_cluster(answer)) is not None:
                 foreign.append(f"{address} refused {self._node_id}: {reason}")
                 self._record_denial(address, Denied(Denial.ELSEWHERE, reason))
@@ -228,7 +228,7 @@ class Joiner:
     def _check_credentials(self, answers: Sequence[Hello | Exception | None]) -> None:
         """Update :attr:`rejection`. Raises AuthenticationError if there is no point in retrying."""
         errors = [answer for answer in answers if isinstance(answer, Exception)]
-        rejections = [error for error in errors if _is_rejection(error)] if len(errors) == len(answers) else []
+        rejections = [error for error in errors if is_rejection(error)] if len(errors) == len(answers) else []
         renewals = [error for error in rejections if isinstance(error.__cause__, RenewalNeededError)]
         self.awaits_renewal = bool(renewals)
         reason = _unreachable((renewals or rejections)[-1]).reason if rejections else ""
@@ -404,13 +404,6 @@ async def _resolve(loader: ReferenceLoader, storage: Storage, index: int, positi
         storage.clear()  # otherwise this snapshot would outrank a later one with a lower index
         raise
     return loaded
-
-
-def _is_rejection(error: Exception) -> bool:
-    """Return whether a call failed because of either side's credentials, including the names in a certificate."""
-    if isinstance(refusal := error.__cause__, RefusedError | DeclinedError):
-        return Rejection.parse(str(refusal)).cause is Cause.TLS
-    return isinstance(error, AuthenticationError)
 
 
 def _unreachable(error: Exception, hint: str = "") -> Denied:

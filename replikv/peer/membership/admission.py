@@ -212,8 +212,13 @@ class Admission:
         if HOST_CERTIFICATE not in hello.attributes or (record := self.membership.members.get(hello.node_id)) is None:
             return None
         host = hello.attributes.get(HOST, "")
-        is_worker = record.attributes.get(HOST) == host and not self.membership.is_voter(hello.node_id)
-        return None if is_worker else name_mismatch(hello.node_id, repr(host))
+        if HOST in record.attributes:
+            is_worker = record.attributes[HOST] == host
+        else:  # a worker of 0.6.0 does not name its host, but had the address that its successor has
+            is_learner = kind_of(record.attributes).is_volatile and is_permanent_learner(record.attributes)
+            is_worker = is_learner and record.address == hello.address
+        is_covered = is_worker and not self.membership.is_voter(hello.node_id)
+        return None if is_covered else name_mismatch(hello.node_id, repr(host))
 
     def is_superseded(self, node_id: str) -> bool:
         """Return whether an admitted peer would now be refused because the log records another incarnation for its

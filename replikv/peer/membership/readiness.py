@@ -9,13 +9,14 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from replikv.errors import AuthenticationError, ConfigurationError
+from replikv.errors import ConfigurationError
 from replikv.peer.membership.attributes import CATCHING_UP, is_permanent_learner
 from replikv.peer.membership.restoring import restorer
 from replikv.peer.membership.zones import is_spare
 from replikv.raft.membership import Membership
 from replikv.settings import Settings
 from replikv.transport.base import Hello, Transport
+from replikv.transport.refusals import is_rejection
 
 if TYPE_CHECKING:
     from replikv.peer.runtime import Runtime
@@ -97,9 +98,9 @@ class HostPeer:
             try:
                 with trio.move_on_after(settings.election_timeout_s):
                     await (await transport.call(self._address, hello, settings)).aclose()
-            except (AuthenticationError, ConfigurationError):
-                return  # joining reports these
-            except OSError:
+            except (OSError, ConfigurationError) as exc:
+                if isinstance(exc, ConfigurationError) or is_rejection(exc):
+                    return  # joining reports these
                 await trio.sleep(settings.reconnect_delay_s)
             else:
                 return
