@@ -174,7 +174,7 @@ PARTS: Final[Mapping[str, Sequence[Edit]]] = {
         Edit(Keyspace, "put", {"new, old = ": "new = _crc32(record, seed)", "self._digest += ": ""}),
         Edit(
             Replica,
-            "apply_some",
+            "_apply_some",
             {
                 "if upgraded:": "",
                 "self.cluster_settings.checksum = ": "",
