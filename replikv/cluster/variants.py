@@ -16,7 +16,7 @@ from replikv.cluster.config import ClusterConfig
 from replikv.cluster.machines import copy_machine
 from replikv.errors import ConfigurationError
 from replikv.transport.base import Transport
-from replikv.transport.tcp import TcpTransport, ignore_tls_variables
+from replikv.transport.tcp import TcpTransport, adapt_to_single_host
 
 __all__ = ["for_host", "for_isolation", "for_learner", "for_sandbox", "for_single_host"]
 
@@ -95,5 +95,5 @@ def _copy_transport(config: ClusterConfig) -> Transport | None:
         )
     twin = copy.copy(transport)
     if config.single_host and isinstance(twin, TcpTransport):
-        ignore_tls_variables(twin)  # the certificate is for the host's address, and this cluster uses loopback
+        adapt_to_single_host(twin)
     return twin

@@ -448,7 +448,7 @@ class RoutedTransport(TcpTransport):
     directions between a pair of peers can use different proxies. An address that is missing from ``routes`` is never
     dialed, so no connection can bypass the proxies: a joining peer's call raises OSError, and a member stays
     disconnected. With workers, their addresses and that of this host's own peer therefore need routes too. To dial an
-    address directly, map it to itself.
+    address directly, map it to itself. A single-host cluster chooses its own addresses, so it needs no routes.
 
     Args:
         routes: maps each advertised address to the address to dial instead.
@@ -465,10 +465,18 @@ class RoutedTransport(TcpTransport):
     ) -> None:
         super().__init__(secret=secret, tls=tls, tls_names=tls_names)
         self._routes = routes
+        self._dials_unrouted = False
+
+    def _adapt_to_single_host(self) -> None:
+        super()._adapt_to_single_host()
+        self._dials_unrouted = True
+
+    def _route(self, address: str) -> str | None:
+        return self._routes.get(address, address if self._dials_unrouted else None)
 
     def set_peer(self, node_id: str, address: str | None) -> None:
         """Implement :meth:`Transport.set_peer`."""
-        super().set_peer(node_id, None if address is None else self._routes.get(address))
+        super().set_peer(node_id, None if address is None else self._route(address))
 
     async def resolve(self, address: str) -> Sequence[str]:
         """Implement :meth:`Transport.resolve`. Addresses are looked up in ``routes`` instead of DNS."""
@@ -476,6 +484,6 @@ class RoutedTransport(TcpTransport):
 
     async def call(self, address: str, hello: Hello, settings: Settings) -> Channel:
         """Implement :meth:`Transport.call`."""
-        if address not in self._routes:
+        if (route := self._route(address)) is None:
             raise OSError(errno.EHOSTUNREACH, f"no route to {address}; add one to routes=")
-        return await super().call(self._routes[address], hello, settings)
+        return await super().call(route, hello, settings)

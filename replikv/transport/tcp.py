@@ -37,7 +37,7 @@ from replikv.transport.tls import TlsContexts
 from replikv.transport.tls_files import TlsFiles, TlsVariables
 from replikv.transport.wire import PeerConnectionError, RefusedError, UnauthenticatedError
 
-__all__ = ["TcpTransport", "ignore_tls_variables"]
+__all__ = ["TcpTransport", "adapt_to_single_host"]
 
 HANDSHAKES_MAX: Final = 64
 """The maximum number of inbound handshakes in progress. At this limit, a new connection evicts the oldest handshake.
@@ -143,6 +143,10 @@ class TcpTransport(LinkedTransport):
                 setattr(twin, name, value)
         twin.__reset()
         return twin
+
+    def _adapt_to_single_host(self) -> None:
+        if self._tls is not None and isinstance(self._tls.files, TlsVariables):
+            self._tls = None  # the certificate is for the host's real address
 
     async def run(
         self,
@@ -479,10 +483,9 @@ class TcpTransport(LinkedTransport):
                 receive(node_id, frame)
 
 
-def ignore_tls_variables(transport: TcpTransport) -> None:
-    """Make a transport that has not started use TLS only if it was given ``tls=``."""
-    if transport._tls is not None and isinstance(transport._tls.files, TlsVariables):
-        transport._tls = None
+def adapt_to_single_host(transport: TcpTransport) -> None:
+    """Prepare a transport that has not started for a cluster whose loopback addresses replikv has chosen."""
+    transport._adapt_to_single_host()
 
 
 def _admit_identified(connection: Connection, admit: Callable[[Hello], str | None], hello: Hello) -> str | None:

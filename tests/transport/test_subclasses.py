@@ -37,3 +37,8 @@ async def test_a_routed_transport_injects_faults_between_a_worker_and_its_host(t
         await cluster.wait_ready()
         proxy.forward = Faults(drop=True)
         await until(lambda: any("a.1 is connected to a, but has sent nothing" in each for each in cluster.doctor()))
+
+
+async def test_a_routed_transport_needs_no_routes_on_a_single_host(tmp_path):
+    async with Cluster.from_env(data_dir=tmp_path, transport=RoutedTransport({})) as cluster:
+        assert await cluster.store.put("k", 1)
