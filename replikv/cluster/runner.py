@@ -113,6 +113,7 @@ class Runner:
         previous = vars(self).copy()
         self._mode = Mode.MEMBER
         self._connect_timeout_s = 0.0
+        self._is_command = False
         self._before_shutdown: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         self.host: Lifecycle | None = None
         """With ``workers``, the lifecycle of the host's peer, whether or not this process is running it."""
@@ -176,7 +177,9 @@ class Runner:
         host.runner.startup.seen_by_worker = slots.host_peer
         return slots, host
 
-    def prepare(self, mode: Mode, connect_timeout_s: float, *, is_application: bool, is_heir: bool) -> None:
+    def prepare(
+        self, mode: Mode, connect_timeout_s: float, *, is_application: bool, is_command: bool, is_heir: bool
+    ) -> None:
         """Prepare the next run. Raises ConfigurationError."""
         if self._worker is None and not getattr(sys, "_is_gil_enabled", lambda: True)():
             reason = (
@@ -192,6 +195,7 @@ class Runner:
         self.startup.is_application = is_application if self._worker is None else self._worker.startup.is_application
         self.forget_run()
         self._mode, self._connect_timeout_s = mode, connect_timeout_s
+        self._is_command = is_command or mode is Mode.CONNECTION
 
     def _stay_in_sandbox(self) -> None:
         """In a test run, drop the addresses and the backup location, which belong to the development cluster."""
@@ -302,7 +306,7 @@ class Runner:
                 host = self.host
                 self._connectivity = ConnectivityCheck(config, data_dir, slot, lambda: host.is_running)
             run_host, when_released = partial(self._run_host, config), self.host.runner.when_released
-            version = 0 if config.machine is None else config.machine.version
+            version = 0 if config.machine is None or self._is_command else config.machine.version
             hosted = HostedPeer(run_host, self.host.open_peer, self._wait_disconnected, when_released, version)
             async with slots.work(slot, hosted) as startup:
                 try:

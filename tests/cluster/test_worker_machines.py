@@ -73,7 +73,8 @@ class NewTotal(Total):
     version = 2
 
 
-async def test_a_machine_is_usable_right_after_the_reload_that_adds_or_upgrades_it(autojump_clock, start):
+async def test_a_machine_is_usable_right_after_the_reload_that_adds_or_upgrades_it(autojump_clock, start, monkeypatch):
+    monkeypatch.setattr(os, "getppid", lambda: 100)
     workers = [await start("one") for _ in range(2)]
     for machine in Total, NewTotal:
         old, workers = workers, [await start("one", machine=machine()) for _ in range(2)]
@@ -95,12 +96,14 @@ async def test_a_command_does_not_hasten_an_upgrade_while_older_workers_restart(
         assert 1 == command.machine_version
 
 
+@pytest.mark.parametrize("parents", [(100, 200), (1, 1)], ids=["two servers", "init system"])
 async def test_another_programs_worker_is_not_removed_for_an_upgrade_while_it_is_being_replaced(
-    autojump_clock, start, monkeypatch
+    autojump_clock, start, monkeypatch, parents
 ):
+    monkeypatch.setattr(os, "getppid", lambda: parents[0])
     recycled = await start("one", machine=Total())
     with monkeypatch.context() as patch:
-        patch.setattr(os, "getppid", lambda: 1_000_000_000)
+        patch.setattr(os, "getppid", lambda: parents[1])
         script = await start("one", machine=NewTotal())
         await recycled.shutdown()
         await trio.sleep(VACANT_S / 2)

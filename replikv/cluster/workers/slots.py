@@ -104,8 +104,8 @@ class HostedPeer:
     """Wait until the worker's own peer has no connection to the given node."""
     when_released: Callable[[Callable[[], None]], None] = lambda callback: callback()
     """Call a function, in any thread, once the stopped peer no longer writes to the data directory."""
-    machine_version: int = 0
-    """The version of this process's state machine, or 0 if it has none."""
+    wanted_version: int = 0
+    """The state machine version whose upgrade this process speeds up, or 0. A command speeds up none."""
 
 
 class WorkerSlots:
@@ -194,7 +194,7 @@ class WorkerSlots:
                     await hosted.wait_disconnected(self._node_id)
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._remove_vacant, hosted)
-                    if hosted.machine_version and self._waits:
+                    if hosted.wanted_version:
                         nursery.start_soon(self._unblock_upgrade, hosted)
                     await self._run_unless_removed(hosted, removal)
             finally:
@@ -270,7 +270,7 @@ class WorkerSlots:
             await trio.sleep(UPGRADE_S)
             with contextlib.suppress(ClusterClosedError):  # not open yet
                 peer = hosted.open_peer()
-                if peer.replica.cluster_settings.versions.machine >= hosted.machine_version:
+                if peer.replica.cluster_settings.versions.machine >= hosted.wanted_version:
                     return
                 blocking = peer.supervisor.driver.settings_keeper.blocking_members()
                 for number in self._members(hosted):
@@ -305,14 +305,16 @@ def open_lock(slot: Path) -> File:
 
 
 def _server_mark() -> bytes:
-    """Return what a worker writes to its slot's lock file, to identify the server that started it. Blocks."""
-    return f"{master_id() or os.getppid():<{MARK_BYTES - 1}}\n".encode()
+    """Return what a worker writes to its slot's lock file, to identify its server, if known. Blocks."""
+    # Unrelated programs share the parent 1 under an init system, and the parent 0 in a container.
+    server = master_id() or (parent if (parent := os.getppid()) > 1 else "")
+    return f"{server:<{MARK_BYTES - 1}}\n".encode()
 
 
 def _has_own_mark(slot: Path) -> bool:
     """Return whether a slot's last worker belonged to this process's server. Blocks."""
     with contextlib.suppress(OSError), contextlib.closing(open_lock(slot)) as lock:  # Windows cannot read a held lock
-        return lock.pread(MARK_BYTES, 0) == _server_mark()
+        return lock.pread(MARK_BYTES, 0) == (mark := _server_mark()) and not mark.isspace()
     return False
 
 
