@@ -422,11 +422,7 @@ class Lifecycle:
         has_settings = bool(self.registrations.bindings) and use is not Use.COMMAND
         is_application = has_settings or use is Use.SERVICE or bool(self._count(Use.LIFESPAN))
         self.runner.prepare(
-            self._mode,
-            max(timeouts_s, default=0.0),
-            is_application=is_application,
-            is_command=use is Use.COMMAND,
-            is_heir=self._is_heir,
+            self._mode, max(timeouts_s, default=0.0), is_application=is_application, is_heir=self._is_heir
         )
         situation = Situation(
             is_isolated=is_isolated, is_sandboxed=is_sandboxed(self.runner.data_dir), variable=variable

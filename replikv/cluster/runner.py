@@ -52,6 +52,7 @@ from replikv.peer.bootstrap.enrollment import NoClusterError
 from replikv.peer.peer import Peer
 from replikv.process.exception_groups import sole_error
 from replikv.process.logs import get_logger
+from replikv.process.servers.frameworks import is_command
 from replikv.process.servers.gunicorn import worker_owner
 from replikv.process.stalls import current_stall_detector
 from replikv.process.threads import run_in_thread
@@ -113,7 +114,6 @@ class Runner:
         previous = vars(self).copy()
         self._mode = Mode.MEMBER
         self._connect_timeout_s = 0.0
-        self._is_command = False
         self._before_shutdown: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         self.host: Lifecycle | None = None
         """With ``workers``, the lifecycle of the host's peer, whether or not this process is running it."""
@@ -177,9 +177,7 @@ class Runner:
         host.runner.startup.seen_by_worker = slots.host_peer
         return slots, host
 
-    def prepare(
-        self, mode: Mode, connect_timeout_s: float, *, is_application: bool, is_command: bool, is_heir: bool
-    ) -> None:
+    def prepare(self, mode: Mode, connect_timeout_s: float, *, is_application: bool, is_heir: bool) -> None:
         """Prepare the next run. Raises ConfigurationError."""
         if self._worker is None and not getattr(sys, "_is_gil_enabled", lambda: True)():
             reason = (
@@ -195,7 +193,6 @@ class Runner:
         self.startup.is_application = is_application if self._worker is None else self._worker.startup.is_application
         self.forget_run()
         self._mode, self._connect_timeout_s = mode, connect_timeout_s
-        self._is_command = is_command or mode is Mode.CONNECTION
 
     def _stay_in_sandbox(self) -> None:
         """In a test run, drop the addresses and the backup location, which belong to the development cluster."""
@@ -306,7 +303,8 @@ class Runner:
                 host = self.host
                 self._connectivity = ConnectivityCheck(config, data_dir, slot, lambda: host.is_running)
             run_host, when_released = partial(self._run_host, config), self.host.runner.when_released
-            version = 0 if config.machine is None or self._is_command else config.machine.version
+            machine = config.machine
+            version = 0 if machine is None or self._mode is Mode.CONNECTION or is_command() else machine.version
             hosted = HostedPeer(run_host, self.host.open_peer, self._wait_disconnected, when_released, version)
             async with slots.work(slot, hosted) as startup:
                 try:

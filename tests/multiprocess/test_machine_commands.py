@@ -1,7 +1,8 @@
 """A framework's command with a newer state machine leaves a restarting server its time to come back."""
 
 import pytest
-from harness.serving import DEADLINE_S, SERVICE, open_project, stop
+from harness.serving import DEADLINE_S, SERVICE, START, open_project, stop
+from support.tiers import long
 
 pytestmark = [pytest.mark.slow, pytest.mark.posix("stops servers with signals")]
 
@@ -32,9 +33,10 @@ APPLICATION = """
 """
 
 
-def test_a_flask_command_does_not_remove_the_servers_workers_for_an_upgrade(tmp_path):
+@pytest.mark.parametrize("start", [START, long("")], ids=["at import", "on first use"])
+def test_a_flask_command_does_not_remove_the_servers_workers_for_an_upgrade(tmp_path, start):
     with open_project(tmp_path) as project:
-        project.write(APPLICATION)
+        project.write(APPLICATION, start)
         project.write("from shop import cluster", SERVICE, name="service.py")
         workers = [project.start("python service.py", VERSION="1") for _ in range(2)]
         project.wait_for_notes("started", 2)
