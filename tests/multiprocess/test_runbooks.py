@@ -158,7 +158,9 @@ def test_a_removed_host_stays_removed_until_its_server_is_restarted(project, par
 
     wait_until(lambda: project.start("python -m replikv member remove b", **hosts["a"]).wait(DEADLINE_S) == 0)
     # Some servers give up when a new worker fails, while others keep replacing it.
-    wait_until(lambda: b.poll() is not None or project.log.count("its workers cannot run") >= 2 * workers)
+    # Celery may replace only one child, because a child that it terminates can keep a lock that the next needs to exit.
+    refusals = workers + 1 if CELERY in parts else 2 * workers
+    wait_until(lambda: b.poll() is not None or project.log.count("its workers cannot run") >= refusals)
     with contextlib.suppress(ProcessLookupError, PermissionError):  # the server may have exited
         os.killpg(b.pid, signal.SIGKILL)  # Celery's shutdown can hang once its children have been replaced
     b.wait(DEADLINE_S)
