@@ -18,6 +18,7 @@ from urllib.parse import quote
 from replikv.cluster.config import check_node_id, host_and_port
 from replikv.errors import ConfigurationError
 from replikv.process.logs import get_logger
+from replikv.process.variables import parse_boolean
 from replikv.project.directory import LOCAL_NODE_DIR, STATE_DIR, parse_path, state_dir
 from replikv.project.sandbox import current_sandbox
 from replikv.settings import ZONE_BYTES_MAX, Settings
@@ -59,17 +60,14 @@ def _members(text: str, transport: Transport | None) -> dict[str, str]:
     return members
 
 
-_BOOLEANS: Final = {"true": True, "1": True, "false": False, "0": False}
-
-
 def _boolean(text: str) -> bool:
-    if text.lower() not in _BOOLEANS:
+    if (truth := parse_boolean(text)) is None:
         raise ConfigurationError(f"{text!r} is neither true nor false")
-    return _BOOLEANS[text.lower()]
+    return truth
 
 
 def _join(text: str, transport: Transport | None) -> list[str] | bool:
-    if (truth := _BOOLEANS.get(text.lower())) is not None:
+    if (truth := parse_boolean(text)) is not None:
         return truth
     return [_address(address, transport) for address in text.replace(",", " ").split()]
 

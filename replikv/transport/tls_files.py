@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from replikv.errors import AuthenticationError, ConfigurationError
+from replikv.process.variables import parse_boolean
 from replikv.transport.refusals import CERTIFICATE
 from replikv.transport.wire import RenewalNeededError
 
@@ -19,8 +20,6 @@ FILE_VARIABLES: Final = ("REPLIKV_TLS_CERT", "REPLIKV_TLS_KEY", "REPLIKV_TLS_CA"
 NAMES_VARIABLE: Final = "REPLIKV_TLS_NAMES"
 CHECK_HOSTNAME_VARIABLE: Final = "REPLIKV_TLS_CHECK_HOSTNAME"
 VARIABLES: Final = (*FILE_VARIABLES, NAMES_VARIABLE, CHECK_HOSTNAME_VARIABLE)
-
-_BOOLEANS: Final = {"true": True, "1": True, "false": False, "0": False}
 
 _MISMATCHES: Final = frozenset({"KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"})
 """OpenSSL's reasons for rejecting a private key that belongs to a different certificate."""
@@ -111,16 +110,16 @@ class TlsVariables(TlsFiles):
 
     def __init__(self, values: Mapping[str, str]) -> None:
         self._values = values
-        self.names = _BOOLEANS.get(values.get(NAMES_VARIABLE, "").lower(), False)
+        self.names = parse_boolean(values.get(NAMES_VARIABLE, "")) is True
         """Whether each peer's certificate must list its node id."""
-        check_hostname = _BOOLEANS.get(values.get(CHECK_HOSTNAME_VARIABLE, "").lower(), True)
+        check_hostname = parse_boolean(values.get(CHECK_HOSTNAME_VARIABLE, "")) is not False
         super().__init__(*(values.get(name, "") for name in FILE_VARIABLES), check_hostname=check_hostname)
 
     @classmethod
     def read(cls) -> TlsVariables | None:
         """Return the files, or None if the environment does not ask for TLS."""
         values = {name: os.environ[name].strip() for name in VARIABLES if name in os.environ}
-        wants_names = _BOOLEANS.get(values.get(NAMES_VARIABLE, "").lower(), False)
+        wants_names = parse_boolean(values.get(NAMES_VARIABLE, ""))
         return cls(values) if wants_names or values.keys() & FILE_VARIABLES else None
 
     def _reload(self) -> None:
@@ -130,7 +129,7 @@ class TlsVariables(TlsFiles):
                 f" {' and '.join(self._values)} to run without TLS"
             )
         for name in (NAMES_VARIABLE, CHECK_HOSTNAME_VARIABLE):
-            if (text := self._values.get(name)) and text.lower() not in _BOOLEANS:
+            if (text := self._values.get(name)) and parse_boolean(text) is None:
                 raise TlsFileError(f"{name}: {text!r} is neither true nor false")
         super()._reload()
 
