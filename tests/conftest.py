@@ -24,6 +24,8 @@ from replikv.demo import ports
 from replikv.peer.system import SYSTEM, System
 from replikv.process import threads
 
+pytest_plugins = ["support.watchdog"]
+
 LONG_TIMEOUT_S = 3600
 
 SOAK_AND_SCALE_TESTS = {
