@@ -8,11 +8,13 @@ import functools
 import itertools
 import random
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from queue import SimpleQueue
 from types import FrameType
 from typing import Any
 
@@ -270,7 +272,7 @@ class Interruption(BaseException):
 
 @pytest.mark.slow
 @pytest.mark.posix("sends a signal to one thread")
-def test_an_interruption_at_any_moment_leaves_nothing_behind(cluster: Cluster) -> None:
+def test_an_interruption_at_any_moment_leaves_nothing_behind(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The signal comes at random moments of calls and blocks. Afterwards no lease is left, and the cluster works."""
     store = cluster.store.scoped("interrupted/")
     queue = Queue(store, "queue", retry_after_s=0)
@@ -303,24 +305,26 @@ def test_an_interruption_at_any_moment_leaves_nothing_behind(cluster: Cluster) -
         take,
     ]
     main = threading.get_ident()
-    due = threading.Semaphore(0)
-    over = False
+    due: SimpleQueue[bool] = SimpleQueue()  # an interruption could leave a semaphore's lock held
 
     def send() -> None:
-        while due.acquire() and not over:
+        while due.get():
             time.sleep(random_s.random() * 0.003)
             signal.pthread_kill(main, signal.SIGUSR1)
 
+    # Python discards an exception that interrupts a finalizer, and pytest would report that as an error.
+    report = sys.unraisablehook
+    monkeypatch.setattr(sys, "unraisablehook", lambda args: args.exc_type is Interruption or report(args))
     former = signal.signal(signal.SIGUSR1, interrupt)
     sender = threading.Thread(target=send)
     sender.start()
     interrupted = 0
     try:
         for _, use in zip(range(400), itertools.cycle(uses), strict=False):
-            armed = True
-            due.release()
             try:
                 try:
+                    armed = True  # a signal that was meant for an earlier call may arrive at once
+                    due.put(True)
                     use()
                 finally:
                     armed = False
@@ -328,8 +332,8 @@ def test_an_interruption_at_any_moment_leaves_nothing_behind(cluster: Cluster) -
                 interrupted += 1
             assert [] == cluster.store.leases()
     finally:
-        armed, over = False, True
-        due.release()
+        armed = False
+        due.put(False)
         sender.join()
         signal.signal(signal.SIGUSR1, former)
     assert interrupted
