@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import random
+import shutil
 import signal
 import sys
 import threading
@@ -23,6 +24,8 @@ from replikv.bridge.loop import PeerLoop
 from replikv.demo import ports
 from replikv.peer.system import SYSTEM, System
 from replikv.process import threads
+from replikv.project.directory import STATE_DIR
+from replikv.project.sandbox import current_sandbox
 
 pytest_plugins = ["support.watchdog"]
 
@@ -134,6 +137,12 @@ def _freeze_survivors() -> Iterator[None]:
     yield
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _no_default_data() -> None:
+    """Remove the data that earlier modules left in the sandbox, where ``from_env()`` and the CLI would find it."""
+    shutil.rmtree(current_sandbox().directory / STATE_DIR, ignore_errors=True)
 
 
 @pytest.fixture(autouse=True)

@@ -1,11 +1,9 @@
 """The markers that divide the suite into tiers, applied by the real conftest.py to a sample module."""
 
 import re
-import subprocess
-import sys
 
 import pytest
-from support.releases import ROOT
+from support.sample_suite import run_samples
 
 pytestmark = pytest.mark.slow
 
@@ -34,20 +32,7 @@ def test_sweep(case): ...
 
 
 def collect(directory, source, *arguments):
-    (directory / "test_sample.py").write_text(source, "utf-8")
-    command = [
-        sys.executable,
-        "-m",
-        "pytest",
-        "-c",
-        ROOT / "pyproject.toml",
-        "-p",
-        "conftest",
-        "-p",
-        "no:cacheprovider",
-    ]
-    command += ["--rootdir=.", "-n0", "-q", "--collect-only", "test_sample.py", *arguments]
-    return subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False).stdout
+    return run_samples(directory, {"test_sample.py": source}, "-n0", "-q", "--collect-only", *arguments).stdout
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,7 @@
 """A pytest plugin that ends the process, and prints the stack of each thread, if a test outlasts its timeout.
 
-pytest-timeout raises one exception in the test, and stops its timer when a test fails. Cleanup that blocks, such as the
-exit of a thread pool or a fixture's teardown, would then hang the run without naming the test.
+pytest-timeout raises one exception in the test, and stops its timer when a test fails. An event loop that catches the
+exception, or cleanup that blocks, would then hang the run without naming the test.
 """
 
 import faulthandler
