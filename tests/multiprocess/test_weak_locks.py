@@ -99,7 +99,8 @@ def test_a_worker_is_refused_if_only_some_locks_fail(start, tmp_path, weak, has_
     first, second = (start(weak=weak, sockets=True, **variables) for _ in range(2))
     assert "1" == ask(first, WORKER)
     before = inodes(tmp_path)
-    assert re.match(REFUSAL, ask(second, WORKER))
+    # A worker that has a slot of its own may join the first one's peer before its takeover is refused.
+    assert re.match(REFUSAL, ask(second, "run_until_failure(Cluster.from_env())"))
     assert before == inodes(tmp_path)
     assert "2" == ask(first, INCREMENT)
 

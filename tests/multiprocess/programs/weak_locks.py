@@ -32,6 +32,11 @@ def enter(manager):
     return cluster.store.increment("n")
 
 
+def run_until_failure(manager):
+    with manager as opened:
+        opened.lost.wait(60)
+
+
 def fork():
     """Start a child that lives until the input is closed."""
     if os.fork() == 0:
