@@ -92,15 +92,19 @@ def test_a_second_process_is_refused_until_the_first_is_gone(start, tmp_path, ru
 
 
 @pytest.mark.fast_cases(first=0)
-@pytest.mark.parametrize("weak", ["/1/lock", "/(0|data)/lock"], ids=["slot", "takeover"])
+@pytest.mark.parametrize(
+    ("weak", "attempt"),
+    # A worker that has a slot of its own may join the first one's peer before its takeover is refused.
+    [("/1/lock", WORKER), ("/(0|data)/lock", "run_until_failure(Cluster.from_env())")],
+    ids=["slot", "takeover"],
+)
 @pytest.mark.parametrize("has_address", [False, slow(True)])
-def test_a_worker_is_refused_if_only_some_locks_fail(start, tmp_path, weak, has_address):
+def test_a_worker_is_refused_if_only_some_locks_fail(start, tmp_path, weak, attempt, has_address):
     variables = {"REPLIKV_NODE": "a", "REPLIKV_ADDRESS": f"127.0.0.1:{ports_in_a_row(3)}"} if has_address else {}
     first, second = (start(weak=weak, sockets=True, **variables) for _ in range(2))
     assert "1" == ask(first, WORKER)
     before = inodes(tmp_path)
-    # A worker that has a slot of its own may join the first one's peer before its takeover is refused.
-    assert re.match(REFUSAL, ask(second, "run_until_failure(Cluster.from_env())"))
+    assert re.match(REFUSAL, ask(second, attempt))
     assert before == inodes(tmp_path)
     assert "2" == ask(first, INCREMENT)
 
