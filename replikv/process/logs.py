@@ -21,7 +21,7 @@ import time
 import traceback
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import structlog
 
@@ -88,16 +88,23 @@ class Logger:
         """Log a problem that will not go away without operator action."""
         self._write("error", event, fields, None)
 
-    def exception(self, event: str, *, exc_info: BaseException, **fields: object) -> None:
-        """Log an error with its traceback.
+    def exception(
+        self,
+        event: str,
+        *,
+        exc_info: BaseException,
+        level: Literal["info", "warning", "error"] = "error",
+        **fields: object,
+    ) -> None:
+        """Log an exception with its traceback.
 
         Handlers format an exception themselves, so one that contains a secret is not passed to them. Its redacted
         traceback becomes the ``reason`` field instead.
         """
         if self._redact is not None and (redacted := _redacted_traceback(exc_info, self._redact)) is not None:
-            self._write("error", event, fields | {"reason": redacted}, None)
+            self._write(level, event, fields | {"reason": redacted}, None)
         else:
-            self._write("error", event, fields, exc_info)
+            self._write(level, event, fields, exc_info)
 
     def _write(self, level: str, event: str, fields: dict[str, object], error: BaseException | None) -> None:
         try:

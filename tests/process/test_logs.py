@@ -243,6 +243,14 @@ def test_a_field_may_be_named_like_an_attribute_of_records(records: Records) -> 
     assert ("host-7", "a", "n", "m") == (record.node, record.node_, record.name_, record.message_)
 
 
+@pytest.mark.parametrize("message", ["plain", "secret"])
+@pytest.mark.parametrize("options", [{}, {"level": "warning"}, {"level": "info"}], ids=str)
+def test_an_exception_is_logged_at_the_given_level(records: Records, options: dict[str, Any], message: str) -> None:
+    log = get_logger("test", redact=lambda text: text.replace("secret", "***"))
+    log.exception("failed", exc_info=ValueError(message), **options)
+    assert [options.get("level", "error")] == [record.levelname.lower() for record in records.records]
+
+
 def test_an_error_comes_with_its_traceback() -> None:
     """This holds for both libraries."""
     log, stream = get_logger("part"), io.StringIO()
