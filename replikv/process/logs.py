@@ -15,7 +15,6 @@ from __future__ import annotations
 import contextlib
 import inspect
 import logging
-import re
 import threading
 import time
 import traceback
@@ -26,6 +25,7 @@ from typing import Any, Final, Literal
 import structlog
 
 from replikv.process.forks import ForkGuard
+from replikv.process.stand_ins import stand_in_for
 
 __all__ = ["CAUSES_MAX", "REPEAT_S", "Logger", "describe", "get_logger"]
 
@@ -37,9 +37,6 @@ CAUSES_MAX: Final = 64
 ``REPEAT_S``. The limit is needed because some lines contain text sent by other processes."""
 
 _LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
-
-_FRAME: Final = re.compile(r'\n([ |]+)File "[^"\n]*", line \d+(?:, in \S+)?$(?:\n\1  .*)*', re.MULTILINE)
-"""A frame in a traceback: its location, and its source code."""
 
 _fork_guard: Final = ForkGuard()
 """Delays a fork until no other thread is writing a log line. The application's logging may use locks, such as
@@ -98,13 +95,16 @@ class Logger:
     ) -> None:
         """Log an exception with its traceback.
 
-        Handlers format an exception themselves, so one that contains a secret is not passed to them. Its redacted
-        traceback becomes the ``reason`` field instead.
+        An exception that quotes a secret is replaced with a masked copy that has no local variables, and its masked
+        traceback becomes the ``reason`` field.
         """
-        if self._redact is not None and (redacted := _redacted_traceback(exc_info, self._redact)) is not None:
-            self._write(level, event, fields | {"reason": redacted}, None)
-        else:
-            self._write(level, event, fields, exc_info)
+        error: BaseException | None = exc_info
+        try:
+            if self._redact is not None and (stand_in := stand_in_for(exc_info, self._redact)) is not None:
+                error, fields["reason"] = stand_in, self._redact(_formatted(exc_info))
+        except Exception:  # logging must never raise
+            error, fields["reason"] = None, f"{type(exc_info).__name__}, which could not be searched for secrets"
+        self._write(level, event, fields, error)
 
     def _write(self, level: str, event: str, fields: dict[str, object], error: BaseException | None) -> None:
         try:
@@ -128,7 +128,7 @@ class Logger:
                     and self._deduplicator.record(("logging has failed", describe(exc))) is not None
                 ):
                     exc.add_note(f"this error caused a replikv log line to be lost: {event}")
-                    traceback.print_exception(exc)
+                    traceback.print_exception(exc, chain=self._redact is None)  # its context may quote a secret
 
     def _emit(self, level: str, event: str, fields: dict[str, object], error: BaseException | None) -> None:
         """Pass the line to structlog or ``logging``. Errors from the application's logging setup propagate."""
@@ -186,15 +186,11 @@ def get_logger(
     return Logger(component, bound, Deduplicator(clock), redact)
 
 
-def _redacted_traceback(error: BaseException, redact: Callable[[str], str]) -> str | None:
-    """Return the redacted traceback, or None if the exception can be logged as it is."""
+def _formatted(error: BaseException) -> str:
     try:
-        text = "".join(traceback.format_exception(error))
-    except Exception:  # its class has a ``__getattr__`` that raises KeyError, for example; logging must never raise
-        return redact(describe(error))
-    # Source code can look like a secret, as a URL's template does. Some of structlog's renderers write the ``repr``.
-    quoted = _FRAME.sub("", text), describe(error)
-    return None if all(redact(each) == each.encode(errors="replace").decode() for each in quoted) else redact(text)
+        return "".join(traceback.format_exception(error))
+    except Exception:  # its class has a ``__getattr__`` that raises KeyError, for example
+        return describe(error)
 
 
 def _structlog_method(name: str, component: str, level: str) -> Callable[..., object]:

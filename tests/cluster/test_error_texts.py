@@ -1,6 +1,7 @@
 """The application's errors are stored, shown and logged without secrets or the passwords in URLs."""
 
 import dataclasses
+import traceback
 
 import pytest
 import trio
@@ -150,7 +151,7 @@ async def test_a_secret_in_the_cause_of_an_error_is_not_logged(cluster, autojump
     with capture_logs() as logs:
         await trio.sleep(0.5)
     (line,) = [line for line in logs if line["event"] == "a job has failed"]
-    assert "exc_info" not in line
+    assert MASKED == str(line["exc_info"].__cause__)
     assert all(part in line["reason"] for part in (MASKED, "in work", "RuntimeError: no broker"))
 
 
@@ -206,8 +207,8 @@ async def test_a_schema_error_does_not_quote_a_password(options, cluster, autoju
 
 
 async def test_a_secret_that_overlaps_a_url_does_not_expose_its_password(cluster, autojump_clock):
-    await cluster.store.put("broker/token", "amqp://feed:other@elsewhere/")
-    assert f"{HIDDEN}@mq/" == cluster.job_host.redact(URL)
+    await cluster.store.put("broker/token", "login failed: amqp://feed:other@elsewhere/")
+    assert f"{HIDDEN}@mq/" == cluster.job_host.redact(f"login failed: {URL}")
 
 
 async def test_truncating_a_stored_error_does_not_expose_a_password(cluster, autojump_clock):
@@ -229,6 +230,29 @@ def test_a_huge_error_is_cut_off_without_exposing_a_password():
 )
 def test_a_port_is_not_a_password(text):
     assert text == error_text(text)
+
+
+@pytest.mark.parametrize("start", [job, callback, subscription, background_task, leader])
+async def test_a_masked_failure_still_has_an_exception_with_the_failing_function(start, cluster, autojump_clock):
+    with capture_logs() as logs:
+        await start(cluster)
+        await cluster.store.put("key", 1)
+        await trio.sleep(0.5)
+    text = "".join(traceback.format_exception(next(line["exc_info"] for line in logs if "exc_info" in line)))
+    assert (True, True, False) == (", in fail\n" in text, f"ConnectionError: {MASKED}" in text, "swordfish" in text)
+
+
+async def test_on_error_receives_the_original_of_a_masked_exception(cluster, autojump_clock):
+    error, received = ConnectionError(MESSAGE), []
+
+    def callback(change, password="swordfish"):
+        raise error
+
+    cluster.store.subscribe(callback, on_error=received.append)
+    await cluster.store.put("key", 1)
+    await trio.sleep(0.5)
+    *_, (frame, _) = traceback.walk_tb(error.__traceback__)
+    assert ([error], MESSAGE, "swordfish") == (received, str(error), frame.f_locals["password"])
 
 
 async def logged_failure(cluster, function):

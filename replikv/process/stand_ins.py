@@ -1,0 +1,86 @@
+"""Replaces an exception that quotes a secret with one that is safe to pass to logging handlers.
+
+Handlers format an exception themselves, and some, such as Sentry's, also read the local variables of its frames.
+"""
+
+from __future__ import annotations
+
+import itertools
+import traceback
+import types
+from collections.abc import Callable, Sequence
+from typing import Final
+
+__all__ = ["stand_in_for"]
+
+COPIES_MAX: Final = 32
+"""How many exceptions of a chain or group are copied. All of them are searched."""
+
+ATTRIBUTE_CHARACTERS_MAX: Final = 4_000
+"""How much is searched of an attribute that handlers do not usually show. It may be a whole document."""
+
+_SEPARATOR: Final = "\x1e"
+"""Joins texts so that the secrets are collected only once. It is whitespace, so no password in a URL spans it."""
+
+_BLANK: Final = (lambda: (yield)).__code__
+"""A generator's code. Until a generator starts, its frame has no variables and no link to its caller."""
+
+
+def stand_in_for(error: BaseException, redact: Callable[[str], str]) -> Exception | None:
+    """Return a masked copy of an exception, its causes and its members, or None if none of them quotes a secret.
+
+    The copy has the same type name, files, lines and functions, but no attributes, variables or link to the original.
+    """
+    errors, seen = [error], {id(error)}
+    for each in errors:
+        for linked in (*_members(each), each.__cause__, None if each.__suppress_context__ else each.__context__):
+            if linked is not None and id(linked) not in seen:
+                seen.add(id(linked))
+                errors.append(linked)
+    try:
+        text = _SEPARATOR.join([*map(_message, errors), *map(_details, errors)])
+    except Exception:  # raised by the application's class, so handlers could not format it either
+        return _copy(error, {id(error): ""})
+    if (masked := redact(text)) == text.encode(errors="replace").decode():
+        return None
+    messages = masked.split(_SEPARATOR)
+    if len(messages) != 2 * len(errors):  # a message or a secret contains the separator
+        messages = [""] * len(errors)
+    return _copy(error, dict(itertools.islice(zip(map(id, errors), messages, strict=False), COPIES_MAX)))
+
+
+def _members(error: BaseException) -> Sequence[BaseException]:
+    return error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+
+
+def _message(error: BaseException) -> str:
+    notes = getattr(error, "__notes__", [])
+    message = error.message if isinstance(error, BaseExceptionGroup) else error
+    return "\n".join(map(str, [message, *(notes if isinstance(notes, list | tuple) else [notes])]))
+
+
+def _details(error: BaseException) -> str:
+    """Return the other texts that a handler may show. Sentry prefers ``message`` and ``detail`` to ``str(error)``."""
+    shown = [repr(error), *(str(getattr(error, name, "")) for name in ("message", "detail"))]
+    others = [str(error), *error.args, *vars(error).values(), error.text if isinstance(error, SyntaxError) else None]
+    return "\n".join([*shown, *(each[:ATTRIBUTE_CHARACTERS_MAX] for each in others if isinstance(each, str))])
+
+
+def _copy(error: BaseException | None, messages: dict[int, str]) -> Exception | None:
+    """Copy an exception if ``messages`` has its ID. Each entry is used only once, because chains can have cycles."""
+    if error is None or (message := messages.pop(id(error), None)) is None:
+        return None
+    members = [copy for each in _members(error) if (copy := _copy(each, messages)) is not None]
+    names = {"__module__": type(error).__module__, "__qualname__": type(error).__qualname__}
+    kind = type(type(error).__name__, (ExceptionGroup if members else Exception,), names)
+    result: Exception = kind(message, members) if members else kind(message)
+    result.__cause__, result.__context__ = _copy(error.__cause__, messages), _copy(error.__context__, messages)
+    result.__suppress_context__ = error.__suppress_context__
+    for frame, number in reversed(list(traceback.walk_tb(error.__traceback__))):
+        code, line = frame.f_code, max(number or 0, 0)
+        blank = _BLANK.replace(
+            co_filename=code.co_filename, co_name=code.co_name, co_qualname=code.co_qualname, co_firstlineno=line
+        )
+        generator = types.FunctionType(blank, {"__name__": frame.f_globals.get("__name__")})()
+        result.__traceback__ = types.TracebackType(result.__traceback__, generator.gi_frame, -1, line)
+    return result
