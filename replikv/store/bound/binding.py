@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from replikv.errors import ConfigurationError, SchemaError
 from replikv.machine.ranges import KeyRange
-from replikv.store.bound.annotations import alternatives, notes_of
+from replikv.store.bound.annotations import alternatives, is_unresolved, notes_of
 from replikv.store.bound.assignments import assigned_fields, literal_of
 from replikv.store.bound.attribution import current_attribution
 from replikv.store.bound.caches import guard_caches
@@ -28,12 +28,14 @@ from replikv.store.bound.fields import (
     holds_text,
     is_secret,
     library_of,
+    types_in,
 )
 from replikv.store.bound.libraries import template_of
 from replikv.store.bound.literals import as_written
 from replikv.store.bound.misreadings import misreadings
 from replikv.store.bound.objects import attributes_of, same, update_in_place
-from replikv.store.bound.secrets import HIDDEN, error_text, holds_secret, parts_of, quotes, redact, texts_of
+from replikv.store.bound.quotations import credential_texts, declared_texts
+from replikv.store.bound.secrets import HIDDEN, error_text, holds_secret, quotes, redact, texts_of
 from replikv.store.bound.stored import Stored, StoredValues
 from replikv.store.bound.templates import Version
 
@@ -41,6 +43,9 @@ __all__ = ["Binding", "BoundField", "Refusal", "Values"]
 
 Values: TypeAlias = Mapping[str, bytes | None]
 """Maps each key to its encoded value, or to None if the key is absent."""
+
+_Secrets: TypeAlias = dict[str, tuple[list[Any], list[Any]]]
+"""Maps the key of each field that has any to its declared secrets and its credentials."""
 
 REASON_CHARACTERS_MAX: Final = 300
 
@@ -107,6 +112,8 @@ class Binding:
         """Maps the key of every field, live or not, to the field. A nested object precedes its fields."""
         self.secrets: dict[str, object] = {}
         """Maps the key of each secret field to its original value."""
+        self._opaque: set[str] = set()
+        """The keys of the fields that are secret as a whole, and not just because they contain secrets."""
         self.spellings: dict[str, str] = {}
         """Maps alternative spellings of each field's key to the real key. The alternatives are lowercase versions of
         environment variable names."""
@@ -114,7 +121,8 @@ class Binding:
         names = {self.key_of((*one.path[:-1], one.field.argument)): one for one in self.fields.values()} | self.fields
         exempt = [key for key, one in names.items() if _is_marked_not_secret(one.field)]
         self.credentials = Credentials(self.prefix, {key: _is_credential(one) for key, one in names.items()}, exempt)
-        self._first_secrets = list(self._secrets_of(settings))
+        self._first_secrets = self._secrets_of(settings)
+        self._first_searched: set[str] = set()
         self._names = {name for one in self.fields.values() for name in (one.path[-1], one.field.argument)}
         self.paths = self.select(fields)
         """Maps the key of each live field to its attribute path, in the order of ``fields``."""
@@ -136,7 +144,7 @@ class Binding:
         self.sequence = 0
         """A sequence lock that advances with every update. It is odd while the object may not match ``_shown``."""
         self._assignments: list[str] = []
-        self._former_secrets: deque[frozenset[object]] = deque(maxlen=FORMER_SECRETS_MAX)
+        self._former_secrets: deque[set[str]] = deque(maxlen=FORMER_SECRETS_MAX)
         # The values that tests have overridden, outermost first.
         self._overrides: list[dict[str, Any]] = []
 
@@ -151,7 +159,9 @@ class Binding:
             self.fields[key] = BoundField(path, field, value, is_nested)
             for spelling in ("__".join(path), variables + "__".join(path), "__".join((*above, field.argument))):
                 self.spellings[(self.prefix + spelling).lower()] = key
-            if hidden or not field.shown or is_secret(field.type_with(value)) or holds_secret(value):
+            if hidden or not field.shown or any(map(is_unresolved, types_in(field.type_with(value)))):
+                self._opaque.add(key)
+            if key in self._opaque or is_secret(field.type_with(value)) or holds_secret(value):
                 self.secrets[key] = value
             if is_nested:
                 self._add_fields(nested, value, path, (*within, kind), hidden=hidden or not field.shown)
@@ -321,8 +331,9 @@ class Binding:
 
         ``revealed`` has the result of :meth:`_reveals` for each value that the validator was given.
         """
+        first = list(self._first_secrets.values())
         with contextlib.suppress(RecursionError):
-            if not self._quotes(reason, self._first_secrets, self._first_secrets) and not any(revealed):
+            if not self._quotes(reason, first, first) and not any(revealed):
                 return error_text(reason)[:REASON_CHARACTERS_MAX]
         return f"{self.name} rejected the value; the reason is hidden because it may contain a secret"
 
@@ -410,8 +421,8 @@ class Binding:
         names |= {n for n in wanted.keys() - names if not same(before.get(n, MISSING), made.inputs.get(n, MISSING))}
         # This cannot wait until an error is displayed, because every replaced value would have to be kept until then.
         with contextlib.suppress(RecursionError):
-            old = parts_of(self._secrets_of(self.settings, made.settings))
-            if old and (replaced := old - parts_of(self._secrets_of(made.settings, self.settings))):
+            old = self._searched(self._secrets_of(self.settings, made.settings))
+            if old and (replaced := old - self._searched(self._secrets_of(made.settings, self.settings))):
                 self._former_secrets.append(replaced)
         self.sequence += 1
         try:
@@ -439,19 +450,32 @@ class Binding:
             self._assignments = list(found.values())
         return self._assignments
 
-    def _secrets_of(self, settings: object, other: object = None) -> Iterator[object]:
-        """Yield the secrets and credentials in a version of the object, except in fields it shares with another."""
+    def _secrets_of(self, settings: object, other: object = None) -> _Secrets:
+        """Return the secrets and credentials in a version of the object, except in fields it shares with another."""
+        found: _Secrets = {}
         for key, one in self.fields.items():
             value = self.value_at(one.path, settings)
             is_covered = one.is_nested and type(value) is type(one.initial)  # by the keys of its own fields
             theirs = MISSING if other is None else self.value_at(one.path, other)
             if not is_covered and value is not theirs:
-                yield from [value] if key in self.secrets else ()
-                yield from self.credentials.held_by(key, value, theirs)
+                found[key] = [value] if key in self.secrets else [], self.credentials.held_by(key, value, theirs)
+        return {key: lists for key, lists in found.items() if any(lists)}
+
+    def _searched(self, secrets: _Secrets) -> set[str]:
+        found: set[str] = set()
+        for key, (declared, credentials) in secrets.items():
+            found |= declared_texts(declared, is_opaque=key in self._opaque)
+            found |= credential_texts(credentials, key if self.credentials.fields[key] else "")
+        return found
 
     def known_secrets(self) -> list[object]:
         """Return the original, recent and current secrets and credentials. Thread-safe."""
-        return [*self._first_secrets, *self._secrets_of(self.settings), *self._former_secrets.copy()]
+        return [*self._first_secrets.values(), *self._secrets_of(self.settings).values(), *self._former_secrets.copy()]
+
+    def searched_in_errors(self) -> set[str]:
+        """Return the parts of :meth:`known_secrets` that an error must not quote. Thread-safe."""
+        self._first_searched = self._first_searched or self._searched(self._first_secrets)
+        return self._first_searched.union(self._searched(self._secrets_of(self.settings)), *self._former_secrets.copy())
 
 
 def _is_credential(one: BoundField) -> bool | None:

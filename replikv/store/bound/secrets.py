@@ -12,7 +12,7 @@ import re
 import traceback
 import urllib.parse
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from replikv.process.logs import describe
 from replikv.store.bound.conversion import interpretations, may_be_json
@@ -51,12 +51,16 @@ _LOOKAHEAD_CHARACTERS: Final = 1_001
 """How far to read past that limit to recognize a secret that crosses it: the longest URL password, and its ``@``."""
 
 # A bracket starts an IPv6 address, and digits alone are a port.
-_URL_PASSWORD: Final = re.compile(r"""(://(?!\[)[^\s/:]{0,200}:)(?!\d+(?:[/,?]|["'][,)}\]]|$))\S{1,1000}@""")
+_LOGIN: Final = r"""(://(?!\[)[^\s/:%s]{0,200}:)(?!\d+(?:[/,?]|["'][,)}\]]|$))\S{1,1000}@"""
+_URL_PASSWORD: Final = re.compile(_LOGIN % "")
+_URL_PASSWORD_IN_ERROR: Final = re.compile(_LOGIN % '"')  # an error may quote JSON, in which a quote ends the URL
 
 _GROUP_MARGIN: Final = re.compile(r"\n( {2,24}\| )")  # a traceback shows ten levels of groups
 
 _TOKEN: Final = re.compile(r"[A-Za-z0-9_.~+/=-]*")
 """The usual form of a key, of which a table may have thousands. Only a URL escapes any of these characters."""
+
+_KeyTest: TypeAlias = Callable[[Any, Any], bool] | None
 
 
 def error_text(error: BaseException | str, bindings: Iterable[Binding] = ()) -> str:
@@ -70,13 +74,13 @@ def error_text(error: BaseException | str, bindings: Iterable[Binding] = ()) -> 
     length = len(text) if isinstance(error, str) else ERROR_CHARACTERS_MAX  # a traceback ends with its main point
     if not (text := text[: length + _LOOKAHEAD_CHARACTERS]):
         return ""
-    secrets = [secret for binding in bindings for secret in binding.known_secrets()]
     try:
-        hidden = _find(*_index(secrets, text), text) if secrets else bytearray(len(text))
+        secrets = set[str]().union(*(binding.searched_in_errors() for binding in bindings))
+        hidden = _find(*_index(secrets, text), text)
     except RecursionError:
         return _ALL_HIDDEN
     # Both kinds are found in the original text. Replacing one kind first could make the other unrecognizable.
-    for url in _URL_PASSWORD.finditer(text) if "@" in text else ():
+    for url in _URL_PASSWORD_IN_ERROR.finditer(text) if "@" in text else ():
         start, end = url.end(1), url.end() - len("@")
         hidden[start:end] = b"\1" * (end - start)
     return _replace(text, hidden[:length]).encode(errors="replace").decode()
@@ -139,23 +143,19 @@ def redact(text: str, secrets: Iterable[object]) -> str:
     return redactor(secrets, only_for=text)(text)
 
 
-def redactor(secrets: Iterable[object], only_for: str | None = None) -> Callable[[str], str]:
+def redactor(secrets: Iterable[object], only_for: str = "") -> Callable[[str], str]:
     """Return a function that does what :func:`redact` does, and is faster for several texts."""
     try:
-        by_fragment, lengths = _index(secrets, only_for)
+        by_fragment, lengths = _index(parts_of(secrets), only_for)
     except RecursionError:
         return lambda _: _ALL_HIDDEN
     return lambda text: _replace(text, _find(by_fragment, lengths, text))
 
 
-def _index(secrets: Iterable[object], only_for: str | None) -> tuple[dict[str, list[str]], set[int]]:
+def _index(plain: set[str], only_for: str) -> tuple[dict[str, list[str]], set[int]]:
     """Return the spellings of the secrets, indexed by their starts and ends, and the lengths of those fragments."""
-    parts = parts_of(secrets)
-    if only_for is not None and len(parts) > len(only_for) // 10:  # otherwise, indexing the text takes longer
-        parts = frozenset(_candidates(parts, only_for))
-    plain = {found for part in parts for found in texts_of(part) if found}
     # A traceback indents every line of the exceptions in a group, which splits a secret such as a PEM key.
-    margins = set(_GROUP_MARGIN.findall(only_for or ""))
+    margins = set(_GROUP_MARGIN.findall(only_for))
     indented = {margin.join(secret.splitlines(keepends=True)) for margin in margins for secret in plain}
     by_fragment: dict[str, list[str]] = {}
     for spelling in indented.union(spelling for secret in plain for spelling in _spellings(secret)):
@@ -164,23 +164,18 @@ def _index(secrets: Iterable[object], only_for: str | None) -> tuple[dict[str, l
     return by_fragment, set(map(len, by_fragment))
 
 
-def _candidates(parts: Iterable[object], text: str) -> Iterator[object]:
-    """Leave out the keys whose start and end are not in a text, without working out their spellings."""
-    length = FRAGMENT_CHARACTERS_MIN // len("%2F")  # a fragment has this many characters, even if all are escaped
-    pieces = {"", *(text[start : start + size + 1] for start in range(len(text)) for size in range(length))}
-    for part in parts:
-        if type(part) is str and _TOKEN.fullmatch(part) and not may_be_json(part):
-            marked = part.replace("+", "/").replace("=", "/")
-            if not pieces.issuperset(marked[:length].split("/")) and not pieces.issuperset(marked[-length:].split("/")):
-                continue
-        yield part
+def parts_of(secrets: Iterable[object], is_secret_key: _KeyTest = None) -> set[str]:
+    """Return the texts that the secrets consist of, and the password of each URL among them.
 
-
-def parts_of(secrets: Iterable[object]) -> frozenset[object]:
-    """Return the plain values that the secrets consist of."""
-    found: set[object] = set()
-    _add_parts(secrets, found)
-    return frozenset(found)
+    ``is_secret_key`` is called with each entry of a dict that is not itself a secret. By default, every key is secret.
+    """
+    found: set[str] = set()
+    _add_parts(secrets, found, is_secret_key)
+    for text in [text for text in found if "@" in text]:
+        with contextlib.suppress(ValueError):
+            password = urllib.parse.urlsplit(text).password or ""
+            found |= {password, urllib.parse.unquote(password)}
+    return found - {""}
 
 
 def _find(by_fragment: dict[str, list[str]], lengths: set[int], text: str) -> bytearray:
@@ -224,40 +219,42 @@ def _beginnings(text: str, secret: str) -> Iterator[tuple[int, int]]:
             yield start, end
 
 
-def _add_parts(secrets: Iterable[Any], found: set[object]) -> None:
-    """Collect the plain values in secrets, each of which may be an object such as a URL, or a list of objects."""
+def _add_parts(secrets: Iterable[Any], found: set[str], is_secret_key: _KeyTest) -> None:
+    """Collect the texts in secrets, each of which may be an object such as a URL, or a list of objects."""
     for value in secrets:
-        if type(value) is str or type(value) is int:
-            found.add(value)
+        if type(value) is str:
+            found.update(texts_of(value) if may_be_json(value) else (value, value.strip()))
         elif hasattr(value, "get_secret_value"):
-            _add_parts([value.get_secret_value()], found)
+            _add_parts([value.get_secret_value()], found, None)
         elif isinstance(value, dict):
-            _add_parts([*value.values(), *value], found)
+            keys = [key for key, item in [*value.items()] if is_secret_key is None or is_secret_key(key, item)]
+            _add_parts([*value.values(), *keys], found, is_secret_key)
         elif isinstance(value, list | tuple | set | frozenset):
-            _add_parts(list(value), found)
+            _add_parts(list(value), found, is_secret_key)
         elif library_of(type(value)):
-            _add_parts([getattr(value, name, None) for name in _secret_fields(value.__class__)], found)
+            for name, is_shown in _secret_fields(value.__class__):
+                _add_parts([getattr(value, name, None)], found, is_secret_key if is_shown else None)
         elif isinstance(value, bytes):
-            found |= {value, value.decode(errors="replace")}
+            found.update(texts_of([value, value.decode(errors="replace")]))
         elif value is not None and not isinstance(value, bool):
-            found.add(value if isinstance(value, int) else str(value))
+            found.update(texts_of(value if isinstance(value, int) else str(value)))
 
 
 @functools.lru_cache(256)
-def _secret_fields(kind: Any) -> list[str]:
-    return [name for name, field in fields_of(kind).items() if not field.shown or is_secret(field.annotation)]
+def _secret_fields(kind: Any) -> list[tuple[str, bool]]:
+    return [(name, one.shown) for name, one in fields_of(kind).items() if not one.shown or is_secret(one.annotation)]
 
 
 def _spellings(secret: str) -> set[str]:
     if _TOKEN.fullmatch(secret):
         quoted = secret.replace("+", "%2B").replace("=", "%3D")
         return {secret, quoted, quoted.replace("/", "%2F")}
-    found = {secret}
-    with contextlib.suppress(ValueError):
-        if password := urllib.parse.urlsplit(secret).password:
-            found |= {password, urllib.parse.unquote(password)}
-    for each in found.copy():
-        data = each.encode(errors="replace")
-        found |= {repr(each)[1:-1], repr(f'"{each}')[2:-1], repr(data)[2:-1], json.dumps(each)[1:-1]}
-        found |= {urllib.parse.quote(data), urllib.parse.quote(data, safe=""), urllib.parse.quote_plus(data)}
-    return found
+    data = secret.encode(errors="replace")
+    escaped = repr(secret)[1:-1], repr(f'"{secret}')[2:-1], repr(data)[2:-1], json.dumps(secret)[1:-1]
+    return {
+        secret,
+        *escaped,
+        urllib.parse.quote(data),
+        urllib.parse.quote(data, safe=""),
+        urllib.parse.quote_plus(data),
+    }

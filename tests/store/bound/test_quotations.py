@@ -1,0 +1,146 @@
+"""Which parts of secrets and credentials are masked in error texts, and that listings hide all of them."""
+
+import dataclasses
+import json
+import urllib.parse
+from typing import Any
+
+import pytest
+import trio
+from pydantic import BaseModel, Secret, SecretStr
+from structlog.testing import capture_logs
+
+from replikv import Cluster
+from replikv.control.operations import Operations
+from replikv.recipes import Schedule
+from replikv.store.bound.secrets import HIDDEN, error_text
+
+KEY = "Zq81xLw0Zq81xLw0"
+DSN = "postgresql://reporting_user:Zq81xLw0@db.internal.example:5432/app"
+WEBHOOK = f"https://hooks.chat.example/services/T0/{KEY}"
+UUID = "0b9e6c1e-7a41-4f0e-9d55-1c2b3a4d5e6f"
+ORDER = '{"site":"https://shop.example","email":"ann@shop.example"}'
+
+
+@dataclasses.dataclass
+class Tenant:
+    keys: dict[str, SecretStr] = dataclasses.field(default_factory=dict)
+    pins: dict[str, int] = dataclasses.field(default_factory=dict, repr=False)
+
+
+def bind(cluster, name, value, annotation=Any, **options):
+    field = dataclasses.field(default_factory=lambda: value, **options)
+    cluster.bind("s/", dataclasses.make_dataclass("Shop", [(name, annotation, field)])())
+
+
+def masked(text, *args, **options):
+    cluster = Cluster("a")
+    bind(cluster, *args, **options)
+    return cluster.job_host.redact(text)
+
+
+HARMLESS = {
+    "version": ("S3_SIGNATURE", "v4", "no IPv4 address"),
+    "wildcard": ("api_origins", ["*"], "SELECT * failed"),
+    "wildcard_in_json": ("api_origins", '["*"]', "SELECT * failed"),
+    "api_path": ("API_V1_STR", "/api/v1", "503 for https://rates.example/api/v1/latest"),
+    "strategy": ("SMTP_AUTH_STRATEGY", "STARTTLS", "STARTTLS is not supported"),
+    "locations": ("tokenLocations", ["headers", "cookies"], "too many headers"),
+    "other_host": ("TOKEN_URL", "https://api.partner.example/oauth/token", "https://api.rates.example/latest"),
+    "other_path": ("TOKEN_URL", "https://api.partner.example/oauth/token", "https://api.partner.example/orders"),
+    "host_alone": ("PARTNER_API", "https://api.partner.example:8443/", "https://api.partner.example:8443/orders"),
+    "dsn": ("DB_DSN", DSN, "/app/main.py: reporting_user cannot reach postgresql://db.internal.example:5432"),
+    "declared_scheme": ("database", SecretStr(DSN), "cannot reach postgresql://replica/reports"),
+    "declared_https": ("hook", SecretStr("https://api.partner.example/x"), "https://api.rates.example/latest"),
+    "dict_key": ("api_keys", {"openai": SecretStr(KEY), UUID: SecretStr(KEY)}, f"openai rejected {UUID}"),
+    "credential_dict_key": ("api_keys", {"openai": KEY, "eu-west-1": KEY}, "openai is down in eu-west-1"),
+    "nested_dict_key": ("tenants", [Tenant(keys={"openai": SecretStr(KEY)})], "openai is down"),
+    "asterisks": ("api_keys", {"openai": SecretStr(KEY)}, "*" * 20),
+    "json": ("discount", 0, f"422: {ORDER}"),
+}
+
+
+@pytest.mark.parametrize("case", HARMLESS)
+async def test_an_error_that_quotes_no_secret_is_logged_as_it_is(case, autojump_clock):
+    name, value, message = HARMLESS[case]
+    error = ConnectionError(message)
+    async with Cluster("a") as cluster:
+        bind(cluster, name, value)
+
+        @Schedule(cluster).every(days=1)
+        async def work():
+            raise error
+
+        with capture_logs() as logs:
+            await trio.sleep(0.5)
+        assert message == cluster.job_host.redact(message)
+    assert [(error, None)] == [(line["exc_info"], line.get("reason")) for line in logs if "exc_info" in line]
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "text", "expected"),
+    [
+        ("pin", SecretStr("1"), "127.0.0.1 refused", "127.0.0.# refused"),
+        ("DB_PASSWORD", SecretStr("postgres"), "unknown host postgres", "unknown host #"),
+        ("SECRET_KEY", "test", "latest", "la#"),
+        ("AUTH_STRATEGY", SecretStr("TLS"), "TLS failed", "# failed"),
+        ("AUTH_STRATEGY", KEY, f"bad {KEY}", "bad #"),
+        ("AUTH_STRATEGY", "ann:letmein", "bad ann:letmein", "bad #"),
+        ("AUTH_STRATEGY", {"basic": "letmein"}, "bad letmein", "bad #"),
+        ("model", {"api_key": "letmein"}, "bad letmein", "bad #"),
+        *[(name, "letmein", "bad letmein", "bad #") for name in ("SECRET_KEY_BASE", "API_KEY_V2", "auth_header")],
+        ("WEBHOOK_SECRET", WEBHOOK, WEBHOOK, "https://hooks.chat.example#"),
+        ("WEBHOOK_SECRET", WEBHOOK, f"url: /services/T0/{KEY}", "url: #"),
+        ("WEBHOOK_SECRET", WEBHOOK, urllib.parse.quote_plus(WEBHOOK), "https%3A%2F%2Fhooks.chat.example#"),
+        ("ALERT_KEY", "https://push.example/k8Zq/", "https://push.example/k8Zq", "https://push.#"),
+        ("MAPS_API", "https://maps.example?code=letmein", "/?code=letmein", "/#"),
+        ("SENTRY_DSN", f"https://{KEY}@sentry.example", f"bad key {KEY}", "bad key #"),
+        ("GIT_AUTH", f"https://{KEY}:x@git.example", f"https://{KEY}:x@git.example", "https://#:#@git.example"),
+        ("DB_DSN", DSN, "bad password Zq81xLw0", "bad password #"),
+        ("DB_DSN", "sqlserver://db;password=letmein", "sqlserver://db;password=letmein", "sqlserver://db#"),
+        ("database", SecretStr(DSN), f"{DSN} Zq81xLw0", "postgresql://# #"),
+        ("hook", SecretStr("https://k8zq.hooks.example/x"), "no host k8zq.hooks.example", "no host #"),
+        ("api_keys", {KEY: "ann"}, f"bad {KEY}", "bad #"),
+        ("quotas", {SecretStr("letmein"): 1}, "bad letmein", "bad #"),
+        ("quotas", Secret[dict]({"letmein": 1}), "bad letmein", "bad #"),
+        ("tenants", [Tenant(pins={"letmein": 1})], "bad letmein", "bad #"),
+    ],
+)
+def test_secrets_and_real_credentials_are_masked(name, value, text, expected):
+    assert expected.replace("#", HIDDEN) == masked(text, name, value)
+
+
+@pytest.mark.parametrize("options", [{"repr": False}, {"annotation": "Undefined"}], ids=str)
+def test_the_keys_of_a_field_that_is_secret_as_a_whole_are_masked(options):
+    assert f"bad {HIDDEN}" == masked("bad letmein", "quotas", {"letmein": 1}, **options)
+
+
+def test_a_password_is_masked_in_json_after_a_url_without_one():
+    text = '{"site":"https://shop.example","db":"pg://ann:%s@db"}'
+    assert text % HIDDEN == error_text(text % "letmein")
+
+
+async def test_the_same_parts_of_a_replaced_credential_are_masked(autojump_clock):
+    async with Cluster("a") as cluster:
+        bind(cluster, "WEBHOOK_SECRET", "")
+        for value in WEBHOOK, "v4", "":
+            await cluster.store.put("s/WEBHOOK_SECRET", value)
+        assert f"IPv4 https://hooks.chat.example{HIDDEN}" == cluster.job_host.redact(f"IPv4 {WEBHOOK}")
+
+
+async def test_a_listing_hides_what_is_not_masked_in_errors(autojump_clock):
+    class Shop(BaseModel):
+        API_V1_STR: str = "/api/v1"
+        password: str = "xyz"
+        PARTNER_API: str = "https://api.partner.example"
+        api_keys: dict[str, SecretStr] = {"openai": SecretStr(KEY)}
+        note: str = f"see {ORDER}"
+        summary: str = ""
+
+        def model_post_init(self, context):
+            self.summary = " ".join([self.API_V1_STR, self.password, self.PARTNER_API, *self.api_keys])
+
+    async with Cluster("a") as cluster:
+        cluster.bind("s/", Shop())
+        listing = json.dumps(await Operations(cluster, None).settings())
+    assert [] == [text for text in ("/api/v1", "xyz", "api.partner", "openai", "ann@") if text in listing]
