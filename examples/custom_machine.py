@@ -34,7 +34,7 @@ class Bank(StateMachine):
     def new_balance(self, name: str, amount: int) -> int:
         """Return the new balance, or raise ValueError if it would be negative.
 
-        Every replica raises the same error, and the caller receives it as an EncodingError.
+        Every replica raises the same error, and the caller receives it as the cause of an EncodingError.
         """
         balance = self.accounts.get(name, 0) + amount
         if balance < 0:
@@ -110,7 +110,7 @@ async def main(directory: Path) -> None:
         try:
             await a.propose(b"ann -9")
         except EncodingError as error:
-            print("refused by every replica:", error)
+            print(f"refused by every replica: {error}: {error.__cause__}")
 
         for name in MEMBERS:  # upgrade one peer at a time while the others keep running
             await clusters[name].shutdown()
@@ -122,7 +122,9 @@ async def main(directory: Path) -> None:
         while a.machine_version < 2:  # noqa: ASYNC110  # until the leader sees that every member is upgraded
             await asyncio.sleep(SETTINGS.heartbeat_interval_s)
         await a.propose(b"ann > bob 2")
-        print("version 2 is in use: ann has", (await a.propose(b"ann +0")).decode())
+        print("version 2 is in use: ann has", await a.query(lambda bank: bank.accounts["ann"]))
+        # A query runs between two commands, so it never sees half of a transfer.
+        print("the total is still", await clusters["b"].query(lambda bank: sum(bank.accounts.values())))
     finally:
         await asyncio.gather(*(cluster.shutdown() for cluster in clusters.values()))
 

@@ -67,6 +67,12 @@ _BRIDGED_PASSAGES: Final = {
             " cluster."
         ),
     },
+    "Cluster.query": {
+        "The function must be synchronous.": (
+            "The function must be synchronous. It runs in the peer's thread, so it must be fast and must not call the"
+            " cluster."
+        ),
+    },
     "ServiceRegistry.balancer": {
         "propagates to the caller.": (
             "propagates to the caller. These functions run in the peer's thread, so they must be fast and must not call"

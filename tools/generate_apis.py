@@ -479,6 +479,8 @@ class Writer:
             run = f"{self.use('replikv.bridge.blocks', 'in_context')}(fn)"
             partial = self.use("functools", "partial")
             return f"{self.api.await_prefix}self._call({timeout}{partial}({target}, {run}, *args))"
+        if member == "query":
+            passed = passed.replace("function", f"{self.use('replikv.bridge.blocks', 'in_context')}(function)")
         if member == "on_change":
             return "self._for_read()._on_change(key, retries, self._invoker())"
         if self.api.is_blocking and f"{name}.{member}" in ENDING:

@@ -7,13 +7,14 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Self, TypeVar
+from typing import Any, Self, TypeVar
 
 import replikv
 from replikv import Backup, Compare, Metrics, Outcome, Settings, StateMachine, Status, Transport
 from replikv.aio.base import Wrapper
 from replikv.aio.lifecycle import ClusterBase
 from replikv.aio.store import Lease
+from replikv.bridge.blocks import in_context
 from replikv.cluster.callbacks import CallbackFunction
 from replikv.process.unentered import must_enter_if_tested
 
@@ -379,14 +380,33 @@ class Cluster(ClusterBase):
         has applied it. If the call is cancelled, the command may have been applied, or may be applied later.
 
         Raises:
-            EncodingError: The command is not bytes, or the state machine raised an exception (on every peer). Nothing
-                was changed.
+            EncodingError: The command is not bytes, or ``apply`` raised the exception in ``__cause__`` (on every peer).
+                Nothing was changed, unless the message says that ``apply`` returned neither bytes nor None.
             ValueTooLargeError: The command is larger than ``settings.command_bytes_max``.
             ConfigurationError: The cluster was created without ``machine=``.
             UnavailableError: The command was not applied within ``settings.request_timeout_s``, and never will be.
             OutcomeUnknownError: The command may have been applied, or may be applied later.
         """
         return await self._call(self._wrapped.propose, command)
+
+    async def query(self, function: Callable[[Any], T], *, local: bool = False) -> T:
+        """Call a function with your StateMachine, between two commands, and return its result or raise its exception.
+
+        ::
+
+            total = await cluster.query(lambda bank: sum(bank.accounts.values()))
+
+        The read is linearizable, like ``store.get``. With ``local=True``, it needs no quorum but may be stale, like
+        ``store[key]``. A cancelled call has no side effects.
+
+        The function must be synchronous. It runs in the peer's thread, so it must be fast and must not call the
+        cluster. It must not change the state machine, and must copy any mutable state that it returns.
+
+        Raises:
+            ConfigurationError: There is no ``machine=``, or the function returned a coroutine or a generator.
+            UnavailableError: There was no quorum within ``settings.request_timeout_s``.
+        """
+        return await self._call(self._wrapped.query, in_context(function), local=local)
 
     @property
     def machine_version(self) -> int:
@@ -556,15 +576,15 @@ class Cluster(ClusterBase):
         """Take a snapshot of this peer's state now, and return once it is durable.
 
         Peers also take snapshots automatically. If the call is cancelled, the snapshot is still completed. Raises
-        ClusterClosedError if the cluster is not running, and UnavailableError in a worker that has had no quorum since
-        it started. An in-memory peer only compacts its log.
+        ClusterClosedError if the cluster is not running, StorageError if your StateMachine's ``snapshot`` fails, and
+        UnavailableError in a worker that has had no quorum since it started. An in-memory peer only compacts its log.
 
         With ``workers``, and inside :meth:`connect`, the host's peer takes the snapshot, which covers this process's
-        earlier writes and needs no quorum. If that is impossible, the call logs a ``snapshot not confirmed`` warning
-        with the reason, and returns normally. For example, this host may have no data or a full disk, or its peer may
-        run in another process without a control socket. The call waits up to ``settings.request_timeout_s`` for that
-        peer to respond and catch up, and two more minutes for it to write. If this process already has a request in
-        progress, those limits apply once it ends.
+        earlier writes and needs no quorum. If replikv cannot do that, it logs a ``snapshot not confirmed`` warning with
+        the reason, and returns normally. For example, this host may have no data or a full disk, or its peer may run in
+        another process without a control socket. The call waits up to ``settings.request_timeout_s`` for that peer to
+        respond and catch up, and two more minutes for it to write. If this process already has a request in progress,
+        those limits apply once it ends.
         """
         return await self._call(self._wrapped.snapshot)
 
@@ -575,8 +595,9 @@ class Cluster(ClusterBase):
         only what this peer has applied, which works without a quorum but may miss recent writes.
 
         The cluster keeps running while the backup is written to a temporary file next to ``path``. Once that file is
-        durable, it is renamed to ``path``, replacing any existing file. A cancelled call leaves no file behind. The
-        file belongs to the user who runs this process, even if that is root.
+        durable, it is renamed to ``path``, replacing any existing file. A cancelled call leaves no file behind, and
+        neither does an exception in your StateMachine's ``snapshot``, which propagates. The file belongs to the user
+        who runs this process, even if that is root.
 
         ``replikv restore`` creates a new cluster from a backup, and ``replikv export`` converts a backup to JSON Lines.
         Do not use a backup to move a peer to another host; have a new peer join instead.

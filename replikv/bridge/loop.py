@@ -29,6 +29,7 @@ from replikv.bridge.puts import begin_put
 from replikv.bridge.switching import LATE_S, SwitchIntervalTuner
 from replikv.cluster.cluster import Cluster
 from replikv.cluster.lifecycle import Lifecycle
+from replikv.cluster.machine_calls import InvalidResultError
 from replikv.cluster.tokens import LateResult, local_token
 from replikv.errors import ClusterClosedError, ConfigurationError, OutcomeUnknownError, ReplikvError, UnavailableError
 from replikv.peer.requests.outcomes import Outcome
@@ -136,6 +137,8 @@ class Call:
             return None
         if self.error is None:
             return Outcome(True, self.value if getattr(self.function, "__func__", None) is Cluster.propose else b"")
+        if isinstance(self.error, InvalidResultError):
+            return Outcome(True)
         if isinstance(self.error, OutcomeUnknownError | ClusterClosedError | CallCancelledError):
             return self.error
         return Outcome(False, reason=str(self.error))

@@ -16,30 +16,24 @@ from replikv.cluster.config import ClusterConfig, check_address, check_node_id
 from replikv.cluster.environment import arguments_from_env, can_create, has_data_dir, is_sandboxed
 from replikv.cluster.instances import created, created_from_env
 from replikv.cluster.lifecycle import Lifecycle
+from replikv.cluster.machine_calls import propose_command, query_machine
 from replikv.cluster.runner import Runner
 from replikv.cluster.states import State
 from replikv.cluster.tokens import resolve_token
 from replikv.errors import (
     ClusterClosedError,
     ConfigurationError,
-    EncodingError,
-    UnavailableError,
-    ValueTooLargeError,
-    cli_message,
-    with_cli_message,
 )
 from replikv.jobs.host import JobHost
 from replikv.jobs.status import job_findings, job_notices
 from replikv.machine.base import StateMachine
-from replikv.machine.envelope import CommandKind, ResultStatus
+from replikv.machine.custom import raising_original
 from replikv.peer.membership.attributes import LEARNER
 from replikv.peer.monitoring.metrics import Metrics
 from replikv.peer.monitoring.status import Status
 from replikv.peer.peer import Peer
 from replikv.peer.requests.outcomes import Outcome
-from replikv.peer.snapshots.backup import back_up
 from replikv.process.callers import repeatable
-from replikv.process.logs import get_logger
 from replikv.process.unentered import must_enter_if_tested
 from replikv.raft.membership import ChangeKind, MemberChange
 from replikv.settings import Settings
@@ -486,29 +480,34 @@ class Cluster(ClusterBase):
         has applied it. If the call is cancelled, the command may have been applied, or may be applied later.
 
         Raises:
-            EncodingError: The command is not bytes, or the state machine raised an exception (on every peer). Nothing
-                was changed.
+            EncodingError: The command is not bytes, or ``apply`` raised the exception in ``__cause__`` (on every peer).
+                Nothing was changed, unless the message says that ``apply`` returned neither bytes nor None.
             ValueTooLargeError: The command is larger than ``settings.command_bytes_max``.
             ConfigurationError: The cluster was created without ``machine=``.
             UnavailableError: The command was not applied within ``settings.request_timeout_s``, and never will be.
             OutcomeUnknownError: The command may have been applied, or may be applied later.
         """
-        peer = self._open_peer()
-        if self._runner.config.machine is None:
-            raise ConfigurationError("this cluster has no StateMachine; create it with Cluster(..., machine=...)")
-        if not isinstance(command, bytes):
-            raise EncodingError(f"a command must be bytes, not {type(command).__name__}")
-        if len(command) > self._lifecycle.settings.command_bytes_max:
-            raise ValueTooLargeError(
-                f"the command has {len(command)} bytes, but Settings.command_bytes_max is"
-                f" {self._lifecycle.settings.command_bytes_max}; split the command, or raise the limit on every peer"
-            )
-        if not peer.replica.cluster_settings.versions.machine:
-            await peer.wait_machine()
-        result = await peer.propose(CommandKind.CUSTOM, command)
-        if result[0] != ResultStatus.OK:
-            raise EncodingError(result[1:].decode(errors="replace"))
-        return result[1:]
+        return await propose_command(self._open_peer(), command)
+
+    @repeatable
+    async def query(self, function: Callable[[Any], T], *, local: bool = False) -> T:
+        """Call a function with your StateMachine, between two commands, and return its result or raise its exception.
+
+        ::
+
+            total = await cluster.query(lambda bank: sum(bank.accounts.values()))
+
+        The read is linearizable, like ``store.get``. With ``local=True``, it needs no quorum but may be stale, like
+        ``store[key]``. A cancelled call has no side effects.
+
+        The function must be synchronous. It must not change the state machine, and must copy any mutable state that it
+        returns.
+
+        Raises:
+            ConfigurationError: There is no ``machine=``, or the function returned a coroutine or a generator.
+            UnavailableError: There was no quorum within ``settings.request_timeout_s``.
+        """
+        return await query_machine(self._open_peer(), function, local=local)
 
     @property
     def machine_version(self) -> int:
@@ -723,11 +722,11 @@ class Cluster(ClusterBase):
         """Take a snapshot of this peer's state now, and return once it is durable.
 
         Peers also take snapshots automatically. If the call is cancelled, the snapshot is still completed. Raises
-        ClusterClosedError if the cluster is not running, and UnavailableError in a worker that has had no quorum since
-        it started. An in-memory peer only compacts its log.
+        ClusterClosedError if the cluster is not running, StorageError if your StateMachine's ``snapshot`` fails, and
+        UnavailableError in a worker that has had no quorum since it started. An in-memory peer only compacts its log.
 
         With ``workers``, and inside :meth:`connect`, the host's peer takes the snapshot, which covers this process's
-        earlier writes and needs no quorum. If that is impossible, the call logs a ``snapshot not confirmed`` warning
+        earlier writes and needs no quorum. If replikv cannot do that, it logs a ``snapshot not confirmed`` warning
         with the reason, and returns normally. For example, this host may have no data or a full disk, or its peer may
         run in another process without a control socket. The call waits up to ``settings.request_timeout_s`` for that
         peer to respond and catch up, and two more minutes for it to write. If this process already has a request in
@@ -743,8 +742,9 @@ class Cluster(ClusterBase):
         only what this peer has applied, which works without a quorum but may miss recent writes.
 
         The cluster keeps running while the backup is written to a temporary file next to ``path``. Once that file is
-        durable, it is renamed to ``path``, replacing any existing file. A cancelled call leaves no file behind.
-        The file belongs to the user who runs this process, even if that is root.
+        durable, it is renamed to ``path``, replacing any existing file. A cancelled call leaves no file behind,
+        and neither does an exception in your StateMachine's ``snapshot``, which propagates. The file belongs to the
+        user who runs this process, even if that is root.
 
         ``replikv restore`` creates a new cluster from a backup, and ``replikv export`` converts a backup to JSON Lines.
         Do not use a backup to move a peer to another host; have a new peer join instead.
@@ -755,24 +755,8 @@ class Cluster(ClusterBase):
                 directory failed, in which case the backup is complete.
             ClusterClosedError: The cluster is not running.
         """
-        peer = self._open_peer()
-        try:
-            peer.check_thread()
-            if not local:
-                await peer.barrier()
-        except UnavailableError as exc:
-            advice = "you can back up the state that this peer has applied"
-            if self._runner.data_dir is not None:
-                advice += (
-                    ". If the majority is permanently lost, stop this peer, then use 'replikv export"
-                    f" {self._runner.data_dir}' to export its data or 'replikv recover' to create a new cluster from"
-                    " it"
-                )
-            error = UnavailableError(f"no backup was written: {exc}. With local=True, {advice}")
-            raise with_cli_message(error, f"no backup was written: {cli_message(exc)}. With --local, {advice}") from exc
-        backup = await back_up(peer.replica, peer.identity, path)
-        get_logger("backup").info("backup taken", path=os.fspath(path), revision=backup.revision, keys=backup.keys)
-        return backup
+        with raising_original():
+            return await self._open_peer().backup(path, self._runner.data_dir, local=local)
 
     def digest(self) -> tuple[int, str]:
         """Return the number of commands this replica has applied, and the SHA-256 hex digest of its entire state.

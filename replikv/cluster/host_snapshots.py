@@ -21,6 +21,7 @@ from replikv.control.async_client import CallError, open_client
 from replikv.control.local import discard
 from replikv.control.operations import Operations, call
 from replikv.errors import ClusterClosedError, ReplikvError, StorageError
+from replikv.machine.custom import MachineSnapshotError
 from replikv.peer.peer import Peer
 from replikv.process.logs import get_logger
 from replikv.settings import Settings
@@ -41,6 +42,7 @@ class _Request:
     index: int = 0
     done: trio.Event = field(default_factory=trio.Event)
     is_aborted: bool = True
+    failure: MachineSnapshotError | None = None
 
 
 class HostSnapshots:
@@ -64,6 +66,8 @@ class HostSnapshots:
             self._next = request
         await peer.snapshot()
         await request.done.wait()
+        if request.failure is not None:
+            raise request.failure
         if request.is_aborted:
             raise ClusterClosedError(f"{peer.node_id} was closed before the snapshot was taken")
 
@@ -78,6 +82,8 @@ class HostSnapshots:
             if reason:
                 get_logger("snapshots", node=node_id).warning("snapshot not confirmed", reason=reason)
             request.is_aborted = False
+        except MachineSnapshotError as exc:
+            request.failure = exc
         finally:
             request.done.set()
 
@@ -98,7 +104,11 @@ class HostSnapshots:
                         waiting.deadline, attempts = math.inf, attempts + 1
                         await ask("snapshot", {})
                         return ""
-                except Exception as exc:  # nothing may escape, because it would stop this process's peer
+                except MachineSnapshotError:
+                    raise
+                except Exception as exc:  # nothing else may escape, because it would stop this process's peer
+                    if isinstance(exc, CallError) and exc.kind == MachineSnapshotError.__name__:
+                        raise MachineSnapshotError(str(exc)) from None
                     if not _is_transient(exc):
                         return str(exc) or repr(exc)
                     problem = f"cannot be reached ({exc})"

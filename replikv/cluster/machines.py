@@ -1,16 +1,21 @@
-"""Carries the application's StateMachine from one run of a cluster to the next."""
+"""Carries the application's StateMachine from one run of a cluster to the next, and logs its exceptions."""
 
 from __future__ import annotations
 
 import copy
+import traceback
+from collections.abc import Callable
 from typing import Final
+
+import trio
 
 from replikv.errors import ConfigurationError
 from replikv.machine.base import StateMachine
 from replikv.machine.replica import Replica
 from replikv.process.forks import ForkGuard
+from replikv.process.logs import Deduplicator, get_logger
 
-__all__ = ["MachineKeeper", "copy_machine"]
+__all__ = ["MachineErrors", "MachineKeeper", "copy_machine"]
 
 _fork_guard: Final = ForkGuard()
 """Keeps a child from inheriting a half-applied command, or a lock that ``apply`` holds."""
@@ -66,6 +71,29 @@ class MachineKeeper:
             self._replica = replica
             if may_be_inherited:
                 replica.custom_guard = _fork_guard.lock
+
+
+class MachineErrors:
+    """Logs the exceptions that one replica's state machine raises."""
+
+    def __init__(self, node_id: str, redact: Callable[[str], str]) -> None:
+        self._log = get_logger("machine", clock=trio.current_time, redact=redact, node=node_id)
+        self._recent = Deduplicator(trio.current_time)
+
+    def log(self, method: str, position: int, error: Exception) -> None:
+        """Implement :attr:`Replica.on_custom_error`.
+
+        Repeats are recognized by their class and traceback. Refusals tend to differ in their messages, and would
+        otherwise be slow to mask and crowd out a rare exception.
+        """
+        lines = [f"{frame.f_code.co_name}:{line}" for frame, line in traceback.walk_tb(error.__traceback__)]
+        if (repeated := self._recent.record((method, type(error).__qualname__, *lines))) is None:
+            return
+        log = self._log.bind(position=position, **({"repeated": repeated} if repeated else {}))
+        if method == "apply":
+            log.exception("state machine refused a command", exc_info=error, level="info")
+        else:
+            log.exception("state machine snapshot failed", exc_info=error)
 
 
 def copy_machine(machine: StateMachine | None) -> StateMachine | None:

@@ -20,7 +20,7 @@ from replikv.cluster.config import ClusterConfig
 from replikv.cluster.environment import is_sandboxed
 from replikv.cluster.guests import guest_config, run_guest
 from replikv.cluster.host_snapshots import HostSnapshots
-from replikv.cluster.machines import MachineKeeper
+from replikv.cluster.machines import MachineErrors, MachineKeeper
 from replikv.cluster.registrations import Registrations
 from replikv.cluster.startup import Startup
 from replikv.cluster.state_dir import create_for_workers, prepare_state_dir
@@ -341,6 +341,7 @@ class Runner:
             storage.close()
             raise
         self._machines.attach(peer.replica, may_be_inherited=(self._worker or self).config.from_env)
+        peer.replica.on_custom_error = MachineErrors(peer.node_id, self.registrations.bindings.redact).log
         self.created_peer, peer.needs_check = peer, self.registrations.bindings.may_concern
         if self._worker is None:  # the application's holders never use the host's peer
             peer.lease_holders.watchdog = self.registrations.holders

@@ -569,7 +569,7 @@ class Operations:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._report_size, Path(path))
             try:
-                backup = await self._cluster.backup(path, local=local)
+                backup = await self._lifecycle.open_peer().backup(path, self._lifecycle.runner.data_dir, local=local)
             except ReplikvError as exc:  # re-raised below, so that the nursery does not wrap it in an ExceptionGroup
                 failure = exc
             nursery.cancel_scope.cancel()

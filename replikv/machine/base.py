@@ -42,13 +42,16 @@ class StateMachine(abc.ABC):
         return b""
 
     @abc.abstractmethod
-    def apply(self, position: int, command: bytes) -> bytes:
-        """Apply one command and return its result.
+    def apply(self, position: int, command: bytes) -> bytes | None:
+        """Apply one command and return its result. None stands for an empty result.
 
         ``position`` increases by one for each command in the log. There are gaps, because the state machine receives
         only its own commands, and because a cluster recovery skips ahead. An exception also counts as a result, and is
         the same on every peer: the caller receives an error, and the next command is applied as usual. A command that
         raises must leave the state unchanged.
+
+        Do not notify the application or read the map here. Commands are replayed at startup, skipped by a replica that
+        loads a snapshot, and applied to a second copy of the state machine in one worker on each host.
         """
 
     @abc.abstractmethod
@@ -56,9 +59,12 @@ class StateMachine(abc.ABC):
         """Return an iterator over the serialized state, in chunks.
 
         The state is captured when this method is called, not when the first chunk is read, so commands applied in the
-        meantime must not affect the chunks. Equal states must produce identical bytes. Each chunk should be small
-        (64 KiB is a good size) and take under a millisecond to produce. Chunk boundaries are not preserved; see
-        :meth:`restore`. The iterator may be discarded before it is exhausted, and must then release its resources.
+        meantime must not affect the chunks. If the method itself uses ``yield``, all of its chunks are read at once, so
+        it needs no copy of the state. Any other iterator is read gradually, which suits a large state.
+
+        Equal states must produce identical bytes. Each chunk should be small (64 KiB is a good size) and take under a
+        millisecond to produce. Chunk boundaries are not preserved; see :meth:`restore`. The iterator may be discarded
+        before it is exhausted, and must then release its resources.
         """
 
     @abc.abstractmethod

@@ -12,7 +12,7 @@ import itertools
 import struct
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Final
 
 from replikv.errors import InternalError, UpgradeRequiredError
@@ -27,6 +27,7 @@ from replikv.machine.cluster_settings import (
     decode_set_limits,
     decode_upgrade,
 )
+from replikv.machine.custom import MachineSnapshotError, RaisedResult, capture_snapshot, raising_original, result_of
 from replikv.machine.digests import DIGEST_BYTES, INTERVAL, NO_DIGEST, DigestHistory, StateDigest
 from replikv.machine.envelope import HEADER, HEADER_BYTES, VERSION, CommandKind, ResultStatus
 from replikv.machine.history import KeyspaceRestorer
@@ -142,6 +143,9 @@ class Replica:
         """The replica whose state the StateMachine still holds, as after a fork. No command is applied on top of it."""
         self.custom_guard: AbstractContextManager[object] = nullcontext()
         """Entered around calls to the StateMachine."""
+        self.on_custom_error: Callable[[str, int, Exception], None] = lambda *_: None
+        """Called outside ``custom_guard`` if ``apply`` or ``snapshot`` raises, with its name and the position."""
+        self._raised: dict[int, Exception] = {}  # by position, during one call to apply_some
         self._replaced: list[Keyspace] = []
         """Keyspaces that were replaced, or left incomplete by a failed restore. :meth:`trim` frees them gradually."""
         self.supported_versions = Versions(KNOWN_VERSION, custom.version if custom is not None else 0)
@@ -188,10 +192,19 @@ class Replica:
         """
         if not commands:
             return []
+        self._raised.clear()
         with self.custom_guard:
             if self.predecessor is not None:  # the log is being replayed from its beginning
                 self._restore_custom(self.initial_custom, 1)
-            return self._apply_some(commands)
+            results = self._apply_some(commands)
+        if self._raised:
+            raised, self._raised = self._raised, {}
+            for position, error in raised.items():
+                self.on_custom_error("apply", position, error)
+                index = position - self.position - 1  # the last result belongs to the current position
+                results[index] = explained = RaisedResult(results[index])
+                explained.cause = error
+        return results
 
     def _apply_some(self, commands: Sequence[bytes]) -> list[bytes]:
         apply = self._apply
@@ -351,14 +364,12 @@ class Replica:
         # that case, the StateMachine becomes part of the replicated state with the first such command.
         self.has_custom_state = True
         try:
-            result = self.custom.apply(self.position, command[offset:])
+            return result_of(self.custom.apply(self.position, command[offset:]))
         except MemoryError:
             raise
         except Exception as exc:  # every replica raises the same exception
-            return _FAILED + f"the state machine raised {type(exc).__qualname__}".encode()
-        if type(result) is not bytes:
-            return _FAILED + f"the state machine returned {type(result).__qualname__}, not bytes".encode()
-        return _OK + result
+            self._raised[self.position] = exc
+            return result_of(None, exc)
 
     def _register(self, position: int, session_id: int, nonce: int, node_id: bytes) -> bytes:
         if session_id or len(node_id) > _NODE_ID_BYTES_MAX:
@@ -380,7 +391,13 @@ class Replica:
         millisecond without output, so that the caller can pause for other work. Empty chunks are not part of the
         snapshot. Without ``history``, the snapshot omits the map's past revisions and the sessions (the outcomes of
         past commands), both of which a restored cluster discards.
+
+        If the StateMachine fails, this call or its iterator raises MachineSnapshotError.
         """
+        custom = None
+        if self.custom is not None and self.has_custom_state:  # first, so that its failure pins no revision
+            with self._taking_custom_snapshot(self.position), self.custom_guard:
+                custom = self._custom_chunks(capture_snapshot(self.custom), self.position)
         upgraded = self.cluster_settings.versions != Versions(0, 0)
         header = _SNAPSHOT_HEADER.pack(
             _HEADER_SECTION, _FORMAT if upgraded else _FIRST_FORMAT, self.position, self.has_custom_state
@@ -392,11 +409,27 @@ class Replica:
         if upgraded:
             sections.insert(0, (_SETTINGS_SECTION, iter([self.cluster_settings.encode()])))
             sections.insert(2, (_LEASES_SECTION, self.map.leases.snapshot()))
-        if self.custom is not None and self.has_custom_state:
-            with self.custom_guard:
-                sections.append((_CUSTOM_SECTION, split_chunks(self.custom.snapshot())))
+        if custom is not None:
+            sections.append((_CUSTOM_SECTION, custom))
         chunks = _chunks(header, sections)
         return chunks if empty_chunks else filter(None, chunks)
+
+    def _custom_chunks(self, chunks: Iterator[bytes], position: int) -> Iterator[bytes]:
+        with self._taking_custom_snapshot(position):
+            for chunk in split_chunks(chunks):
+                yield b"".join([chunk])  # raises TypeError for a string
+
+    @contextmanager
+    def _taking_custom_snapshot(self, position: int) -> Iterator[None]:
+        try:
+            yield
+        except MemoryError:
+            raise
+        except Exception as exc:
+            self.on_custom_error("snapshot", position, exc)
+            raise MachineSnapshotError(
+                f"the state machine's snapshot() raised {type(exc).__qualname__} (see the log for its traceback)"
+            ) from exc
 
     def restorer(self) -> Restorer:
         """Return an object that reads a snapshot chunk by chunk, and replaces this replica's state on ``finish``."""
@@ -477,9 +510,10 @@ class Replica:
         Replicas that have applied the same commands return the same hash.
         """
         digest = hashlib.sha256()
-        for chunk in self.snapshot():
-            digest.update(_NUMBER.pack(len(chunk)))
-            digest.update(chunk)
+        with raising_original():
+            for chunk in self.snapshot():
+                digest.update(_NUMBER.pack(len(chunk)))
+                digest.update(chunk)
         return digest.digest()
 
 

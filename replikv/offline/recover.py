@@ -49,6 +49,7 @@ from typing import Final, Self
 
 from replikv.errors import ConfigurationError, DataDirInUseError, InternalError, ReplikvError, StorageError
 from replikv.machine.base import StateMachine
+from replikv.machine.custom import raising_original
 from replikv.machine.envelope import unpack_commands
 from replikv.machine.opaque import OpaqueMachine
 from replikv.machine.replica import NUMBERS_LEFT_OUT, Replica
@@ -340,7 +341,7 @@ class Recovery:
             filesystem=self._filesystem,
             prepare_ahead=False,
         )
-        with contextlib.closing(storage):
+        with contextlib.closing(storage), raising_original():
             writer = storage.create_snapshot(self._snapshot)
             try:
                 for chunk in self._replica.snapshot():

@@ -60,6 +60,14 @@ class PeerConfig:
     """The warning to log if this peer helps bootstrap a cluster that has no data."""
 
     @property
+    def relies_on_snapshots(self) -> bool:
+        """Whether the data outlives a deployment only in snapshots, which are backed up or sent to new members.
+
+        Such a peer stops if its StateMachine's snapshot fails. Deploying the fix would lose every later write.
+        """
+        return self.ephemeral or (self.directory is None and self.backup is not None)
+
+    @property
     def recovers_quorum(self) -> bool:
         """Whether the peer takes part in automatic quorum recovery."""
         return self.ephemeral and bool(self.expect) and self.settings.recover_quorum

@@ -282,9 +282,9 @@ class Driver:
         self._woken.set()
 
     def _has_work(self) -> bool:
-        persister = self.persister
+        persister, snapshots = self.persister, self.snapshots
         return not (self.proposals.idle and self.barriers.idle and self.lease_messages.lease_client.idle) or bool(
-            persister.outstanding or persister.lost or self.outdated or self.snapshots.requested
+            persister.outstanding or persister.lost or self.outdated or snapshots.requested or snapshots.machine_failure
         )
 
     @property

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from collections import ChainMap
 from collections.abc import Callable, Coroutine, Sequence
+from pathlib import Path
 from typing import Any, TypeVar
 
 import trio
@@ -14,6 +16,7 @@ from replikv.errors import (
     NotLeaderError,
     OutcomeUnknownError,
     UnavailableError,
+    cli_message,
     with_cli_message,
 )
 from replikv.machine.cluster_settings import Versions
@@ -23,9 +26,12 @@ from replikv.peer.network.sizes import ALWAYS_ACCEPTED_BYTES
 from replikv.peer.requests.detached import DetachedProposal
 from replikv.peer.requests.outcomes import Outcome, outcome_of
 from replikv.peer.requests.proposals import Proposal
+from replikv.peer.snapshots.backup import back_up
 from replikv.peer.supervisor import Supervisor
+from replikv.process.logs import get_logger
 from replikv.raft.membership import MemberChange
 from replikv.raft.roles import Role
+from replikv.storage.backups import Backup
 from replikv.storage.base import Identity
 
 __all__ = ["Peer"]
@@ -293,6 +299,26 @@ class Peer:
         # A write returns as soon as its command is applied, which may be before the rest of its entry is.
         await driver.snapshots.take(driver.applier.index + (0 if driver.applier.at_boundary else 1))
         await trio.lowlevel.checkpoint()
+
+    async def backup(self, path: str | os.PathLike[str], data_dir: Path | None, *, local: bool) -> Backup:
+        """Implement :meth:`Cluster.backup`. ``data_dir`` is the host's data directory, which an error may mention."""
+        try:
+            self.check_thread()
+            if not local:
+                await self.barrier()
+        except UnavailableError as exc:
+            advice = "you can back up the state that this peer has applied"
+            if data_dir is not None:
+                advice += (
+                    ". If the majority is permanently lost, stop this peer, then use 'replikv export"
+                    f" {data_dir}' to export its data or 'replikv recover' to create a new cluster from"
+                    " it"
+                )
+            error = UnavailableError(f"no backup was written: {exc}. With local=True, {advice}")
+            raise with_cli_message(error, f"no backup was written: {cli_message(exc)}. With --local, {advice}") from exc
+        backup = await back_up(self.replica, self.identity, path)
+        get_logger("backup").info("backup taken", path=os.fspath(path), revision=backup.revision, keys=backup.keys)
+        return backup
 
     async def change_membership(self, changes: Sequence[MemberChange], *, forced: bool) -> None:
         """Implement :meth:`Cluster.change_members`."""

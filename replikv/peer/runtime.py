@@ -132,6 +132,7 @@ class Runtime:
             randomness=randomness,
         )
         snapshots = self.driver.snapshots
+        snapshots.relies_on_snapshots = config.relies_on_snapshots
         serialize = None if storage.keeps_snapshots else snapshots.serialize
         self.sender = SnapshotSender(
             storage, transport, settings, self.driver.snapshot_sent, self.driver.sizes.frame_bytes_of, serialize

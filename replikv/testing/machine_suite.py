@@ -32,6 +32,7 @@ from typing import ClassVar, Final
 import pytest
 
 from replikv.machine.base import StateMachine
+from replikv.machine.custom import capture_snapshot
 
 __all__ = ["MachineSuite"]
 
@@ -91,7 +92,7 @@ class MachineSuite(abc.ABC):
         assert {fingerprint(self)} == set(found.values()), "the commands give different results in another process"
 
     def test_results_are_bytes(self) -> None:
-        """Results must be bytes, because a peer turns a result of any other type into an error."""
+        """Results must be bytes or None, because a peer turns a result of any other type into an error."""
         machine = self.make_machine()
         for position, command in enumerate(self.commands(), 1):
             _, result = answer(machine, position, command)
@@ -116,7 +117,7 @@ class MachineSuite(abc.ABC):
             machine, still = self.make_machine(), self.make_machine()
             run(machine, commands[:taken_at])
             run(still, commands[:taken_at])
-            chunks = machine.snapshot()
+            chunks = capture_snapshot(machine)
             read: list[bytes] = []
             for position, command in enumerate(commands[taken_at:], taken_at + 1):
                 answer(machine, position, command)
@@ -130,7 +131,7 @@ class MachineSuite(abc.ABC):
         """Taking a snapshot does not change the state, even if the snapshot is only partially read."""
         machine, still = self.make_machine(), self.make_machine()
         for position, command in enumerate(self.commands(), 1):
-            next(machine.snapshot(), None)
+            next(capture_snapshot(machine), None)
             assert answer(still, position, command) == answer(machine, position, command)
         assert content(still) == content(machine)
 
@@ -140,7 +141,7 @@ class MachineSuite(abc.ABC):
         for taken_at in sample_positions(len(commands)):
             machine, restored = self.make_machine(), self.make_machine()
             run(machine, commands[:taken_at])
-            restored.restore(machine.snapshot())
+            restored.restore(capture_snapshot(machine))
             assert content(machine) == content(restored)
             assert machine.digest() == restored.digest()
             for position, command in enumerate(commands[taken_at:], taken_at + 1):
@@ -166,7 +167,7 @@ class MachineSuite(abc.ABC):
             source, target = self.make_machine(), self.make_machine()
             run(source, commands[:taken_at])
             run(target, commands)
-            target.restore(source.snapshot())
+            target.restore(capture_snapshot(source))
             assert content(source) == content(target), f"restored at {taken_at}"
             assert source.digest() == target.digest()
 
@@ -201,7 +202,7 @@ class MachineSuite(abc.ABC):
         for _ in range(_REPEATS):
             machine = self.make_machine()
             applied.append([seconds(machine, position, command) for position, command in enumerate(commands, 1)])
-            made.append(list(chunk_seconds(machine.snapshot)))
+            made.append(list(chunk_seconds(machine)))
         for what, measured in (("command", applied), ("chunk", made)):
             fastest = [min(tries) for tries in zip(*measured, strict=True)]
             slow = {number: taken for number, taken in enumerate(fastest, 1) if taken > self.step_s_max}
@@ -211,7 +212,7 @@ class MachineSuite(abc.ABC):
         """Snapshot chunks are bytes, and are small enough to block the event loop only briefly."""
         machine = self.make_machine()
         run(machine, self.commands())
-        for number, chunk in enumerate(machine.snapshot(), 1):
+        for number, chunk in enumerate(capture_snapshot(machine), 1):
             assert bytes is type(chunk)
             assert self.chunk_bytes_max >= len(chunk), f"chunk {number} has {len(chunk)} bytes"
 
@@ -237,7 +238,7 @@ class MachineSuite(abc.ABC):
             run(one, commands[:middle])
             one.activate(version)
             restored.activate(version)
-            restored.restore(one.snapshot())
+            restored.restore(capture_snapshot(one))
             for position, command in enumerate(commands, middle + 1):
                 assert answer(one, position, command) == answer(restored, position, command), f"version {version}"
             assert content(one) == content(restored)
@@ -255,7 +256,7 @@ class MachineSuite(abc.ABC):
             assert answer(previous, position, command) == answer(machine, position, command), f"command {position}"
         assert content(previous) == content(machine)
         machine.activate(machine.version)
-        machine.restore(previous.snapshot())
+        machine.restore(capture_snapshot(previous))
 
 
 # -- driving a state machine -------------------------------------------------------------------------------------------
@@ -264,7 +265,7 @@ class MachineSuite(abc.ABC):
 def answer(machine: StateMachine, position: int, command: bytes) -> Answer:
     """Apply a command and return its outcome, as every replica does."""
     try:
-        return "", machine.apply(position, command)
+        return "", b"" if (result := machine.apply(position, command)) is None else result
     except MemoryError:
         raise
     except Exception as exc:
@@ -279,7 +280,7 @@ def run(machine: StateMachine, commands: Sequence[bytes]) -> None:
 
 def content(machine: StateMachine) -> bytes:
     """Return the state machine's full snapshot as bytes."""
-    return b"".join(machine.snapshot())
+    return b"".join(capture_snapshot(machine))
 
 
 def sample_positions(count: int) -> list[int]:
@@ -303,11 +304,10 @@ def seconds(machine: StateMachine, position: int, command: bytes) -> float:
     return time.perf_counter() - began
 
 
-def chunk_seconds(snapshot: object) -> Iterator[float]:
+def chunk_seconds(machine: StateMachine) -> Iterator[float]:
     """Yield the time taken to produce each chunk. The first value includes the call to ``snapshot``."""
-    assert callable(snapshot)
     began = time.perf_counter()
-    for _ in snapshot():
+    for _ in capture_snapshot(machine):
         yield time.perf_counter() - began
         began = time.perf_counter()
     yield time.perf_counter() - began

@@ -30,6 +30,21 @@ def token_of(call, resumed):
     return json.loads(json.dumps(raised.value.token))
 
 
+def test_a_command_with_an_invalid_result_counts_as_applied(resumed):
+    class Slow(Total):
+        def apply(self, position, command):
+            return resumed.wait(60)
+
+    async def main():
+        async with aio.Cluster("a", machine=Slow(), settings=SETTINGS) as cluster:
+            with pytest.raises(OutcomeUnknownError, match="stalled") as raised:
+                await cluster.propose(b"1")
+            resumed.set()
+            assert await cluster.outcome(raised.value.token)
+
+    run(main)
+
+
 def test_the_outcome_of_an_applied_command_has_its_result(resumed):
     class Slow(Total):
         def apply(self, position, command):

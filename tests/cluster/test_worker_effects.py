@@ -42,7 +42,7 @@ def covers(*members):
     return register
 
 
-@covers("store", "wait_leader", "digest", "propose", "machine_version")
+@covers("store", "wait_leader", "digest", "propose", "query", "machine_version")
 async def state_is_shared(worker, site):
     await worker.store.put("mine", 1)
     await worker.propose(b"5")
@@ -50,6 +50,8 @@ async def state_is_shared(worker, site):
     assert "a" == await worker.wait_leader()
     assert (2, 1) == (worker.store["theirs"], site.remote.store["mine"])
     assert (1, 5) == (worker.machine_version, site.remote._runner.config.machine.total)
+    await site.remote.propose(b"2")
+    assert 7 == await worker.query(lambda machine: machine.total)
     await until(lambda: site.remote.digest() == worker.digest(), 1)
 
 

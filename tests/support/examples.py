@@ -9,9 +9,10 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 EXPECTED = {
     "custom_machine.py": [
         r"ann has 5",
-        r"refused by every replica: the state machine raised ValueError",
+        r"refused by every replica: the state machine raised ValueError: ann has insufficient funds",
         r"a runs version 2\. c blocks newer commands that a supports: it has a StateMachine of version 1",
         r"version 2 is in use: ann has 3",
+        r"the total is still 5",
     ],
     "job_queue.py": [
         r"[abc]: done ant.png, delivery 1",

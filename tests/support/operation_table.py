@@ -337,6 +337,8 @@ ROWS = [
     Row("Cluster.digest", IN_LOOP, gives=tuple),
     Row("Cluster.machine_version", LOCAL, gives=1),
     Row("Cluster.propose", WRITE, b"1", gives=b""),
+    Row("Cluster.query", READ, lambda machine: machine.version, gives=1),
+    Row("Cluster.query", IN_LOOP, lambda machine: machine.version, local=True, gives=1),
     Row(
         "Cluster.outcome",
         READ | dict.fromkeys(["running", "restarted", "restored", "shutting_down"], UNKNOWN),

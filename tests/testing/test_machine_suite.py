@@ -53,6 +53,25 @@ class TestLedger(LedgerSuite):
     """The suite on a correct machine."""
 
 
+class ShortLedger(Ledger):
+    def apply(self, position: int, command: bytes) -> None:
+        super().apply(position, command)
+
+    def snapshot(self) -> Iterator[bytes]:
+        yield from super().snapshot()
+
+
+class TestShortLedger(LedgerSuite):
+    """The suite accepts an ``apply`` without a result, and a ``snapshot`` that is a generator function."""
+
+    def make_machine(self) -> StateMachine:
+        return ShortLedger()
+
+    @pytest.mark.slow
+    def test_another_process_comes_to_the_same(self) -> None:
+        super().test_another_process_comes_to_the_same()
+
+
 class TwoLedger(Ledger):
     """The next version: accounts can be closed."""
 
@@ -118,6 +137,9 @@ class Hasty(Ledger):
 
 class Unpinned(Ledger):
     def snapshot(self) -> Iterator[bytes]:
+        return self.lines()
+
+    def lines(self) -> Iterator[bytes]:
         yield from super().snapshot()
 
 

@@ -82,6 +82,16 @@ class Sharing(Bank):
         return (f"{name} {self.accounts[name]}\n".encode() for name in sorted(self.accounts))
 
 
+class Short(Bank):
+    """Correct too: it returns no results, and yields its snapshot."""
+
+    def apply(self, position: int, command: bytes) -> None:
+        super().apply(position, command)
+
+    def snapshot(self) -> Iterator[bytes]:
+        yield from super().snapshot()
+
+
 class Forgetful(Bank):
     def restore(self, chunks: Iterable[bytes]) -> None:
         super().restore(chunks)
@@ -95,8 +105,8 @@ def options_with(machine: type[StateMachine], seed: int = 1) -> Options:
 @pytest.mark.slow
 def test_a_machine_that_keeps_the_contract_passes() -> None:
     """Its commands are applied, restarts and snapshots included. Log lines may have the time."""
-    for seed in (1, 2, 3):
-        report = run(options_with(Bank, seed))
+    for machine, seed in (Bank, 1), (Bank, 2), (Short, 3):
+        report = run(options_with(machine, seed))
         assert report.failure is None, command_of(report.options)
         assert report.counts["operation propose"] > 20
 

@@ -450,6 +450,11 @@ def _snapshot_failed(seen: Observations) -> Iterator[str]:
             f"the last snapshot of {seen.node_id} failed: {seen.snapshot_failure}; until one succeeds, the log grows:"
             " fix the cause, and call cluster.snapshot()"
         )
+    if seen.machine_failure:
+        yield (
+            f"{seen.node_id} cannot take snapshots, because {seen.machine_failure}; backups fail, no worker or member"
+            f" can join, and {seen.node_id} will stop when its log reaches the limit: deploy a corrected class"
+        )
 
 
 _RULES: Final[tuple[Callable[[Observations], Iterable[str]], ...]] = (

@@ -240,7 +240,8 @@ class HealthTracker:
             disk_waits_s=driver.write_pending_ticks * settings.heartbeat_interval_s,
             disk_free_bytes=free,
             disk_needed_bytes=needed,
-            snapshot_failure=str(driver.snapshots.taker.failure or ""),
+            snapshot_failure="" if driver.snapshots.machine_failure else str(driver.snapshots.taker.failure or ""),
+            machine_failure=str(driver.snapshots.machine_failure or ""),
             receiving_failure=runtime.receiver.failure_at(raft.log.committed),
         )
 

@@ -172,5 +172,7 @@ class Observations:
     """The disk space needed for two more log segments and the next snapshot."""
     snapshot_failure: str = ""
     """Why this peer's last snapshot failed. Cleared once a snapshot succeeds."""
+    machine_failure: str = ""
+    """Like ``snapshot_failure``, if the application's StateMachine is the cause."""
     receiving_failure: str = ""
     """Why this peer could not store the snapshot that it needs, or an empty string."""

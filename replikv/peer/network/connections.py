@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 import trio
 
 from replikv.errors import ClusterClosedError, ConfigurationError, UnavailableError
+from replikv.machine.custom import MachineSnapshotError
 from replikv.peer.bootstrap.cloned_directory import deny_copy, is_copy
 from replikv.peer.bootstrap.joining import serve_joiner
 from replikv.peer.membership.attributes import CATCHING_UP, EMPTY, REJOINS, WORKER_OF, is_permanent_learner
@@ -172,13 +173,15 @@ class Connections:
 
         async def submit(request: Request, deadline: float) -> Answer:
             reason = runtime.admission.certificate_refusal(hello) or _unlike_worker(hello, request)
+            if not reason and isinstance(request, JoinRequest) and (error := runtime.driver.snapshots.machine_failure):
+                reason = f"{self._node_id} cannot send its state, because {error}"
             return (
                 Denied(Denial.LATER, reason) if reason else await runtime.membership_changes.submit(request, deadline)
             )
 
         try:
             await serve_joiner(channel, submit, runtime.driver.deadline(), send, self._log)
-        except (UnavailableError, StorageFullError, ClusterClosedError, TransferError) as exc:
+        except (UnavailableError, StorageFullError, MachineSnapshotError, ClusterClosedError, TransferError) as exc:
             self._log.info("join request failed", newcomer=hello.node_id, reason=str(exc))
 
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from replikv.errors import OutcomeUnknownError, UnavailableError
+from replikv.machine.custom import was_applied
 from replikv.machine.envelope import HEADER, CommandKind, Envelope, ResultStatus
 from replikv.process.results import Raised, Returned, Sleeper
 
@@ -50,8 +51,8 @@ def outcome_of(token: tuple[int, int], answer: bytes) -> Outcome:
     """
     session, sequence = token
     status = answer[0]
-    if status == ResultStatus.OK:
-        return Outcome(True, answer[1:])
+    if was_applied(answer):
+        return Outcome(True, answer[1:] if status == ResultStatus.OK else b"")
     if status == ResultStatus.SEALED:
         return Outcome(False, reason="it was not applied before this call, and never will be")
     if status == ResultStatus.UNKNOWN_SESSION:

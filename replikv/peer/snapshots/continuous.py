@@ -21,6 +21,7 @@ from typing import ClassVar, Final, NamedTuple, TypeVar
 import trio
 
 from replikv.errors import ClusterClosedError, InternalError, StorageError, UnavailableError
+from replikv.machine.custom import MachineSnapshotError
 from replikv.machine.opaque import OpaqueMachine
 from replikv.machine.replica import Replica
 from replikv.peer.membership.announcements import BACKUP_FAILED, Announcements
@@ -104,6 +105,8 @@ class ContinuousBackup:
                     await self._check_not_ahead(barrier)
                 except StorageError as exc:
                     self._log.error("backup failed", reason=str(exc))
+                    if isinstance(exc, MachineSnapshotError):
+                        self._runtime().driver.snapshots.check_may_continue(exc)
                     if not failing:
                         announced.enter_context(announcements.announcing(BACKUP_FAILED + _shortened(str(exc))))
                     failing = True

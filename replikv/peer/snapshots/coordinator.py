@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterator, Sequence
 
 import trio
 
-from replikv.errors import ClusterClosedError, InternalError
+from replikv.errors import ClusterClosedError, InternalError, StorageError
+from replikv.machine.custom import MachineSnapshotError
 from replikv.machine.replica import Replica
 from replikv.peer.applier import Applier
 from replikv.peer.membership.admission import Admission
@@ -71,6 +72,10 @@ class SnapshotCoordinator:
         # The size and number of the entries applied since the last snapshot started.
         self._log_bytes = 0
         self._log_entries = 0
+        # The size of the entries applied since the last durable snapshot.
+        self._unsaved_bytes = 0
+        self.relies_on_snapshots = False
+        """See :attr:`PeerConfig.relies_on_snapshots`."""
         # This event is set and replaced whenever a snapshot is taken, is installed or fails.
         self._finished = trio.Event()
         # The followers that were receiving a snapshot, or catching up after one, when the log was last compacted.
@@ -92,18 +97,47 @@ class SnapshotCoordinator:
 
     def count_applied(self, entries: Sequence[Entry]) -> None:
         """Count newly applied entries towards the next snapshot."""
-        self._log_bytes += sum(entry.size for entry in entries)
+        size = sum(entry.size for entry in entries)
+        self._log_bytes += size
+        self._unsaved_bytes += size
         self._log_entries += len(entries)
 
     def start_if_due(self) -> None:
-        """Start a snapshot of the applied state if one is due or was requested."""
+        """Start a snapshot if one is due or was requested. Raises like :meth:`check_may_continue`."""
         if not self._applier.at_boundary or self.taker.busy or self._installing is not None:
             return
-        if self.requested or self._node.snapshot_wanted or self.taker.due(self._log_bytes, self._log_entries):
+        is_wanted = self._node.snapshot_wanted
+        if (failure := self.machine_failure) is not None:
+            self.check_may_continue(failure)
+            is_wanted = False  # it stays true until a snapshot succeeds, so wait for the retry
+        if self.requested or is_wanted or self.taker.due(self._log_bytes, self._log_entries):
             self.requested = False
             self._log_bytes = self._log_entries = 0
-            chunks = self._replica.snapshot(empty_chunks=True) if self._storage.keeps_snapshots else iter(())
-            self.taker.begin(self._applied(), chunks)
+            try:
+                chunks = self._replica.snapshot(empty_chunks=True) if self._storage.keeps_snapshots else iter(())
+            except MachineSnapshotError as exc:
+                self.taker.retry_later(exc)
+                self._notify_finished()
+            else:
+                self.taker.begin(self._applied(), chunks)
+
+    @property
+    def machine_failure(self) -> MachineSnapshotError | None:
+        """The error from the last attempt, if the StateMachine made it fail."""
+        return failure if isinstance(failure := self.taker.failure, MachineSnapshotError) else None
+
+    def check_may_continue(self, failure: MachineSnapshotError) -> None:
+        """Raise StorageError if the peer has to stop, given that the StateMachine's last snapshot failed."""
+        if self.relies_on_snapshots:
+            raise StorageError(
+                f"{failure}; this peer has no permanent disk, so it stops instead of accepting writes that the next"
+                " deployment would lose: deploy a corrected class"
+            ) from failure
+        if self.taker.is_log_too_large(self._unsaved_bytes, self._applier.index - self._storage.image.snapshot().index):
+            raise StorageError(
+                f"the log has reached its limit, because {failure}; no data is lost: restart with a corrected class, or"
+                " raise Settings.snapshot_log_entries and snapshot_log_bytes"
+            ) from failure
 
     def _applied(self) -> SnapshotMetadata:
         """Return the metadata for a snapshot at the last fully applied entry."""
@@ -116,7 +150,7 @@ class SnapshotCoordinator:
     async def take(self, index: int) -> None:
         """Wait for a durable snapshot at ``index`` or later, taking one if needed. Cancelling does not abort it.
 
-        Raises StorageError if the disk is full, and ClusterClosedError if the driver has stopped.
+        Raises StorageError if the disk is full or the StateMachine fails, and ClusterClosedError if the driver stopped.
         """
         while self._storage.image.snapshot().index < index:
             self._check_open()
@@ -124,7 +158,7 @@ class SnapshotCoordinator:
                 self.requested = True
                 self._wake()
             await self._finished.wait()
-            if self.taker.failure is not None:
+            if self.taker.failure is not None and self._storage.image.snapshot().index < index:
                 raise self.taker.failure
 
     async def serialize(self) -> tuple[SnapshotMetadata, Iterator[bytes]]:
@@ -156,6 +190,7 @@ class SnapshotCoordinator:
         if metadata.index <= image.snapshot().index:
             return  # a newer snapshot was received in the meantime
         image.record_snapshot(metadata)
+        self._unsaved_bytes = self._log_bytes
         index = metadata.index
         if self._storage.keeps_snapshots:  # otherwise this is a worker, which never leads and so never sends entries
             index = self._spare_followers(compactable_index(image, self._settings))
@@ -214,7 +249,7 @@ class SnapshotCoordinator:
         self._applier.installed(metadata.index, metadata.term)
         self._admission.applied_index = metadata.index
         self._node.installed(metadata.index)
-        self._log_bytes = self._log_entries = 0
+        self._log_bytes = self._log_entries = self._unsaved_bytes = 0
         on_installed(metadata)
         self._notify_finished()
         installing.done.set()

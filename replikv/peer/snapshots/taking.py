@@ -9,6 +9,7 @@ from typing import Final, TypeVar
 import trio
 
 from replikv.errors import ClusterClosedError, StorageError
+from replikv.machine.custom import MachineSnapshotError
 from replikv.peer.snapshots.slices import chunks_in_slices
 from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
@@ -28,13 +29,17 @@ __all__ = [
 ]
 
 FULL_RETRY_S = 10.0
-"""The delay before retrying a snapshot that failed because the disk was full."""
+"""The delay before retrying a snapshot that failed because the disk was full or the StateMachine raised."""
 
 ENTRY_MEMORY_BYTES = 512
 """A generous estimate of the memory that a small entry takes, which is several times its ``size``."""
 
 SMALL_STATE_ENTRIES: Final = 5_000
 """The fewest entries after which a small state is snapshotted early, because its log takes more memory than it does."""
+
+UNSAVED_LOG_FACTOR: Final = 10
+"""How many times the usual length or size the log may reach while the StateMachine's snapshots fail. The log is kept in
+memory, so the peer then stops. With the default settings, that is after 500,000 entries or 640 MiB."""
 
 WORKER_ENTRIES: Final = 256
 WORKER_BYTES: Final = 1 << 20
@@ -59,8 +64,8 @@ class SnapshotTaker:
         # _taken is called when a snapshot is durable. _ended is called after each attempt, whether or not it succeeded.
         self._taken = taken
         self._ended = ended
-        self.failure: StorageFullError | ClusterClosedError | None = None
-        """The error from the last attempt, if it failed."""
+        self.failure: StorageFullError | MachineSnapshotError | ClusterClosedError | None = None
+        """The error from the last finished attempt, if it failed."""
         self._retry_at = math.inf
         self._begin: trio.MemorySendChannel[tuple[SnapshotMetadata, Iterator[bytes]]]
         self._begin, self._begun = trio.open_memory_channel(1)
@@ -86,15 +91,24 @@ class SnapshotTaker:
     def begin(self, metadata: SnapshotMetadata, chunks: Iterator[bytes]) -> None:
         """Start writing the chunks, which hold the state as of ``metadata``. Must not be called while ``busy``."""
         self.busy = True
-        self.failure = None
         self._retry_at = math.inf
         self._begin.send_nowait((metadata, chunks))
+
+    def retry_later(self, failure: StorageFullError | MachineSnapshotError) -> None:
+        """Record that an attempt failed, and schedule the next one."""
+        self.failure = failure
+        self._retry_at = trio.current_time() + FULL_RETRY_S
+
+    def is_log_too_large(self, log_bytes: int, log_entries: int) -> bool:
+        """Return whether the log after the last snapshot has reached the limit of ``UNSAVED_LOG_FACTOR``."""
+        bytes_max = max(self._settings.snapshot_log_bytes, self.last_bytes)
+        return max(log_bytes / bytes_max, log_entries / self._settings.snapshot_log_entries) >= UNSAVED_LOG_FACTOR
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
         """Write the snapshots passed to ``begin`` until cancelled, and then discard any partial snapshot.
 
-        If the disk is full, the snapshot is retried later. Any other StorageError is raised.
+        If the disk is full or the StateMachine fails, the snapshot is retried later. Any other StorageError is raised.
         """
         async for metadata, chunks in self._begun:
             started = trio.current_time()
@@ -102,14 +116,16 @@ class SnapshotTaker:
                 async with self._lock:
                     if metadata.index > self._storage.image.snapshot().index:
                         await self._take(metadata, chunks)
+            except MachineSnapshotError as exc:
+                self.retry_later(exc)
             except StorageFullError as exc:
-                self.failure = exc
-                self._retry_at = trio.current_time() + FULL_RETRY_S
+                self.retry_later(exc)
                 self._log.bind(index=metadata.index, reason=str(exc)).warning("disk full")
             except StorageError as exc:
                 self.failure = ClusterClosedError(f"this peer is stopping because the snapshot failed: {exc}")
                 raise
             else:
+                self.failure = None
                 seconds = round(trio.current_time() - started, 3)
                 self._log.debug("snapshot taken", index=metadata.index, size=self.last_bytes, seconds=seconds)
             del chunks  # an unfinished iterator pins the map's history

@@ -9,7 +9,8 @@ import trio
 
 from replikv.errors import OutcomeUnknownError, UnavailableError
 from replikv.machine import commands, txn
-from replikv.machine.envelope import CommandKind, ResultStatus
+from replikv.machine.custom import was_applied
+from replikv.machine.envelope import CommandKind
 from replikv.machine.values import decode_value, encode_value
 from replikv.settings import Settings
 from replikv.store.entry import ABSENT
@@ -129,7 +130,7 @@ class Client(Actor):
         if operation["op"] == "get":
             return await process.cluster.store.get(operation["key"], ABSENT), None
         result = await process.cluster.store._replicator.propose(kind, payload)
-        if result[0] != ResultStatus.OK:
+        if not was_applied(result):
             raise _RefusedError
         return _decode_answer(operation, result[1:])
 

@@ -171,7 +171,7 @@ class Simulation(World):
         def write(_: Logger, level: str, event: str, fields: dict[str, object], error: BaseException | None) -> None:
             if BaseProcess.current is None or BaseProcess.current.exited or level == "debug":
                 return
-            if error is not None and not isinstance(error, JobError):
+            if error is not None and not isinstance(error, JobError) and event != "state machine refused a command":
                 self.fail(error)
             if event.startswith("malformed"):  # a retry would mask the underlying bug
                 self.fail(InvariantViolationError(f"sound frames: {BaseProcess.current.name} logs {event} {fields}"))

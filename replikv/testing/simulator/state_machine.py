@@ -15,6 +15,7 @@ from types import FrameType
 from typing import Any, Final
 
 from replikv.machine.base import StateMachine
+from replikv.machine.custom import capture_snapshot
 from replikv.testing.simulator.world import violated
 
 __all__ = ["CheckedStateMachine", "StateMachineFactory"]
@@ -99,7 +100,7 @@ class CheckedStateMachine(StateMachine):
         """Return the entire serialized state."""
         return b"".join(self._machine.snapshot())
 
-    def apply(self, position: int, command: bytes) -> bytes:
+    def apply(self, position: int, command: bytes) -> bytes | None:
         """Apply a command, checking that it reads no clock, uses no randomness and does not alter the last snapshot."""
         before, collects = sys.getprofile(), gc.isenabled()
         gc.disable()  # a collection could run unrelated finalizers that read the clock
@@ -128,7 +129,7 @@ class CheckedStateMachine(StateMachine):
         A second snapshot is taken and read a few commands later, to check that those commands did not alter it.
         """
         chunks = list(self._machine.snapshot())
-        self._pinned = b"".join(chunks), self._machine.snapshot(), _COMMANDS_PINNED
+        self._pinned = b"".join(chunks), capture_snapshot(self._machine), _COMMANDS_PINNED
         return iter(chunks)
 
     def _check_pinned(self) -> None:
