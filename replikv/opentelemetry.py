@@ -39,8 +39,9 @@ def traced(store: S, tracer: Tracer | None = None) -> S:
 
     ``store`` can come from a ``replikv``, ``replikv.aio`` or ``replikv.blocking`` cluster, and may be scoped or typed.
     Neither the original store nor stores derived from the result are traced. Each span is named after its operation, as
-    in ``replikv put``, and is a child of the caller's span. It records the key but never the value. An exception marks
-    the span as failed, and is recorded without secrets. ``tracer`` defaults to a tracer from the global provider.
+    in ``replikv put``, and is a child of the caller's span. It records the key but never the value. An exception, a
+    timeout or a cancellation marks the span as failed, although the write may still take effect. The error is recorded
+    without secrets. ``tracer`` defaults to a tracer from the global provider.
     """
     used = tracer or get_tracer("replikv")
     methods = {
@@ -68,7 +69,7 @@ def _traced(method: Callable[..., Any], name: str, tracer: Tracer) -> Callable[.
         ) as current:
             try:
                 yield
-            except Exception as exc:  # it may come from the function that is passed to ``transact``
+            except BaseException as exc:  # a cancellation, or any error from the function passed to ``transact``
                 if current.is_recording():
                     _record_failure(current, exc, store)
                 raise
@@ -86,7 +87,7 @@ def _traced(method: Callable[..., Any], name: str, tracer: Tracer) -> Callable[.
     return call_async if inspect.iscoroutinefunction(method) else call
 
 
-def _record_failure(span: Span, error: Exception, store: Any) -> None:
+def _record_failure(span: Span, error: BaseException, store: Any) -> None:
     """Record an exception as OpenTelemetry does by default, but without the secrets of the store's cluster."""
     trio_store = getattr(store, "_wrapped", store)
     redact = getattr(trio_store, "_store", trio_store)._error_text  # a typed map wraps a plain store

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import signal
 
 import pytest
 import trio
@@ -12,7 +13,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import StatusCode
 
-from replikv import Cluster, EncodingError, aio, blocking
+from replikv import Cluster, EncodingError, MemoryNetwork, MemoryTransport, aio, blocking
 from replikv.opentelemetry import traced
 
 
@@ -64,3 +65,50 @@ def test_stores_of_asyncio_and_threads_are_traced_in_the_caller() -> None:
     spans = exporter.get_finished_spans()
     assert ["replikv put", "request", "replikv increment", "request"] == [span.name for span in spans]
     assert [False, True, False, True] == [span.parent is None for span in spans]
+
+
+@pytest.fixture
+def exporter():
+    return InMemorySpanExporter()
+
+
+@pytest.fixture
+def tracer(exporter):
+    provider = TracerProvider()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    return provider.get_tracer("test")
+
+
+def without_quorum(kind):
+    """Return one of two members, whose writes wait because the other never starts."""
+    return kind("a", members={"a": "a:1", "b": "b:1"}, transport=MemoryTransport(MemoryNetwork()))
+
+
+def statuses(exporter):
+    spans = exporter.get_finished_spans()
+    return [(span.status.status_code, span.status.description.partition(":")[0]) for span in spans]
+
+
+async def test_a_write_that_trio_cancels_has_an_error_status(autojump_clock, exporter, tracer):
+    async with without_quorum(Cluster) as cluster:
+        with trio.move_on_after(1):
+            await traced(cluster.store, tracer).put("key", 1)
+    assert [(StatusCode.ERROR, "Cancelled")] == statuses(exporter)
+
+
+def test_a_write_that_times_out_on_asyncio_has_an_error_status(exporter, tracer):
+    async def main():
+        async with without_quorum(aio.Cluster) as cluster:
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(traced(cluster.store, tracer).put("key", 1), 0.01)
+
+    asyncio.run(main())
+    assert [(StatusCode.ERROR, "CancelledError")] == statuses(exporter)
+
+
+def test_a_write_that_times_out_or_is_interrupted_on_threads_has_an_error_status(exporter, tracer):
+    with without_quorum(blocking.Cluster) as cluster, pytest.raises(TimeoutError):
+        traced(cluster.store, tracer).put("key", 1, timeout_s=0.01)
+    with blocking.Cluster("a") as cluster, pytest.raises(KeyboardInterrupt):
+        traced(cluster.store, tracer).transact(lambda _: signal.default_int_handler(signal.SIGINT, None))
+    assert [(StatusCode.ERROR, "TimeoutError"), (StatusCode.ERROR, "KeyboardInterrupt")] == statuses(exporter)
