@@ -89,6 +89,19 @@ def test_a_plain_import_flattens_a_versioned_mapping_that_has_no_records_beside_
     assert "note" not in load("db: {schema-version: 4}")
 
 
+def test_pruning_notes_a_new_section_that_it_takes_for_a_record(cluster, load):
+    text = "db: {schema-version: 2, timeout: 5}"
+    for options in ("--dry-run",), ():
+        assert "s/db: each is stored as one key" in load(text, "--prune", *options)
+    assert {"db": {"schema-version": 2, "timeout": 5}} == stored(cluster)
+    assert "note" not in load(text, "--prune")
+
+    cluster.store.delete("s/db")  # as the note advises
+    load(text)
+    assert "note" not in load(text, "--prune")
+    assert {"db/schema-version": 2, "db/timeout": 5} == stored(cluster)
+
+
 def test_a_flattened_section_that_gains_a_version_stays_flattened(cluster, load):
     for options in (), ("--prune",):
         cluster.store.delete_prefix("s/")

@@ -51,10 +51,10 @@ class StoredRecords:
             return False
         parent = key.rpartition(SEPARATOR)[0]
         neighbours = [each for each in self._keys[max(at - 1, 0) : at + 2] if each.rpartition(SEPARATOR)[0] == parent]
-        if self._is_pruning or any(map(self._holds_record, neighbours)):
+        if any(map(self._holds_record, neighbours)):
             return True
         self._doubtful.add(key)
-        return False
+        return self._is_pruning
 
     def _holds_record(self, key: str) -> bool:
         if key not in self._verdicts:
@@ -63,8 +63,13 @@ class StoredRecords:
         return self._verdicts[key]
 
     def notes(self) -> Iterator[str]:
-        """Yield a note if the file has mappings that are flattened, although they may be records."""
-        if self._doubtful:
+        """Yield a note if the file has mappings that may be either records or ordinary sections."""
+        if self._doubtful and self._is_pruning:
+            yield (
+                f"{examples(self._doubtful)}: each is stored as one key, because its {VERSION_ENTRY!r} suggests a"
+                " typed map's record; to give each entry its own key, delete that key, and import once without --prune"
+            )
+        elif self._doubtful:
             yield (
                 f"{examples(self._doubtful)}: each entry gets its own key; if these are records of a typed map, delete"
                 " those keys, and import with --no-flatten"
