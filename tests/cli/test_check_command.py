@@ -291,6 +291,119 @@ def test_nothing_to_check_is_an_error(check, source, text, prefix, cause):
     assert cause in outcome.err
 
 
+REJECTING = """
+import os, pydantic_settings
+
+class Model(pydantic_settings.BaseSettings):
+    smtp_password: SecretStr
+
+    @model_validator(mode="after")
+    def fits(self):
+        raise ValueError("workers exceeds workers_max")
+
+class Quoting(BaseModel):
+    word: SecretStr = Field(default_factory=lambda: SecretStr(SECRET))
+
+    @model_validator(mode="after")
+    def fits(self):
+        assert False, f"cannot use {self.word.get_secret_value()} here"
+
+class Tagged(BaseModel):
+    class One(BaseModel):
+        kind: typing.Literal["one"]
+    class Two(BaseModel):
+        kind: typing.Literal["two"]
+    part: One | Two = Field(discriminator="kind")
+
+@dataclasses.dataclass
+class Plain:
+    word: str
+    error: type = ValueError
+
+    def __post_init__(self):
+        raise self.error(
+            f"cannot use {self.word} "
+            "here"
+        )
+
+@attrs.define
+class Attrs:
+    word: str = attrs.field(validator=attrs.validators.matches_re("x"))
+
+class Struct(msgspec.Struct):
+    word: typing.Literal["x"]
+
+def caught(function, *arguments):
+    try:
+        function(*arguments)
+    except Exception as error:
+        return error
+
+def wrap(function, kind):
+    try:
+        function()
+    except Exception as error:
+        raise kind(f"bad settings: {error}") from None
+
+SECRET = "2retnuh"[::-1]
+"""
+
+
+@pytest.mark.parametrize(
+    ("statement", "shown"),
+    [
+        ("Model()", "Model: workers exceeds workers_max ("),
+        ("Quoting()", "Quoting: cannot use ********** here; to see the hidden parts"),
+        ("Tagged(part={'kind': SECRET})", "part: Input tag '**********'"),
+        ("TypeAdapter(int).validate_python(SECRET)", "int: Input should be a valid integer"),
+        ("wrap(Model, RuntimeError)", "RuntimeError: bad settings: **********"),
+        ("wrap(Model, ImportError)", "caused by Model: workers exceeds workers_max"),
+        ("wrap(lambda: wrap(Model, OSError), SystemExit)", "caused by Model: workers exceeds workers_max"),
+        ("raise RuntimeError('no settings') from caught(Model)", "no settings, caused by Model: workers exceeds"),
+        ("raise ExceptionGroup('settings', [caught(Model)])", "caused by Model: workers exceeds workers_max"),
+        ("sys.exit(str(caught(Model)))", "SystemExit: **********"),
+        ("Plain(SECRET)", "ValueError: cannot use ********** here"),
+        ("Plain(SECRET, RuntimeError)", "RuntimeError: cannot use ********** here"),
+        ("Attrs(SECRET)", "ValueError: word: **********"),
+        ("msgspec.convert({'word': SECRET}, Struct)", "ValidationError: word: **********"),
+        ("int(SECRET)", "ValueError: **********"),
+        ("error = caught(int, SECRET); raise error from error", "ValueError: **********"),
+        ("os.environ['MISSING_VARIABLE']", "KeyError: 'MISSING_VARIABLE' ("),
+        ("wrap(lambda: open('missing.env'), RuntimeError)", "caused by FileNotFoundError"),
+        ("Plain()", "missing 1 required positional argument: 'word'"),
+    ],
+)
+def test_an_error_at_import_is_shown_without_the_input_that_it_quotes(check, monkeypatch, statement, shown):
+    monkeypatch.setenv("SMTP_PASSWORD", "hunter2")
+    outcome = in_file(check, "rate: 5", source=REJECTING + statement)
+    assert shown in outcome.err
+    assert (1, "") == (outcome.code, outcome.out)
+
+
+@pytest.mark.parametrize(
+    ("head", "hook"),
+    [
+        ("class Shop(BaseModel):", "@model_validator(mode='after')\n    def fits"),
+        ("@dataclasses.dataclass\nclass Shop:", "def __post_init__"),
+        ("@attrs.define\nclass Shop:", "def __attrs_post_init__"),
+        ("class Shop(msgspec.Struct):", "def __post_init__"),
+    ],
+)
+def test_a_validator_that_rejects_a_stored_value_does_not_reveal_another_field(check, head, hook):
+    source = f"""
+{head}
+    rate: int = 1
+    password: str = "hunter2"
+    {hook}(self):
+        if self.rate > 1:
+            raise ValueError(f"too fast: {{self!r}}")
+        return self
+
+cluster.bind("settings/", Shop())
+"""
+    assert "settings/rate: Shop rejected the value" in in_file(check, "rate: 5", source=source).out
+
+
 def test_a_missing_peer_or_module_is_an_error(check, monkeypatch, capsys):
     monkeypatch.delenv("REPLIKV_DATA_DIR", raising=False)
     assert Exit.NO_PEER == check(SHOP, "--data-dir", "nowhere").code
@@ -462,6 +575,40 @@ def test_a_module_that_starts_and_writes_at_import_changes_nothing(cluster, tmp_
     }
     assert ["shop.py"] == os.listdir(project)
     assert (revision, ["a"]) == (cluster.store.revision, list(cluster.status().members))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "stream",
+    [
+        "io.TextIOWrapper(sys.{}.buffer, encoding='utf-8')",
+        "io.TextIOWrapper(sys.{}.detach(), encoding='utf-8')",
+        "codecs.getwriter('utf-8')(sys.{}.detach())",
+        "os.fdopen(sys.{}.fileno(), 'w', 1)",
+        "open(sys.{}.fileno(), 'w', closefd=False)",
+    ],
+)
+def test_a_module_may_rewrap_its_output(tmp_path, stream):
+    source = f"""
+import codecs, gc, io, os
+sys.stdout = {stream.format("stdout")}
+sys.stderr = {stream.format("stderr")}
+gc.collect()
+print("printed")
+print("warned", file=sys.stderr)
+"""
+    (tmp_path / "shop.py").write_text(HEAD + SHOP + source, "utf-8")
+    (tmp_path / "live.yaml").write_text("settings: {rate: 5}\nother: 1", "utf-8")
+    result = run(tmp_path, "shop", "--file", "live.yaml", "--json")
+    assert (0, 1) == (result.returncode, json.loads(result.stdout)["checked"])
+    *own, warning = result.stderr.splitlines()
+    assert ["printed", "warned"] == own
+    assert warning.startswith("replikv check: warning:")
+
+
+def test_the_commands_error_is_shown_although_the_module_replaces_its_streams(check):
+    source = "import io\nsys.stdout = sys.stderr = io.StringIO()"
+    assert "binds no settings object" in in_file(check, "rate: 5", source=source).err
 
 
 POOLED = """

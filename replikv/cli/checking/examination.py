@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
-from typing import NamedTuple
+from collections.abc import Iterator
+from typing import Final, NamedTuple, TextIO
 
 from replikv.cli.arguments import hiding_passwords
 from replikv.cli.checking.application import import_application
@@ -17,6 +19,9 @@ from replikv.errors import ConfigurationError, EncodingError
 from replikv.store.bound.binding import Binding
 
 __all__ = ["Result", "examine_file", "examine_peer"]
+
+_streams: Final[list[TextIO]] = []
+"""The application's output streams, kept alive because their finalizers would close files that are still in use."""
 
 
 class Result(NamedTuple):
@@ -31,7 +36,7 @@ class Result(NamedTuple):
 
 def examine_peer(target: str, peer: ControlClient) -> Result:
     """Check an application against the values in a running cluster. Raises ReplikvError."""
-    with contextlib.redirect_stdout(sys.stderr):  # the application may print
+    with _separate_output():
         clusters = import_application(target)
         return _examine(clusters, from_peer(peer, _prefixes(clusters)))
 
@@ -48,7 +53,7 @@ def examine_file(
     """Check an application against the values in a file. Raises ReplikvError."""
     if format not in (None, *FORMATS):
         raise ConfigurationError(f"--format must be one of {', '.join(FORMATS)}")
-    with hiding_passwords(), open_file(name) as file, contextlib.redirect_stdout(sys.stderr):
+    with hiding_passwords(), open_file(name) as file, _separate_output():
         clusters = import_application(target)
         settings = [cluster._lifecycle.settings for cluster in clusters]
         options = ReadOptions(
@@ -64,6 +69,27 @@ def examine_file(
         except EncodingError as exc:
             raise EncodingError(f"{'standard input' if name == '-' else name}: {exc}") from exc
         return _examine(clusters, source)
+
+
+@contextlib.contextmanager
+def _separate_output() -> Iterator[None]:
+    """Give the application its own two streams to standard error, which it may rewrap, detach or close."""
+    with contextlib.redirect_stdout(_copy(sys.stderr)), contextlib.redirect_stderr(_copy(sys.stderr)):
+        _streams.extend([sys.stdout, sys.stderr])
+        try:
+            yield
+        finally:
+            for stream in sys.stdout, sys.stderr:
+                _streams.append(stream)
+                with contextlib.suppress(AttributeError, OSError, ValueError):
+                    stream.flush()
+
+
+def _copy(stream: TextIO) -> TextIO:
+    try:
+        return open(os.dup(stream.fileno()), "w", 1, stream.encoding, "backslashreplace", closefd=False)
+    except (AttributeError, OSError):  # it is None, or not a file
+        return stream
 
 
 def _examine(clusters: list[Cluster], source: Source) -> Result:
