@@ -29,7 +29,7 @@ from replikv.process.logs import get_logger
 from replikv.process.sigpipe import without_sigpipe
 from replikv.process.unentered import MustEnter
 from replikv.settings import Settings
-from replikv.store.watches.subscriptions import Relay, WhenNeeded, as_failure, log_exit
+from replikv.store.watches.subscriptions import Relay, WhenNeeded, as_failure, log_exit, name_of
 
 __all__ = ["AsyncioBlock", "Caller", "Cancellation", "Mailbox"]
 
@@ -270,7 +270,7 @@ class Caller(BaseCaller):
         async def call_back(arguments: Iterator[object], when_needed: WhenNeeded) -> None:
             await _Callback(self.callback_mailbox(loop), callback, arguments, context, cancel).run(when_needed)
 
-        return Relay(call_back)
+        return Relay(call_back, name_of(callback))
 
 
 class _AsyncioCall(Call):

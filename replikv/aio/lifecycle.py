@@ -23,7 +23,6 @@ from replikv.cluster.instances import created_from_env, instances
 from replikv.cluster.lifecycle import User
 from replikv.cluster.states import Use
 from replikv.errors import ClusterClosedError
-from replikv.process.logs import get_logger
 from replikv.process.loop_thread import asyncio_task
 from replikv.process.signals import polling_for_signals
 from replikv.store.leadership import LeadershipRound
@@ -49,7 +48,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
     def __init__(self, wrapped: replikv.Cluster, caller: Caller | None = None) -> None:
         self._lifecycle = wrapped._lifecycle
         super().__init__(caller or Caller(self._lifecycle.settings), wrapped)
-        self._run = SharedRun(self._lifecycle, "await Cluster.shutdown_all()")
+        self._run = SharedRun(self._lifecycle, "await Cluster.shutdown_all()", interrupts_body=True)
         self._blocking: blocking.Cluster | None = None
         self._caller.closed_error = self._lifecycle.closed_error
         if caller is None:
@@ -287,7 +286,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
             raise
         if task.done():
             task.result()  # raises the error that prevented the peer from starting
-        task.add_done_callback(_log_failure)
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # or asyncio would log it again
         self._peer_task = task
 
     @property
@@ -364,8 +363,3 @@ class ClusterBase(Wrapper[replikv.Cluster]):
             await mailbox.call(shut_down_all)
         finally:
             caller.close(mailbox)
-
-
-def _log_failure(task: asyncio.Task[None]) -> None:
-    if not task.cancelled() and (error := task.exception()) is not None:
-        get_logger("cluster").error("the peer has failed", reason=str(error))

@@ -33,7 +33,7 @@ from replikv.process.servers import uwsgi
 from replikv.process.threads import try_in_thread
 from replikv.process.unentered import MustEnter
 from replikv.settings import Settings
-from replikv.store.watches.subscriptions import Relay, WhenNeeded, as_failure
+from replikv.store.watches.subscriptions import Relay, WhenNeeded, as_failure, name_of
 
 __all__ = ["Caller", "ThreadBlock", "ThreadCall"]
 
@@ -196,7 +196,7 @@ class Caller(BaseCaller):
             if (error := await try_in_thread(call, arguments, limiter=limiter, abandon_on_cancel=True)) is not None:
                 raise error
 
-        return Relay(call_back)
+        return Relay(call_back, name_of(callback))
 
 
 async def _call_without_waiting(function: Callable[..., Awaitable[T]], /, *args: Any, **kwargs: Any) -> T:

@@ -120,7 +120,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         super().__init__(caller or Caller(self._lifecycle.settings), wrapped)
         self._caller.on_use = self._start_on_first_use
         self._caller.closed_error = self._lifecycle.closed_error
-        self._run = SharedRun(self._lifecycle, "Cluster.shutdown_all()")
+        self._run = SharedRun(self._lifecycle, "Cluster.shutdown_all()", interrupts_body=False)
         self._aio: aio.Cluster | None = None
         self._reset()
         if caller is None:
@@ -282,9 +282,9 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
     def lost(self) -> threading.Event:
         """An event that is set when the peer fails, for example because of a disk error.
 
-        Check or wait for this event if your program could otherwise keep running without noticing the failure. Exiting
-        the ``with`` block or calling :meth:`close` raises the peer's error. After a clean shutdown, ``wait()`` without
-        a timeout returns in all threads except daemon threads.
+        Check or wait for this event if your program could otherwise keep running on old values. The failure is also
+        logged, and passed to each subscription's ``on_error``. Exiting the ``with`` block or calling :meth:`close`
+        raises it. After a clean shutdown, ``wait()`` without a timeout returns in all threads except daemon threads.
         """
         return self._lost
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import errno
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeAlias
 
@@ -16,28 +17,43 @@ from replikv.bridge.supervision import Supervision
 from replikv.cluster.lifecycle import Lifecycle
 from replikv.cluster.states import Use
 from replikv.errors import AddressError, DataDirInUseError
+from replikv.process.logs import get_logger
+from replikv.store.watches.hub import WatchHub
 
 __all__ = ["Entry", "SharedRun", "shut_down_all"]
 
 Entry: TypeAlias = Callable[[PeerLoop], AbstractAsyncContextManager[trio.Event]]
 """Returns a context manager that keeps the cluster open, and yields an event that is set when the peer stops."""
 
-_running: Final = trio.lowlevel.RunVar[tuple[Lifecycle, ...]]("the running clusters", default=())
+
+@dataclass(slots=True)
+class _Report:
+    """How the application is told if one run of the peer fails."""
+
+    is_logged: bool = False
+    delivered: trio.Event | None = None
+    """None until the failure, and set once every subscription's ``on_error`` has returned."""
+
+
+_running: Final = trio.lowlevel.RunVar[dict[Lifecycle, _Report]]("the running clusters", default={})
 
 
 class SharedRun:
     """Prepares calls to :meth:`Lifecycle.share`.
 
     ``remedy`` is a line of Python code that shuts down every cluster in the process. Error messages suggest it.
+    ``interrupts_body`` says whether the peer's failure cancels a ``with`` block. If not, the failure is logged.
     """
 
-    def __init__(self, lifecycle: Lifecycle, remedy: str) -> None:
+    def __init__(self, lifecycle: Lifecycle, remedy: str, *, interrupts_body: bool) -> None:
         self._lifecycle = lifecycle
         self._remedy = remedy
+        self._interrupts_body = interrupts_body
 
     def entry(self, use: Use) -> Entry:
         """Prepare to add a user, unless the caller is a job. Call this in the application's task or thread."""
-        return (lambda _: self._lifecycle.borrow()) if self._lifecycle.jobs.is_calling else partial(self._share, use)
+        share = partial(self._share, use, logs_failure=not self._interrupts_body)
+        return (lambda _: self._lifecycle.borrow()) if self._lifecycle.jobs.is_calling else share
 
     def connection(self, peer_loop: PeerLoop) -> Callable[[], AbstractAsyncContextManager[None]]:
         """Prepare :meth:`Lifecycle.connect`. Call this in the application's task or thread."""
@@ -45,12 +61,23 @@ class SharedRun:
 
     async def run(self, peer_loop: PeerLoop, started: Callable[[], object]) -> None:
         """Keep the cluster open until it is shut down."""
-        async with self._share(Use.BLOCK, peer_loop) as ended:
+        async with self._share(Use.BLOCK, peer_loop, logs_failure=True) as ended:
             started()
             await ended.wait()
 
-    def _share(self, use: Use, peer_loop: PeerLoop) -> AbstractAsyncContextManager[trio.Event]:
-        return self._lifecycle.share(use, peer_loop.nursery, partial(self._in_peer_loop, peer_loop))
+    @contextlib.asynccontextmanager
+    async def _share(self, use: Use, peer_loop: PeerLoop, *, logs_failure: bool) -> AsyncGenerator[trio.Event]:
+        lifecycle, report = self._lifecycle, _Report()
+        try:
+            async with lifecycle.share(use, peer_loop.nursery, partial(self._in_peer_loop, peer_loop)) as ended:
+                report = _running.get().get(lifecycle, report)
+                report.is_logged |= logs_failure
+                yield ended
+        finally:
+            # The program may exit as soon as it has the error. The wait is limited, as ``on_error`` may call ``close``.
+            if report.delivered is not None:
+                with trio.CancelScope(relative_deadline=lifecycle.settings.shutdown_timeout_s, shield=True):
+                    await report.delivered.wait()
 
     @contextlib.contextmanager
     def _in_peer_loop(self, peer_loop: PeerLoop) -> Iterator[None]:
@@ -58,19 +85,25 @@ class SharedRun:
         lifecycle, supervision = self._lifecycle, Supervision(self._lifecycle)
         peer_loop.retain(lifecycle)  # callers may stop waiting before the peer has shut down
         peer_loop.before_exit.add(lifecycle)
-        _running.set((*_running.get(), lifecycle))
+        _running.set(_running.get() | {lifecycle: (report := _Report())})
         try:
             peer_loop.nursery.start_soon(supervision.run)
             bindings = lifecycle.registrations.bindings
             with peer_loop.switch_tuner.for_cluster(lifecycle.settings.shorten_switch_interval, bindings):
                 yield
-        except (AddressError, DataDirInUseError) as exc:
-            if (error := self._with_remedy(exc)) is None:
+        except Exception as exc:
+            # The lifecycle logs the failure itself if it has to stop a server.
+            if report.is_logged and not lifecycle._count(Use.SERVICE, Use.COMMAND, Use.LIFESPAN):
+                get_logger("cluster").error("the peer has failed", reason=str(exc))
+            if (hub := lifecycle.runner.hub) is not None:
+                report.delivered = trio.Event()
+                peer_loop.nursery.start_soon(_tell_subscriptions, hub, exc, report.delivered)
+            if not isinstance(exc, AddressError | DataDirInUseError) or (error := self._with_remedy(exc)) is None:
                 raise
             raise error from None
         finally:
             supervision.close()
-            _running.set(tuple(other for other in _running.get() if other is not lifecycle))
+            _running.set({other: each for other, each in _running.get().items() if other is not lifecycle})
             peer_loop.before_exit.remove(lifecycle)
             peer_loop.release(lifecycle)
 
@@ -85,6 +118,13 @@ class SharedRun:
         if isinstance(error, DataDirInUseError):
             return DataDirInUseError(f"{error}{remedy}")
         return AddressError(error.errno, f"{error.strerror}{remedy}") if error.errno == errno.EADDRINUSE else None
+
+
+async def _tell_subscriptions(hub: WatchHub, failure: Exception, delivered: trio.Event) -> None:
+    async with trio.open_nursery() as nursery:
+        for subscription in hub.subscriptions.copy():
+            nursery.start_soon(subscription._report_failure, failure)
+    delivered.set()
 
 
 async def shut_down_all() -> None:

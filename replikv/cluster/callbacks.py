@@ -21,7 +21,7 @@ from replikv.process.logs import Logger, get_logger
 from replikv.store.bound.binding import Binding
 from replikv.store.change import Change
 from replikv.store.store import Store
-from replikv.store.watches.subscriptions import log_exit
+from replikv.store.watches.subscriptions import CallTimer, log_exit, name_of
 
 if TYPE_CHECKING:
     from replikv.cluster.lifecycle import Lifecycle
@@ -103,8 +103,8 @@ class Callbacks:
         return [problem for target in targets if (problem := target.problem())]
 
     def notices(self) -> list[str]:
-        """Return a message for each callback that has failed to apply a current value. Thread-safe."""
-        return [notice for callback in self._all.copy() if (notice := callback.failures.notice(callback.name))]
+        """Return a message for each callback that has hung, or has failed to apply a current value. Thread-safe."""
+        return [notice for each in self._all.copy() for notice in each.notices() if notice] + self._listeners.notices()
 
 
 class _Callback:
@@ -130,7 +130,7 @@ class _Callback:
         self._invoke = invoke
         self._lifecycle, self._run = lifecycle, lifecycle.current_run()
         inner: Any = function if inspect.ismethod(function) else inspect.unwrap(function)
-        self.name = str(getattr(inner, "__qualname__", type(inner).__qualname__))
+        self.name = name_of(inner)
         # Where the function is defined, and which import of that file defined it. Reloading replaces ``__spec__``.
         self._definition = (inner.__code__.co_filename, self.name) if inspect.isfunction(inner) else None
         self._module_spec = getattr(inner, "__globals__", {}).get("__spec__")
@@ -139,6 +139,13 @@ class _Callback:
         self._reported: set[str] = set()
         self._changes: EffectiveChanges | None = None
         self._target: Target | None = None
+        self._timer: CallTimer | None = None
+        self._was_interrupted = False
+
+    def notices(self) -> tuple[str | None, str | None]:
+        """Describe the failed calls and the call that has hung, if any. Thread-safe."""
+        hung = None if (timer := self._timer) is None else timer.notice(f"the on_change callback {self.name}")
+        return self.failures.notice(self.name), hung
 
     def replaces(self, earlier: _Callback) -> bool:
         """Return whether this repeats an earlier registration, because its module or a lifespan is running again."""
@@ -235,14 +242,25 @@ class _Callback:
     async def _call(self, function: Callable[[], object], change: Change) -> str | None:
         """Call the function, and return a description of its exception if it fails."""
         is_active = True
+        timer = self._timer = CallTimer()
+        if self._was_interrupted:  # a thread may still be in the previous run's call, which this one waits for
+            timer.started_at = timer.now()
+
+        def start() -> object:
+            timer.started_at, self._was_interrupted = timer.now(), False
+            if not inspect.isawaitable(result := function()):
+                timer.started_at = math.inf  # another callback may block the loop before it reports the result
+            return result
+
         try:
             # Like a job, the function shares the running cluster, and so never waits for its startup or shutdown.
             with self._jobs.calling(lambda: is_active):
-                await self._invoke(lambda: function() if is_active else None)
+                await self._invoke(lambda: start() if is_active else None)
         except Exception as exc:
             self._log_failure(exc, change)
             return self._describe(exc)
         except BaseException as exc:
+            self._was_interrupted = True
             if isinstance(exc, BaseExceptionGroup):  # a task of the function failed while it was being cancelled
                 cancelled, failed = exc.split(trio.Cancelled)
                 if cancelled is not None and isinstance(failed, Exception):
@@ -252,7 +270,7 @@ class _Callback:
                 log_exit(exc, self._jobs.redact)
             raise
         finally:
-            is_active = False
+            is_active, self._timer = False, None
         return None
 
     def _describe(self, error: Exception) -> str:
@@ -268,7 +286,7 @@ def _takes_change(function: object) -> bool:
     """Return whether to pass a Change to the function. Raise ConfigurationError if it cannot be used as a callback."""
     if not callable(function):
         raise ConfigurationError(f"on_change must decorate a function, not an object of type {type(function).__name__}")
-    name = getattr(function, "__qualname__", type(function).__qualname__)
+    name = name_of(function)
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise ConfigurationError(f"{name} cannot be a callback, because calling a generator does not run its body")
     try:

@@ -22,6 +22,9 @@ Listener: TypeAlias = Callable[[Store, trio.Event], Awaitable[None]]
 STARTUP_WAIT_S: Final = 1.0
 """How long startup waits for the listeners. The wait needs a limit, because a listener may be waiting for startup."""
 
+NOTICES_MAX: Final = 10
+"""A process may have thousands of subscriptions, which can all hang for the same reason."""
+
 
 class Listeners:
     """The listeners of one Cluster.
@@ -73,6 +76,11 @@ class Listeners:
             if self._delays_startup and not is_ready.is_set() and (name := self._listeners.get(listener)):
                 # This is not a warning, because many applications do not need the result in order to start.
                 get_logger("cluster").info("starting before a callback has finished", callback=name)
+
+    def notices(self) -> list[str]:
+        """Return a message for each of the first few subscriptions whose callback has hung. Thread-safe."""
+        subscriptions = {} if (current := self._current) is None else current[1]._hub.subscriptions.copy()
+        return [notice for each in subscriptions if (notice := each._notice())][:NOTICES_MAX]
 
     def forget_run(self) -> None:
         """Release the peer, which has stopped and cancelled the listeners."""

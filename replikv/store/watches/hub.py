@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 
@@ -14,6 +14,9 @@ from replikv.store.replicator import Replicator
 from replikv.store.watches.index import WatchGroup, WatchIndex
 from replikv.store.watches.selection import Selection
 from replikv.store.watches.watch import Watch, WatchOptions
+
+if TYPE_CHECKING:
+    from replikv.store.watches.subscriptions import Subscription
 
 __all__ = ["WatchHub"]
 
@@ -56,6 +59,8 @@ class WatchHub:
         """How many more changes readers may take without yielding to other tasks. Reset when new changes arrive."""
         self.relayed: dict[object, tuple[Selection, int]] = {}
         """The open subscriptions of asyncio and threaded code, oldest first: their keys and initial ``fork_count``."""
+        self.subscriptions: dict[Subscription, None] = {}
+        """The application's open subscriptions. Once the peer has stopped, these are the ones that it interrupted."""
         replicator.add_listener(self._publish)
 
     @property

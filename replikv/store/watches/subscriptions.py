@@ -9,6 +9,8 @@ threads, all of them abort only the current call.
 from __future__ import annotations
 
 import inspect
+import math
+import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
@@ -31,10 +33,13 @@ from replikv.store.watches.hub import WatchHub
 from replikv.store.watches.selection import kind_of
 from replikv.store.watches.watch import Watch, WatchOptions
 
-__all__ = ["Relay", "Subscription", "WhenNeeded", "as_failure", "log_exit"]
+__all__ = ["CallTimer", "Relay", "Subscription", "WhenNeeded", "as_failure", "log_exit", "name_of"]
 
 BATCH_MAX: Final = 128
 """The maximum number of changes passed to a :class:`Relay` at a time. Decoding them takes about a millisecond."""
+
+HUNG_S: Final = 30.0
+"""How long a call runs before ``doctor()`` names it. Most clients that have a timeout give up by then."""
 
 WhenNeeded: TypeAlias = Callable[[Callable[[], None]], None]
 """Registers a function that the caller of :attr:`Relay.each` calls once it has more to do."""
@@ -56,10 +61,38 @@ class Relay:
 
     Switching back is expensive too, so if all calls succeed, this need not return until its caller has more to do.
     """
+    name: str = ""
+    """The callback's name, for messages."""
 
     def __call__(self, argument: object) -> Awaitable[None]:
         """Call the callback with a single argument."""
         return self.each(iter((argument,)), _at_once)
+
+
+class CallTimer:
+    """Times a callback's current call. Create it in the peer's loop, and then use it in any thread.
+
+    It needs no task, so it also works if the callback blocks that loop.
+    """
+
+    def __init__(self) -> None:
+        self.now = trio.lowlevel.current_clock().current_time
+        self.started_at = math.inf
+        """When the call started, or infinity between calls."""
+
+    def notice(self, subject: str) -> str | None:
+        """Return a message if the call has hung."""
+        if self.now() - self.started_at < HUNG_S:
+            return None
+        return (
+            f"{subject} has been running for more than {HUNG_S:g} s in process {os.getpid()}, and gets no later change"
+            " until it returns: add a timeout to whatever it waits for, or restart the process"
+        )
+
+
+def name_of(function: object) -> str:
+    """Return the name of any callable."""
+    return str(getattr(function, "__qualname__", type(function).__qualname__))
 
 
 class Subscription(ProcessLocal):
@@ -97,6 +130,10 @@ class Subscription(ProcessLocal):
         self._log = get_logger("subscriptions", redact=redact)
         if isinstance(callback, Relay):
             hub.relayed[self] = options.selection, fork_count()
+        self._timer, self._running = CallTimer(), callback
+        # replikv's own callbacks may wait for as long as there is no quorum, which is already reported.
+        if isinstance(callback, Relay) or not str(getattr(callback, "__module__", "")).startswith("replikv."):
+            hub.subscriptions[self] = None
 
     def cancel(self) -> None:
         """Stop calling the callback. This can be called from any thread, including from the callback itself.
@@ -106,7 +143,22 @@ class Subscription(ProcessLocal):
         """
         self._cancelled = True
         self._hub.relayed.pop(self, None)  # the process may fork before the task has ended
+        self._hub.subscriptions.pop(self, None)
         self._replicator.call_soon(self._end)
+
+    def _notice(self) -> str | None:
+        """Return a message if the callback or ``on_error`` has hung. Thread-safe."""
+        name = running.name if isinstance(running := self._running, Relay) else name_of(running)
+        subject = f"the callback {name}".rstrip()
+        return self._timer.notice(f"{subject} of the subscription to {self._options.selection!s:.200}")
+
+    async def _report_failure(self, failure: Exception) -> None:
+        """Pass the exception that stopped the peer to ``on_error``, after the subscription's task has ended."""
+        with trio.move_on_after(self._replicator.settings.shutdown_timeout_s / 2):
+            while self._timer.started_at < math.inf:  # noqa: ASYNC110 - a thread may still be in the callback
+                await trio.sleep(0.01)
+        if self in self._hub.subscriptions:
+            await self._call_on_error(failure)
 
     def _end(self) -> None:
         self._scope.cancel()
@@ -124,6 +176,7 @@ class Subscription(ProcessLocal):
                     self._log.warning("a subscription has ended", reason=str(exc))
                     self._watch._close()
                     await self._call_on_error(exc)
+                    self.cancel()
                     return
                 while self._hub.runs_callbacks:
                     try:
@@ -137,6 +190,7 @@ class Subscription(ProcessLocal):
                             self._log.exception("a subscription's callback failed", exc_info=failed)
                         if cancelled is not None:
                             raise cancelled from None
+                self.cancel()
         except (ClusterClosedError, trio.ClosedResourceError):
             pass  # the cluster closed or the subscription was cancelled
         except BaseException as exc:
@@ -242,23 +296,26 @@ class Subscription(ProcessLocal):
             return
         for change in batch:
             try:
-                await _call(self._callback, change)
+                await self._call(self._callback, change)
             except Exception as exc:
                 await self._report(exc, change)
 
     async def _relay(self, relay: Relay, batch: deque[Change], when_needed: WhenNeeded) -> None:
-        change = batch[0]
+        change, timer = batch[0], self._timer
 
         def changes() -> Iterator[Change]:
             nonlocal change
             while batch and not self._cancelled:
-                change = batch.popleft()
+                change, self._running, timer.started_at = batch.popleft(), relay, timer.now()
                 yield change
+                timer.started_at = math.inf
 
         while batch and not self._cancelled:
             try:
                 await relay.each(changes(), when_needed)
+                timer.started_at = math.inf  # it may have stopped early
             except Exception as exc:
+                timer.started_at = math.inf
                 await self._report(exc, change)
 
     async def _report(self, error: Exception, change: Change) -> None:
@@ -270,9 +327,16 @@ class Subscription(ProcessLocal):
         if self._on_error is None:
             return
         try:
-            await _call(self._on_error, error)
+            await self._call(self._on_error, error)
         except Exception as exc:
             self._log.exception("a subscription's on_error failed", exc_info=exc, error=self._redact(describe(error)))
+
+    async def _call(self, function: Callable[[Any], object], argument: object) -> None:
+        self._running, self._timer.started_at = function, self._timer.now()
+        try:
+            await _call(function, argument)
+        finally:
+            self._timer.started_at = math.inf
 
 
 def log_exit(error: BaseException, redact: Callable[[str], str] = error_text) -> None:
