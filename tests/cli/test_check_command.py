@@ -302,7 +302,7 @@ class Model(pydantic_settings.BaseSettings):
         raise ValueError("workers exceeds workers_max")
 
 class Quoting(BaseModel):
-    word: SecretStr = Field(default_factory=lambda: SecretStr(SECRET))
+    word: SecretStr
 
     @model_validator(mode="after")
     def fits(self):
@@ -345,7 +345,7 @@ def wrap(function, kind):
     except Exception as error:
         raise kind(f"bad settings: {error}") from None
 
-SECRET = "2retnuh"[::-1]
+SECRET = os.environ["SMTP_PASSWORD"]
 """
 
 
@@ -353,30 +353,31 @@ SECRET = "2retnuh"[::-1]
     ("statement", "shown"),
     [
         ("Model()", "Model: workers exceeds workers_max ("),
-        ("Quoting()", "Quoting: cannot use ********** here; to see the hidden parts"),
+        ("Quoting(word='unnamed' + '-secret')", "cannot use ********** here"),
         ("Tagged(part={'kind': SECRET})", "part: Input tag '**********'"),
         ("TypeAdapter(int).validate_python(SECRET)", "int: Input should be a valid integer"),
-        ("wrap(Model, RuntimeError)", "RuntimeError: bad settings: **********"),
-        ("wrap(Model, ImportError)", "caused by Model: workers exceeds workers_max"),
-        ("wrap(lambda: wrap(Model, OSError), SystemExit)", "caused by Model: workers exceeds workers_max"),
-        ("raise RuntimeError('no settings') from caught(Model)", "no settings, caused by Model: workers exceeds"),
+        ("wrap(Model, RuntimeError)", "RuntimeError, caused by Model: workers exceeds workers_max"),
+        ("wrap(lambda: wrap(Model, OSError), SystemExit)", "SystemExit, caused by Model: workers exceeds workers_max"),
+        ("raise RuntimeError('no settings') from caught(Model)", "caused by Model: workers exceeds"),
         ("raise ExceptionGroup('settings', [caught(Model)])", "caused by Model: workers exceeds workers_max"),
-        ("sys.exit(str(caught(Model)))", "SystemExit: **********"),
+        ("sys.exit(str(caught(Model)))", "'smtp_password': '**********'"),
         ("Plain(SECRET)", "ValueError: cannot use ********** here"),
-        ("Plain(SECRET, RuntimeError)", "RuntimeError: cannot use ********** here"),
-        ("Attrs(SECRET)", "ValueError: word: **********"),
-        ("msgspec.convert({'word': SECRET}, Struct)", "ValidationError: word: **********"),
-        ("int(SECRET)", "ValueError: **********"),
-        ("error = caught(int, SECRET); raise error from error", "ValueError: **********"),
+        ("Plain(SECRET, OSError)", "OSError: cannot use ********** here"),
+        ("Attrs(SECRET)", "'word' must match regex 'x' ('**********' doesn't)"),
+        ("msgspec.convert({'word': SECRET}, Struct)", "Invalid enum value '**********' - at `$.word`"),
+        ("error = caught(int, SECRET); raise error from error", "invalid literal for int() with base 10: '**********'"),
+        ("open(os.environ['PWD'] + '/missing.env')", "'/srv/shop/missing.env'"),
         ("os.environ['MISSING_VARIABLE']", "KeyError: 'MISSING_VARIABLE' ("),
-        ("wrap(lambda: open('missing.env'), RuntimeError)", "caused by FileNotFoundError"),
+        ("wrap(lambda: open('missing.env'), RuntimeError)", "RuntimeError: bad settings: [Errno 2]"),
         ("Plain()", "missing 1 required positional argument: 'word'"),
     ],
 )
 def test_an_error_at_import_is_shown_without_the_input_that_it_quotes(check, monkeypatch, statement, shown):
     monkeypatch.setenv("SMTP_PASSWORD", "hunter2")
+    monkeypatch.setenv("PWD", "/srv/shop")
     outcome = in_file(check, "rate: 5", source=REJECTING + statement)
     assert shown in outcome.err
+    assert "hunter2" not in outcome.err
     assert (1, "") == (outcome.code, outcome.out)
 
 
