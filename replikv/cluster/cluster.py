@@ -453,9 +453,9 @@ class Cluster(ClusterBase):
         With ``workers``, only the process that runs the host's peer reports that peer's own findings, such as a nearly
         full disk or a failed snapshot. ``replikv doctor`` covers the whole host.
 
-        The list ends with any notices, which report something that may be harmless: a failed :meth:`on_change`
-        callback, an assignment to a live setting, a permanent task that keeps returning at once, a drained service, or
-        a worker's past stall. Pass ``notices=False`` to leave them out of a health check or an alert.
+        The list ends with any notices, which report something that may be harmless: a failed or hung callback, an
+        assignment to a live setting, a permanent task that keeps returning at once, a drained service, or a worker's
+        past stall. Pass ``notices=False`` to leave them out of a health check or an alert.
 
         Can be called from any thread as soon as startup has begun. Outside the peer's own thread, it also reports when
         the peer's event loop is blocked. Raises ClusterClosedError once the peer has stopped.

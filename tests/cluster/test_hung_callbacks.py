@@ -1,6 +1,7 @@
 """``doctor()`` names a callback that hangs, since it gets no later changes."""
 
 import asyncio
+import dataclasses
 import os
 import threading
 
@@ -12,7 +13,7 @@ from replikv import Cluster, aio, blocking
 from replikv.cluster.effective_changes import QUEUED_MAX
 from replikv.cluster.listeners import NOTICES_MAX
 
-FORMS = ["on_change", "subscribe", "on_error"]
+FORMS = ["on_change", "subscribe", "typed", "on_error"]
 
 
 def register(cluster, form, function):
@@ -21,6 +22,8 @@ def register(cluster, form, function):
         cluster.on_change("key")(function)
     elif form == "subscribe":
         cluster.store.subscribe(function, key="key")
+    elif form == "typed":  # a progress notification has no value to validate
+        cluster.store.typed("t/", dataclasses.make_dataclass("Empty", [])).subscribe(function, progress=True)
     else:
         cluster.store.subscribe(lambda change: 1 / 0, key="key", on_error=function)
 

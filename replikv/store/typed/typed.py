@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import inspect
 import operator
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
@@ -430,11 +431,12 @@ class TypedStore(LocalReads, Generic[T]):
         if not callable(callback):
             raise ConfigurationError(f"callback must be callable, not {callback!r}")
 
+        @functools.wraps(callback, ("__module__", "__qualname__"), ())  # for the notice about a callback that hangs
         def narrowed(change: Change) -> object:
             return callback(self._narrow(change))
 
         return self._store.subscribe(
-            Relay(lambda changes, when_needed: callback.each(map(self._narrow, changes), when_needed))
+            Relay(lambda changes, when_needed: callback.each(map(self._narrow, changes), when_needed), callback.name)
             if isinstance(callback, Relay)
             else narrowed,
             prefix=prefix,
