@@ -5,7 +5,10 @@ Handlers format an exception themselves, and some, such as Sentry's, also read t
 
 from __future__ import annotations
 
+import contextlib
 import itertools
+import linecache
+import re
 import traceback
 import types
 from collections.abc import Callable, Sequence
@@ -40,13 +43,13 @@ def stand_in_for(error: BaseException, redact: Callable[[str], str]) -> Exceptio
     try:
         text = _SEPARATOR.join([*map(_message, errors), *map(_details, errors)])
     except Exception:  # raised by the application's class, so handlers could not format it either
-        return _copy(error, {id(error): ""})
+        return _copy(error, {id(error): ""}, redact)
     if (masked := redact(text)) == text.encode(errors="replace").decode():
         return None
     messages = masked.split(_SEPARATOR)
     if len(messages) != 2 * len(errors):  # a message or a secret contains the separator
         messages = [""] * len(errors)
-    return _copy(error, dict(itertools.islice(zip(map(id, errors), messages, strict=False), COPIES_MAX)))
+    return _copy(error, dict(itertools.islice(zip(map(id, errors), messages, strict=False), COPIES_MAX)), redact)
 
 
 def _members(error: BaseException) -> Sequence[BaseException]:
@@ -61,26 +64,33 @@ def _message(error: BaseException) -> str:
 
 def _details(error: BaseException) -> str:
     """Return the other texts that a handler may show. Sentry prefers ``message`` and ``detail`` to ``str(error)``."""
-    shown = [repr(error), *(str(getattr(error, name, "")) for name in ("message", "detail"))]
+    shown = [repr(error)]
+    for name in ("message", "detail"):
+        with contextlib.suppress(Exception):  # it may be missing, or a property that raises
+            shown.append(str(getattr(error, name)))
     others = [str(error), *error.args, *vars(error).values(), error.text if isinstance(error, SyntaxError) else None]
     return "\n".join([*shown, *(each[:ATTRIBUTE_CHARACTERS_MAX] for each in others if isinstance(each, str))])
 
 
-def _copy(error: BaseException | None, messages: dict[int, str]) -> Exception | None:
+def _copy(error: BaseException | None, messages: dict[int, str], redact: Callable[[str], str]) -> Exception | None:
     """Copy an exception if ``messages`` has its ID. Each entry is used only once, because chains can have cycles."""
     if error is None or (message := messages.pop(id(error), None)) is None:
         return None
-    members = [copy for each in _members(error) if (copy := _copy(each, messages)) is not None]
+    members = [copy for each in _members(error) if (copy := _copy(each, messages, redact)) is not None]
     names = {"__module__": type(error).__module__, "__qualname__": type(error).__qualname__}
     kind = type(type(error).__name__, (ExceptionGroup if members else Exception,), names)
     result: Exception = kind(message, members) if members else kind(message)
-    result.__cause__, result.__context__ = _copy(error.__cause__, messages), _copy(error.__context__, messages)
+    result.__cause__ = _copy(error.__cause__, messages, redact)
+    result.__context__ = _copy(error.__context__, messages, redact)
     result.__suppress_context__ = error.__suppress_context__
     for frame, number in reversed(list(traceback.walk_tb(error.__traceback__))):
         code, line = frame.f_code, max(number or 0, 0)
+        source = re.sub(r"\{.*?}|%s", " ", linecache.getline(code.co_filename, line))  # a template has no password
+        if "://" in source and redact(source) != source:
+            line = 0  # or handlers would print the source
         blank = _BLANK.replace(
             co_filename=code.co_filename, co_name=code.co_name, co_qualname=code.co_qualname, co_firstlineno=line
         )
         generator = types.FunctionType(blank, {"__name__": frame.f_globals.get("__name__")})()
-        result.__traceback__ = types.TracebackType(result.__traceback__, generator.gi_frame, -1, line)
+        result.__traceback__ = types.TracebackType(result.__traceback__, generator.gi_frame, 0, line)
     return result

@@ -2,6 +2,7 @@
 
 import gc
 import io
+import itertools
 import logging
 import traceback
 import types
@@ -184,3 +185,23 @@ def test_a_failing_filter_does_not_print_the_original(capsys, monkeypatch):
         get_logger("test", redact=redact).exception("failed", exc_info=exc)
     printed = capsys.readouterr().err
     assert (True, False) == ("ZeroDivisionError" in printed, SECRET in printed)
+
+
+def test_a_frame_of_the_copy_has_a_position_as_djangos_error_mail_expects(logged):
+    for link in logged(raised(ValueError(SECRET))).__traceback__, raised(ValueError()).__traceback__:
+        assert next(itertools.islice(link.tb_frame.f_code.co_positions(), link.tb_lasti // 2, None))
+
+
+def test_a_line_of_source_with_a_password_in_a_url_is_not_shown(logged):
+    with pytest.raises(ValueError, match="fish") as caught:
+        connect(ValueError(SECRET), "amqp://feed:swordfish@mq/")
+    own, inner = locations(caught.value)
+    assert [(*own[:3], 0), inner] == locations(logged(caught.value))
+
+
+def test_an_attribute_that_raises_does_not_cause_a_copy(logged):
+    class ApiError(Exception):
+        detail = property(lambda _: int("<html>"))
+
+    error = raised(ApiError("bad gateway"))
+    assert error is logged(error)

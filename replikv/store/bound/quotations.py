@@ -14,18 +14,21 @@ from replikv.store.bound.secrets import FRAGMENT_CHARACTERS_MIN, HIDDEN, SHORT_C
 __all__ = ["credential_texts", "declared_texts"]
 
 _URL: Final = re.compile(
-    r"[a-z][a-z0-9+.:-]{0,40}://(?P<rest>(?P<login>[^/?#]+@)?(\[[^]]*]|[\w.-]*)(:\d+(?!\w))?(?P<path>.*))", re.DOTALL
+    r"[a-z][a-z0-9+.:-]{0,40}://(?P<rest>(?P<login>.+@)?(?P<host>\[[^]]*]|[\w.-]*)(:\d+(?!\w))?(?P<path>.*))", re.DOTALL
 )
 
 _DESCRIPTIVE: Final = re.compile(
-    r"(api_?v\d+(_?(str|path|prefix))?|(algorithm|audience|class|issuer|location|method|mode|model|name|region|scheme"
-    r"|scope|strategy|type|version)s?)$",
+    r"(?!.*(secret|credential|pass|pwd|key|salt)).*(api_?(v\d+_?)?(str|path|prefix|root)?|(algorithm|audience|class"
+    r"|issuer|level|location|method|mode|model|provider|region|scheme|scope|strategy|type|version)s?)(?<!api)",
     re.IGNORECASE,
 )
-"""The end of a name that describes something other than a credential, as in ``SMTP_AUTH_STRATEGY``."""
+"""A name that describes something other than a credential, as ``SMTP_AUTH_STRATEGY`` does."""
 
-_GENERATED: Final = re.compile(r"[@?={]|\d[A-Za-z]|\d{4}|[A-Za-z]{16}")
-"""Signs that a text is or contains a token, as opposed to words such as ``eu-west-1`` or ``HS256``."""
+_GENERATED: Final = re.compile(r"[^\w ./-]|\d[A-Za-z]\w|\d{4}|[A-Za-z]{16}|[a-z][A-Z].*[a-z][A-Z]")
+"""Signs that a text is more than plain words, such as ``eu-west-1`` or ``HS256``."""
+
+_TOKEN: Final = re.compile(r"(?<![A-Za-z0-9])(?=[A-Za-z]*\d|[A-Za-z]*[a-z][A-Z])[A-Za-z0-9]{14,}")
+"""A run of random characters, which is masked even in a host name or a dict key."""
 
 
 def declared_texts(secrets: list[Any], *, is_opaque: bool) -> set[str]:
@@ -38,7 +41,7 @@ def credential_texts(credentials: list[Any], name: str) -> set[str]:
     """Return the texts that would reveal credentials. ``name`` is the field's, if its whole value is the credential."""
     parts = parts_of(credentials, _is_secret_key) - {HIDDEN}
     is_flat = all(type(item) is str for each in credentials for item in (each if type(each) is list else [each]))
-    if _DESCRIPTIVE.search(name) and is_flat and not any(":" in text or _GENERATED.search(text) for text in parts):
+    if _DESCRIPTIVE.fullmatch(name) and is_flat and not any(map(_GENERATED.search, parts)):
         return set()
     urls = [url for text in parts if "://" in text and (url := _URL.match(text))]
     texts = parts.difference(url.string for url in urls).union(*map(_private_parts, urls))
@@ -48,16 +51,20 @@ def credential_texts(credentials: list[Any], name: str) -> set[str]:
 def _is_secret_key(key: Any, item: Any) -> bool:
     """A dict's keys usually name its values, but a table such as ``api_keys`` can also map tokens to their owners."""
     if type(key) is not str:
-        return holds_secret(key)
-    return _GENERATED.search(key) is not None and item is not HIDDEN and not holds_secret(item)
+        return not holds_secret(item) or holds_secret(key)
+    if item is HIDDEN or holds_secret(item):
+        return _TOKEN.search(key) is not None
+    return len(key) >= FRAGMENT_CHARACTERS_MIN or _GENERATED.search(key) is not None
 
 
 def _private_parts(url: re.Match[str]) -> Iterator[str]:
-    """Yield a URL's path, and its login if the user may be a token. :func:`parts_of` finds the password."""
-    user, has_password, _ = (url["login"] or "").partition(":")
+    """Yield a URL's password, a user or host name that may be a token, and a path that is more than an API's root."""
+    user, has_password, password = (url["login"] or "").partition(":")
+    yield password.removesuffix("@")
     if not has_password or _GENERATED.search(user):
         yield user
-    if path := url["path"].rstrip("/"):
+    yield from _TOKEN.findall(url["host"])
+    if not re.fullmatch(r"(/api)?(/v\d+)?", path := url["path"].rstrip("/")):
         yield _end_of(url.string.rstrip("/"), path)
 
 

@@ -50,10 +50,10 @@ ERROR_CHARACTERS_MAX: Final = 32_000
 _LOOKAHEAD_CHARACTERS: Final = 1_001
 """How far to read past that limit to recognize a secret that crosses it: the longest URL password, and its ``@``."""
 
-# A bracket starts an IPv6 address, and digits alone are a port.
-_LOGIN: Final = r"""(://(?!\[)[^\s/:%s]{0,200}:)(?!\d+(?:[/,?]|["'][,)}\]]|$))\S{1,1000}@"""
-_URL_PASSWORD: Final = re.compile(_LOGIN % "")
-_URL_PASSWORD_IN_ERROR: Final = re.compile(_LOGIN % '"')  # an error may quote JSON, in which a quote ends the URL
+# A bracket starts an IPv6 address, digits alone are a port, and a quote before a comma ends a string in JSON.
+_URL_PASSWORD: Final = re.compile(
+    r"""(://(?!\[)(?:(?!"[,}\]])[^\s/:]){0,200}:)(?!\d+(?:[/,?]|["'][,)}\]]|$))\S{1,1000}@"""
+)
 
 _GROUP_MARGIN: Final = re.compile(r"\n( {2,24}\| )")  # a traceback shows ten levels of groups
 
@@ -80,7 +80,7 @@ def error_text(error: BaseException | str, bindings: Iterable[Binding] = ()) -> 
     except RecursionError:
         return _ALL_HIDDEN
     # Both kinds are found in the original text. Replacing one kind first could make the other unrecognizable.
-    for url in _URL_PASSWORD_IN_ERROR.finditer(text) if "@" in text else ():
+    for url in _URL_PASSWORD.finditer(text) if "@" in text else ():
         start, end = url.end(1), url.end() - len("@")
         hidden[start:end] = b"\1" * (end - start)
     return _replace(text, hidden[:length]).encode(errors="replace").decode()

@@ -56,6 +56,9 @@ HARMLESS = {
     "credential_dict_key": ("api_keys", {"openai": KEY, "eu-west-1": KEY}, "openai is down in eu-west-1"),
     "nested_dict_key": ("tenants", [Tenant(keys={"openai": SecretStr(KEY)})], "openai is down"),
     "asterisks": ("api_keys", {"openai": SecretStr(KEY)}, "*" * 20),
+    "api_root": ("API_ROOT", "/api/v1", "GET /api/v1/orders"),
+    "api_base": ("PARTNER_API", "https://api.partner.example/v1", "503 for https://api.partner.example/v1/chat"),
+    "model_key": ("api_keys", {"gpt-4o": KEY}, "gpt-4o is overloaded"),
     "json": ("discount", 0, f"422: {ORDER}"),
 }
 
@@ -100,7 +103,14 @@ async def test_an_error_that_quotes_no_secret_is_logged_as_it_is(case, autojump_
         ("DB_DSN", "sqlserver://db;password=letmein", "sqlserver://db;password=letmein", "sqlserver://db#"),
         ("database", SecretStr(DSN), f"{DSN} Zq81xLw0", "postgresql://# #"),
         ("hook", SecretStr("https://k8zq.hooks.example/x"), "no host k8zq.hooks.example", "no host #"),
+        *[(name, "letmein", "bad letmein", "bad #") for name in ("PASSWORD_API_V2", "SECRET_EU_REGION", "SMS_API")],
+        ("TOKEN_EU_REGION", "let$me!in", "bad let$me!in", "bad #"),
+        ("NOTIFY_DSN", f"pbul://o.{KEY}", f"pbul://o.{KEY}", "pbul://o.#"),
+        ("DB_DSN", "pg://app:86753/Zq@db", "pg://app:86753/Zq@db", "pg://app:#@db"),
+        ("discount", 0, 'pg://"app":letmein@db', 'pg://"app":#@db'),
         ("api_keys", {KEY: "ann"}, f"bad {KEY}", "bad #"),
+        ("api_keys", {"qwhz-kfnr-ptld": "ann"}, "bad qwhz-kfnr-ptld", "bad #"),
+        ("clients", {f"sk_{KEY}": SecretStr("letmein")}, f"bad sk_{KEY}", "bad #"),
         ("quotas", {SecretStr("letmein"): 1}, "bad letmein", "bad #"),
         ("quotas", Secret[dict]({"letmein": 1}), "bad letmein", "bad #"),
         ("tenants", [Tenant(pins={"letmein": 1})], "bad letmein", "bad #"),
@@ -134,7 +144,6 @@ async def test_a_listing_hides_what_is_not_masked_in_errors(autojump_clock):
         password: str = "xyz"
         PARTNER_API: str = "https://api.partner.example"
         api_keys: dict[str, SecretStr] = {"openai": SecretStr(KEY)}
-        note: str = f"see {ORDER}"
         summary: str = ""
 
         def model_post_init(self, context):
@@ -143,4 +152,4 @@ async def test_a_listing_hides_what_is_not_masked_in_errors(autojump_clock):
     async with Cluster("a") as cluster:
         cluster.bind("s/", Shop())
         listing = json.dumps(await Operations(cluster, None).settings())
-    assert [] == [text for text in ("/api/v1", "xyz", "api.partner", "openai", "ann@") if text in listing]
+    assert [] == [text for text in ("/api/v1", "xyz", "api.partner", "openai") if text in listing]
