@@ -403,7 +403,7 @@ class Cluster(ClusterBase):
         cluster. It must not change the state machine, and must copy any mutable state that it returns.
 
         Raises:
-            ConfigurationError: There is no ``machine=``, or the function returned a coroutine or a generator.
+            ConfigurationError: There is no ``machine=``, or the function returned a coroutine, an iterator or a view.
             UnavailableError: There was no quorum within ``settings.request_timeout_s``.
         """
         return await self._call(self._wrapped.query, in_context(function), local=local)

@@ -413,7 +413,7 @@ class Cluster(ClusterBase):
         ``timeout_s`` is the maximum number of seconds to wait before raising TimeoutError.
 
         Raises:
-            ConfigurationError: There is no ``machine=``, or the function returned a coroutine or a generator.
+            ConfigurationError: There is no ``machine=``, or the function returned a coroutine, an iterator or a view.
             UnavailableError: There was no quorum within ``settings.request_timeout_s``.
             TimeoutError: ``timeout_s`` elapsed.
         """

@@ -504,7 +504,7 @@ class Cluster(ClusterBase):
         returns.
 
         Raises:
-            ConfigurationError: There is no ``machine=``, or the function returned a coroutine or a generator.
+            ConfigurationError: There is no ``machine=``, or the function returned a coroutine, an iterator or a view.
             UnavailableError: There was no quorum within ``settings.request_timeout_s``.
         """
         return await query_machine(self._open_peer(), function, local=local)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine, Iterator, MappingView
 from typing import Any, TypeVar
 
 import trio
@@ -47,7 +46,7 @@ async def propose_command(peer: Peer, command: bytes) -> bytes:
     error = EncodingError(message)
     if isinstance(result, RaisedResult):  # unless the result arrived in a snapshot
         error.__cause__ = result.cause
-        error.add_note(describe(result.cause))  # programs may parse the message, and pickling drops the cause
+        error.add_note(f"{describe(result.cause):.1000}")  # programs may parse the message; pickling drops the cause
     raise error
 
 
@@ -63,8 +62,9 @@ async def query_machine(peer: Peer, function: Callable[[Any], T], *, local: bool
     else:
         await peer.barrier()
     result = function(machine)  # commands are applied in this event loop, so none is applied during the call
-    if inspect.iscoroutine(result) or inspect.isgenerator(result):
-        result.close()
+    if isinstance(result, Coroutine | Iterator | MappingView):
+        if isinstance(result, Coroutine):
+            result.close()
         raise ConfigurationError(
             f"the function passed to query returned a {type(result).__name__}, which would read the state machine while"
             " it changes; pass a plain function that returns a copy, such as a list"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import traceback
 from collections.abc import Callable
 from typing import Final
 
@@ -14,6 +13,7 @@ from replikv.machine.base import StateMachine
 from replikv.machine.replica import Replica
 from replikv.process.forks import ForkGuard
 from replikv.process.logs import Deduplicator, get_logger
+from replikv.store.bound.secrets import HIDDEN
 
 __all__ = ["MachineErrors", "MachineKeeper", "copy_machine"]
 
@@ -76,8 +76,11 @@ class MachineKeeper:
 class MachineErrors:
     """Logs the exceptions that one replica's state machine raises."""
 
-    def __init__(self, node_id: str, redact: Callable[[str], str]) -> None:
+    def __init__(self, node_id: str, redact: Callable[[str], str], knows_secrets: Callable[[], bool]) -> None:
+        """``knows_secrets`` is false while the log is replayed, when ``redact`` lacks the secrets in the map."""
         self._log = get_logger("machine", clock=trio.current_time, redact=redact, node=node_id)
+        self._without_texts = get_logger("machine", clock=trio.current_time, redact=lambda _: HIDDEN, node=node_id)
+        self._knows_secrets = knows_secrets
         self._recent = Deduplicator(trio.current_time)
 
     def log(self, method: str, position: int, error: Exception) -> None:
@@ -86,14 +89,26 @@ class MachineErrors:
         Repeats are recognized by their class and traceback. Refusals tend to differ in their messages, and would
         otherwise be slow to mask and crowd out a rare exception.
         """
-        lines = [f"{frame.f_code.co_name}:{line}" for frame, line in traceback.walk_tb(error.__traceback__)]
-        if (repeated := self._recent.record((method, type(error).__qualname__, *lines))) is None:
+        if (repeated := self._recent.record((method, type(error).__qualname__, *_trim_traceback(error)))) is None:
             return
-        log = self._log.bind(position=position, **({"repeated": repeated} if repeated else {}))
+        fields = {"position": position} | ({"repeated": repeated} if repeated else {})
         if method == "apply":
-            log.exception("state machine refused a command", exc_info=error, level="info")
+            log = self._log if self._knows_secrets() else self._without_texts
+            log.bind(**fields).exception("state machine refused a command", exc_info=error, level="info")
         else:
-            log.exception("state machine snapshot failed", exc_info=error)
+            self._log.bind(**fields).exception("state machine snapshot failed", exc_info=error)
+
+
+def _trim_traceback(error: Exception) -> list[str]:
+    """Drop the frames of earlier calls, which pile up in a reused exception. Return the locations of the others."""
+    lines, first = list[str](), error.__traceback__
+    link = first
+    while first is not None and link is not None:
+        lines.append(f"{link.tb_frame.f_code.co_name}:{link.tb_lineno}")
+        if link.tb_next is not None and link.tb_next.tb_frame.f_code is first.tb_frame.f_code:
+            link.tb_next = None
+        link = link.tb_next
+    return lines
 
 
 def copy_machine(machine: StateMachine | None) -> StateMachine | None:

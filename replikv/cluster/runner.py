@@ -341,8 +341,10 @@ class Runner:
             storage.close()
             raise
         self._machines.attach(peer.replica, may_be_inherited=(self._worker or self).config.from_env)
-        peer.replica.on_custom_error = MachineErrors(peer.node_id, self.registrations.bindings.redact).log
-        self.created_peer, peer.needs_check = peer, self.registrations.bindings.may_concern
+        bindings, link = self.registrations.bindings, (self._worker or self).link
+        errors = MachineErrors(peer.node_id, bindings.redact, lambda: not bindings or link.run is not None)
+        peer.replica.on_custom_error = errors.log
+        self.created_peer, peer.needs_check = peer, bindings.may_concern
         if self._worker is None:  # the application's holders never use the host's peer
             peer.lease_holders.watchdog = self.registrations.holders
             self.registrations.holders.node_id = peer.node_id

@@ -71,9 +71,8 @@ def capture_snapshot(machine: StateMachine) -> Iterator[bytes]:
     """Return the chunks of the machine's current state.
 
     A generator function does not run until its first chunk is read, by which time later commands may have been applied.
-    Its chunks are therefore read at once, even if a subclass, a decorator or an enclosing machine passes them on.
+    Its chunks are therefore read at once, even if a subclass passes them on, and copied, as it may reuse a buffer.
     """
     chunks = machine.snapshot()
     methods = (inspect.unwrap(kind.snapshot) for kind in type(machine).__mro__ if hasattr(kind, "snapshot"))
-    is_passed_on = inspect.isgenerator(chunks) and chunks.__name__ == "snapshot"
-    return iter(list(chunks) if is_passed_on or any(map(inspect.isgeneratorfunction, methods)) else chunks)
+    return iter([b"".join([chunk]) for chunk in chunks] if any(map(inspect.isgeneratorfunction, methods)) else chunks)

@@ -33,6 +33,7 @@ from replikv.peer.network.protocol import SnapshotHeader
 from replikv.peer.network.sizes import entry_bytes_max
 from replikv.peer.requests.pending import PendingRequests
 from replikv.peer.snapshots.receiving import SnapshotReceiver
+from replikv.peer.snapshots.references import adopt_loaded
 from replikv.peer.snapshots.sending import SnapshotSender
 from replikv.peer.snapshots.slices import Slices
 from replikv.peer.snapshots.taking import call_storage
@@ -178,7 +179,7 @@ class Runtime:
             return
         assert self.restoring is not None
         if loaded is not None:
-            self.replica.adopt(loaded)
+            await adopt_loaded(self.replica, loaded)
         else:
             restorer, slices = self.replica.restorer(), Slices()
             with storage.open_snapshot(index) as (_, chunks):
@@ -435,12 +436,12 @@ class Runtime:
             serialize = driver.snapshots.serialize
         await self.sender.send_over(channel, driver.node.raft.term, index, node_id, serialize)
 
-    async def send_reference(self, channel: Channel, node_id: str, index: int) -> None:
+    async def send_reference(self, channel: Channel, node_id: str, index: int, *, replays: bool = False) -> None:
         """Like :meth:`send_first_snapshot`, but for a worker that can read this peer's data directory."""
         driver = self.driver
         await driver.barriers.wait_applied(index, driver.deadline())
         try:
-            metadata, chunks = await driver.snapshots.reference(index)
+            metadata, chunks = await driver.snapshots.reference(index, replays=replays)
         except StorageFullError:
             metadata, chunks = await driver.snapshots.serialize()  # a worker also accepts the state itself
         await self.sender.send_reference(channel, SnapshotHeader(driver.node.raft.term, metadata), chunks, node_id)

@@ -9,6 +9,7 @@ import trio
 from structlog.testing import capture_logs
 from support.banks import Bank, FailsAtOnce, FailsLater, YieldsText, accounts
 from support.clusters import peer_of, running
+from support.mixed_releases import mixed_cluster, release
 from support.pods import logged
 from support.polling import until
 from support.tiers import slow
@@ -25,8 +26,13 @@ broken = pytest.mark.parametrize("machine", [FailsAtOnce, FailsLater, YieldsText
 
 
 @pytest.fixture
-def start(tmp_path, monkeypatch, nursery):
-    return starter(tmp_path, monkeypatch, nursery, MemoryNetwork())
+def network():
+    return MemoryNetwork()
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch, nursery, network):
+    return starter(tmp_path, monkeypatch, nursery, network)
 
 
 async def deposit(cluster, count):
@@ -168,41 +174,69 @@ async def test_a_peer_without_a_permanent_disk_stops_at_the_first_failure(autoju
             await trio.sleep(15)
 
 
+@pytest.mark.parametrize("has_snapshot", [False, True])
 @broken
-async def test_a_new_worker_waits_with_the_reason_while_the_others_keep_working(
-    autojump_clock, start, nursery, machine
-):
-    first, started = await start("one", machine=machine()), []
-
-    async def start_another():
-        started.append(await start("one", machine=machine()))
-
-    await first.propose(b"bad +1")
-    with capture_logs() as logs:
-        nursery.start_soon(start_another)
-        await trio.sleep(40)
-    assert [] == started
-    assert logged(logs, "waiting to join")[-1].startswith(f"one cannot send its state, because {RAISED}")
+async def test_recycled_workers_replay_the_log(autojump_clock, start, machine, has_snapshot):
+    worker, balance = await start("one", machine=machine()), 0
+    await worker.propose(b"bob +1")
+    if has_snapshot:
+        await worker.snapshot()
+    await worker.propose(b"bad +1")
+    for is_overlapping in True, True, False, True:
+        await deposit(worker, 40)
+        await worker.store.put("balance", balance := balance + 40)
+        if not is_overlapping:
+            await worker.shutdown()
+        old, worker = worker, await start("one", machine=machine())
+        assert {"ann": balance, "bob": 1, "bad": 1} == await worker.query(accounts, local=True)
+        assert balance == worker.store["balance"]
+        await old.shutdown()
     with pytest.raises(StorageError, match=r"snapshot\(\) raised TypeError"):
-        await first.snapshot()
-    await first.propose(b"bad -1")
-    await until(lambda: started, 15)
-    assert {"bad": 0} == await started[0].query(accounts)
+        await worker.snapshot()
+    await worker.propose(b"bad -1")
+    await until(lambda: not worker.doctor(), 30)
+    await until(lambda: 1 == len({peer.replica.digest() for peer in worker._runner.peers}), 5)
 
 
-async def test_a_corrected_worker_starts_once_the_old_workers_have_stopped(autojump_clock, start, nursery):
-    old, started = await start("one", machine=FailsAtOnce()), []
-
-    async def start_corrected():
-        started.append(await start("one", machine=Bank()))
-
+async def test_a_corrected_worker_starts_beside_an_old_one_and_takes_over(autojump_clock, start):
+    old = await start("one", machine=FailsAtOnce())
     await old.propose(b"bad +1")
-    nursery.start_soon(start_corrected)
-    await trio.sleep(5)
+    corrected = await start("one", machine=Bank())
     await old.propose(b"ann +1")
     await old.shutdown()
-    await until(lambda: started, 15)
-    assert {"ann": 1, "bad": 1} == await started[0].query(accounts)
+    await corrected.snapshot()
+    assert {"ann": 1, "bad": 1} == await corrected.query(accounts)
+
+
+async def test_a_worker_that_has_served_reads_waits_to_rejoin(autojump_clock, start, network):
+    first, second = await start("one", machine=FailsAtOnce()), await start("one", machine=(bank := FailsAtOnce()))
+    await second.propose(b"bad +1")
+    with network.partitioned(["one.2"], ["one", "one.1"]):
+        await until(lambda: "one.2" not in first.status().members, 120)
+        await first.propose(b"ann +1")
+    with capture_logs() as logs:
+        await trio.sleep(30)
+    assert RAISED in logged(logs, "waiting to join")[-1]
+    assert ({"bad": 1}, False) == (bank.accounts, second.ready())
+    await first.propose(b"bad -1")
+    await until(lambda: {"ann": 1, "bad": 0} == bank.accounts, 30)
+
+
+@pytest.mark.slow
+async def test_a_worker_of_the_last_release_waits_instead_of_skipping_commands(autojump_clock, tmp_path):
+    old = release("992b0f6")
+    methods = {name: getattr(Bank, name) for name in ("__init__", "apply", "snapshot", "restore")}
+    old_bank = type("OldBank", (old.StateMachine,), methods)()
+    place = {"workers": True, "members": {"a": "a:7000"}, "node_id": "a", "data_dir": tmp_path / "a"}
+    async with mixed_cluster(tmp_path, "a") as hosts:
+        await hosts.start("x", machine=FailsAtOnce(), **place)
+        await hosts["x"].propose(b"bad +1")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lambda: hosts.start("y", old, machine=old_bank, **place))
+            await trio.sleep(20)
+            assert ["x"] == list(hosts.running)
+            await hosts.stop("x")
+        assert {"bad": 1} == old_bank.accounts
 
 
 async def test_a_new_member_waits_and_a_lagging_one_catches_up(autojump_clock, tmp_path, nursery):
@@ -218,7 +252,9 @@ async def test_a_new_member_waits_and_a_lagging_one_catches_up(autojump_clock, t
         assert {"ann": 91, "bad": 1} == await peers["c"].query(accounts)
         async with trio.open_nursery() as joining:
             joining.start_soon(lambda: peers.join("d", machine=FailsLater()))
-            await trio.sleep(20)
+            with capture_logs() as logs:
+                await trio.sleep(20)
+            assert logged(logs, "waiting to join")[-1].startswith(f"a cannot send its state, because {RAISED}")
             assert "d" not in peers["a"].status().members
             await peers["a"].propose(b"bad -1")
         assert {"ann": 91, "bad": 0} == await peers["d"].query(accounts)

@@ -116,6 +116,35 @@ async def test_the_logged_exception_is_masked_for_a_worker_and_its_host(autojump
         assert live.api_key not in text
 
 
+async def test_a_replay_logs_no_message_before_the_stored_secrets_are_known(autojump_clock, tmp_path):
+    async with running("a", absent="a", disks=tmp_path) as peers:
+        for is_replay in False, True:
+            (cluster := peers.make("a", machine=Bank())).bind("settings/", Live())
+            with capture_logs() as logs:
+                async with cluster:
+                    if not is_replay:
+                        await cluster.store.put("settings/api_key", secret := "rotated" + "Zq81")
+                        await refusal(cluster, f"{secret} -1".encode())
+            (line,) = refusals(logs)
+            text = repr(line) + "".join(traceback.format_exception(line["exc_info"]))
+            assert (False, True) == (secret in text, "in apply" in text)
+
+
+async def test_the_traceback_of_a_reused_exception_does_not_grow(autojump_clock):
+    sold_out = ValueError("sold out")
+
+    class Shop(Bank):
+        def apply(self, position, command):
+            raise sold_out
+
+    async with Cluster("a", machine=Shop()) as cluster:
+        with capture_logs() as logs:
+            depths = {
+                len(traceback.extract_tb((await refusal(cluster, b"")).__cause__.__traceback__)) for _ in range(9)
+            }
+    assert ({2}, 1) == (depths, len(refusals(logs)))
+
+
 # -- results that are not bytes ----------------------------------------------------------------------------------------
 
 
@@ -183,13 +212,16 @@ class Chaining(Yielding):
         return itertools.chain([b" "], super().snapshot())
 
 
-class Enclosing(Bank):
+class Buffering(Bank):
     def snapshot(self):
-        (inner := Yielding()).accounts = self.accounts
-        return inner.snapshot()
+        buffer = bytearray()
+        for byte in b"".join(super().snapshot()):
+            buffer.append(byte)
+            yield buffer
+            buffer.clear()
 
 
-@pytest.mark.parametrize("kind", [Yielding, Chaining, Enclosing])
+@pytest.mark.parametrize("kind", [Yielding, Chaining, Buffering])
 def test_a_generator_function_is_read_at_once(kind):
     chunks = capture_snapshot(machine := kind())
     machine.apply(1, b"ann +1")
@@ -258,6 +290,7 @@ async def coroutine_function(bank):
         (lambda bank: bank.accounts["nobody"], KeyError, "nobody"),
         (coroutine_function, ConfigurationError, "returned a coroutine"),
         (lambda bank: (name for name in bank.accounts), ConfigurationError, "returned a generator"),
+        (lambda bank: bank.accounts.items(), ConfigurationError, "returned a dict_items"),
         (b"total", ConfigurationError, "takes a function"),
     ],
 )

@@ -79,6 +79,30 @@ def test_a_child_without_workers_replays_the_log_from_the_initial_state(project)
     assert {"total": 6, "active": 2, "restored": [[1, 0]]} == result
 
 
+SNAPSHOTS_FAIL = """
+    good = Total.snapshot
+    Total.snapshot = lambda self: good(self) if self.total < 7 else 1 / 0
+    cluster.start()
+    cluster.propose(b"5")
+    cluster.snapshot()
+    cluster.propose(b"2")
+    for is_killed in True, False:
+        if child := os.fork():
+            os.waitpid(child, 0)
+            continue
+        total = int(cluster.propose(b"1"))
+        if is_killed:
+            os.kill(os.getpid(), 9)
+        note("result", total=total)
+        sys.exit()
+"""
+
+
+@pytest.mark.slow
+def test_forked_workers_replay_the_log_while_snapshots_fail(project):
+    assert 9 == result_of(project, MACHINE, SNAPSHOTS_FAIL)["total"]
+
+
 FORK_DURING_APPLY = """
     applying, forking = threading.Event(), threading.Event()
 

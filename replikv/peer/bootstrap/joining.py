@@ -30,6 +30,7 @@ from replikv.peer.membership.attributes import (
     PREVIOUS_INCARNATION,
     REJOINS,
     REPLACES,
+    REPLAYS,
     WORKER_OF,
 )
 from replikv.peer.membership.messages import (
@@ -332,7 +333,8 @@ class Joiner:
         incarnation, loader = hello.incarnation, self._loader
         position = 0 if loader is None else loader.replica.position
         if loader is not None and loader.is_usable:
-            hello = dataclasses.replace(hello, attributes={**hello.attributes, WORKER_OF: loader.host.node_id})
+            offers = {WORKER_OF: loader.host.node_id} | ({REPLAYS: "yes"} if loader.can_replay else {})
+            hello = dataclasses.replace(hello, attributes={**hello.attributes, **offers})
         try:
             channel = await self._transport.call(address, hello, self._settings)
         except (OSError, ConfigurationError) as exc:
@@ -363,7 +365,7 @@ class Joiner:
                 await call_storage(storage, storage.clear)
                 raise TransferError("this peer was removed or replaced before its snapshot was taken")
             if loader is not None:
-                self.loaded = await _resolve(loader, storage, snapshot.index, position)
+                self.loaded = await _resolve(loader, storage, snapshot.index, position, REPLAYS in hello.attributes)
             identity = Identity(answer.cluster_id, self._node_id, incarnation, self._address, self._listen)
             await call_storage(storage, storage.initialize, identity, snapshot)
         except (
@@ -387,7 +389,9 @@ class Joiner:
         return None
 
 
-async def _resolve(loader: ReferenceLoader, storage: Storage, index: int, position: int) -> Replica | None:
+async def _resolve(
+    loader: ReferenceLoader, storage: Storage, index: int, position: int, replays: bool
+) -> Replica | None:
     """Return the state of the snapshot that a worker has just received, or None if that is not a reference.
 
     ``position`` is that of the worker's replica when it sent its request. Raises TransferError, and clears the storage,
@@ -396,7 +400,9 @@ async def _resolve(loader: ReferenceLoader, storage: Storage, index: int, positi
     try:
         with storage.open_snapshot(index) as (_, chunks):
             first = next(chunks, b"")
-            loaded = await loader.load(itertools.chain([first], chunks)) if is_reference(first) else None
+            loaded = (
+                await loader.load(itertools.chain([first], chunks), replays=replays) if is_reference(first) else None
+            )
         if loader.replica.position != position:
             # The snapshot covers everything that was committed before the request, but the copy may be newer.
             raise TransferError("this worker has begun to serve a copy of its host's state in the meantime")

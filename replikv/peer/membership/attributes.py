@@ -33,6 +33,7 @@ __all__ = [
     "RECOVERS",
     "REJOINS",
     "REPLACES",
+    "REPLAYS",
     "RESTORING",
     "RUN",
     "SILENT",
@@ -122,6 +123,8 @@ INITIAL_MEMBERS: Final = "founders"
 WORKER_OF: Final = "worker-of"
 """The attribute with which a joining worker asks the peer with this node id for a snapshot by reference (see
 ``snapshots/references.py``). Sent only in the hello of that call."""
+REPLAYS: Final = "replays"
+"""Sent with ``WORKER_OF`` by a worker that will apply a reference's commands to its own StateMachine."""
 SILENT: Final = "silent"
 """The attribute that is set on a removal if the leader removed the member for being unreachable."""
 UNRECORDED: Final = frozenset(

@@ -452,8 +452,8 @@ def _snapshot_failed(seen: Observations) -> Iterator[str]:
         )
     if seen.machine_failure:
         yield (
-            f"{seen.node_id} cannot take snapshots, because {seen.machine_failure}; backups fail, no worker or member"
-            f" can join, and {seen.node_id} will stop when its log reaches the limit: deploy a corrected class"
+            f"{seen.node_id} cannot take snapshots, because {seen.machine_failure}; backups fail, no new member can"
+            f" join, and {seen.node_id} will stop when its log reaches the limit: deploy a corrected class"
         )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Mapping
+from functools import partial
 
 import trio
 
@@ -11,7 +12,7 @@ from replikv.errors import ClusterClosedError, ConfigurationError, UnavailableEr
 from replikv.machine.custom import MachineSnapshotError
 from replikv.peer.bootstrap.cloned_directory import deny_copy, is_copy
 from replikv.peer.bootstrap.joining import serve_joiner
-from replikv.peer.membership.attributes import CATCHING_UP, EMPTY, REJOINS, WORKER_OF, is_permanent_learner
+from replikv.peer.membership.attributes import CATCHING_UP, EMPTY, REJOINS, REPLAYS, WORKER_OF, is_permanent_learner
 from replikv.peer.membership.messages import Answer, Denial, Denied, JoinRequest, Request, is_request
 from replikv.peer.monitoring.full_disks import DISK_FULL
 from replikv.peer.network.protocol import MalformedFrameError, SnapshotHeader, decode
@@ -169,12 +170,13 @@ class Connections:
                 await deny_copy(hello, runtime.identity, channel)
             return
         is_own_worker = hello.attributes.get(WORKER_OF) == self._node_id
-        send = runtime.send_reference if is_own_worker else runtime.send_first_snapshot
+        replays = is_own_worker and REPLAYS in hello.attributes
+        send = partial(runtime.send_reference, replays=replays) if is_own_worker else runtime.send_first_snapshot
 
         async def submit(request: Request, deadline: float) -> Answer:
             reason = runtime.admission.certificate_refusal(hello) or _unlike_worker(hello, request)
-            if not reason and isinstance(request, JoinRequest) and (error := runtime.driver.snapshots.machine_failure):
-                reason = f"{self._node_id} cannot send its state, because {error}"
+            if (error := runtime.driver.snapshots.machine_failure) and isinstance(request, JoinRequest) and not replays:
+                reason = reason or f"{self._node_id} cannot send its state, because {error}"
             return (
                 Denied(Denial.LATER, reason) if reason else await runtime.membership_changes.submit(request, deadline)
             )

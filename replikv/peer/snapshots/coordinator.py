@@ -135,8 +135,8 @@ class SnapshotCoordinator:
             ) from failure
         if self.taker.is_log_too_large(self._unsaved_bytes, self._applier.index - self._storage.image.snapshot().index):
             raise StorageError(
-                f"the log has reached its limit, because {failure}; no data is lost: restart with a corrected class, or"
-                " raise Settings.snapshot_log_entries and snapshot_log_bytes"
+                f"the log has reached its limit, because {failure}; restart with a corrected class, which replays the"
+                " log in the data directory, or raise Settings.snapshot_log_entries and snapshot_log_bytes"
             ) from failure
 
     def _applied(self) -> SnapshotMetadata:
@@ -168,11 +168,12 @@ class SnapshotCoordinator:
             await trio.sleep(SLICE_S)
         return self._applied(), self._replica.snapshot(empty_chunks=True)
 
-    async def reference(self, index: int) -> tuple[SnapshotMetadata, Iterator[bytes]]:
+    async def reference(self, index: int, *, replays: bool = False) -> tuple[SnapshotMetadata, Iterator[bytes]]:
         """Return a snapshot by reference (``references.py``) that covers ``index``, which must have been applied.
 
         A new snapshot is taken only if the log has grown considerably since the last one. Workers that start together
-        therefore share a snapshot, and a worker that restarts rarely needs one. Raises like :meth:`take`.
+        therefore share a snapshot, and a worker that restarts rarely needs one. Raises like :meth:`take`, except
+        that a worker that ``replays`` can do without the StateMachine's snapshot.
         """
         while True:
             image = self._storage.image
@@ -180,10 +181,16 @@ class SnapshotCoordinator:
             if snapshot.index >= index:
                 return snapshot, reference_chunks(snapshot, ())
             following = image.entries(snapshot.index + 1, self._applier.index + 1)
-            if self._replica.custom is None and is_worth_referencing(self._storage.snapshot_bytes, following):
+            if (replays and self.machine_failure) or (
+                self._replica.custom is None and is_worth_referencing(self._storage.snapshot_bytes, following)
+            ):
                 return self._applied(), reference_chunks(snapshot, following)
             self._commands_when_awaited = self._applier.commands
-            await self.take(snapshot.index + 1)
+            try:
+                await self.take(snapshot.index + 1)
+            except MachineSnapshotError:
+                if not replays:
+                    raise
 
     def _compact(self, metadata: SnapshotMetadata) -> None:
         image = self._storage.image

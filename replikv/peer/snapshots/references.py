@@ -3,7 +3,8 @@
 Instead of the state, the host's peer sends the metadata of a snapshot file that it already has, followed by the
 commands that it has applied since. The worker reads the file itself and applies the commands. All workers of a host
 therefore share one file, and the state never crosses a socket. Only the worker's own StateMachine could apply
-that machine's commands, so with a StateMachine the file is recent enough that no commands follow it.
+that machine's commands, so with a StateMachine the file is recent enough that no commands follow it. If the machine's
+snapshots fail, a worker without any state gets the last good file instead, and *replays* the commands in its replica.
 
 A reference travels as the chunks of an ordinary snapshot transfer (``docs/format.md``). Its first chunk starts with a
 byte that no snapshot starts with.
@@ -12,7 +13,7 @@ byte that no snapshot starts with.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from replikv.errors import InternalError, StorageError
@@ -31,7 +32,7 @@ from replikv.storage.filesystem import FileSystem
 from replikv.storage.records import pack_snapshot, unpack_snapshot
 from replikv.storage.snapshotter import SnapshotReader, snapshot_path
 
-__all__ = ["ReferenceLoader", "is_reference", "is_worth_referencing", "reference_chunks"]
+__all__ = ["ReferenceLoader", "adopt_loaded", "is_reference", "is_worth_referencing", "reference_chunks"]
 
 _REFERENCE: Final = b"\x08"
 
@@ -57,6 +58,18 @@ def is_reference(first_chunk: bytes) -> bool:
     return first_chunk.startswith(_REFERENCE)
 
 
+class _Referenced(Replica):
+    backlog: Sequence[bytes] = ()
+    """The packed commands that follow this state, if the worker has to replay them."""
+
+
+async def adopt_loaded(replica: Replica, loaded: Replica) -> None:
+    """Give a replica the state from :meth:`ReferenceLoader.load`. If this is cancelled, the peer must stop."""
+    replica.adopt(loaded)
+    if isinstance(loaded, _Referenced):
+        await _apply(replica, loaded.backlog, Slices())
+
+
 class ReferenceLoader:
     """Resolves references into the data directory of the host's peer, on behalf of a worker's replica."""
 
@@ -67,23 +80,28 @@ class ReferenceLoader:
         self.is_usable = True
         """Whether to ask for references. This is false once one could not be loaded."""
 
-    async def load(self, chunks: Iterator[bytes]) -> Replica:
+    @property
+    def can_replay(self) -> bool:
+        """Whether the replica has a StateMachine, and has served no reads that a replay would take back in time."""
+        return self.replica.custom is not None and not self.replica.position
+
+    async def load(self, chunks: Iterator[bytes], *, replays: bool = False) -> Replica:
         """Return the state that a reference describes, for ``Replica.adopt``. Raises TransferError.
 
         The state is built separately, because it passes through revisions that readers of the replica have left behind.
+        With ``replays``, the commands that follow the file are left to :func:`adopt_loaded`.
         """
         snapshot = SnapshotMetadata(*unpack_snapshot(next(chunks)[len(_REFERENCE) :]))
-        state, slices, current = Replica(OpaqueMachine()), Slices(), self.replica.keyspace
+        state, slices, current = _Referenced(OpaqueMachine()), Slices(), self.replica.keyspace
         state.keyspace.pinned_bytes_max = current.pinned_bytes_max
         twin = state.keyspace.twin = current if len(current) else current.twin
         if snapshot.index:  # index 0 stands for the empty state, which has no file
             await self._read(snapshot, state.restorer(), slices)
             state.keyspace.twin = twin
-        for commands in map(unpack_commands, chunks):
-            done = 0
-            while done < len(commands):
-                done += len(state.apply_some(commands[done : done + COMMANDS_PER_CLOCK_CHECK]))
-                await slices.pause_if_due()
+        if replays:
+            state.backlog = list(chunks)
+        else:
+            await _apply(state, chunks, slices)
         return state
 
     async def _read(self, snapshot: SnapshotMetadata, restorer: Restorer, slices: Slices) -> None:
@@ -102,3 +120,11 @@ class ReferenceLoader:
             self.is_usable = False
             get_logger("snapshots").warning("snapshot file unreadable", path=str(path), reason=str(exc))
             raise TransferError(f"cannot load {path}: {exc}") from exc
+
+
+async def _apply(replica: Replica, chunks: Iterable[bytes], slices: Slices) -> None:
+    for commands in map(unpack_commands, chunks):
+        done = 0
+        while done < len(commands):
+            done += len(replica.apply_some(commands[done : done + COMMANDS_PER_CLOCK_CHECK]))
+            await slices.pause_if_due()
