@@ -293,6 +293,7 @@ def test_nothing_to_check_is_an_error(check, source, text, prefix, cause):
 
 REJECTING = """
 import os, pydantic_settings
+from pydantic import create_model
 
 class Model(pydantic_settings.BaseSettings):
     smtp_password: SecretStr
@@ -302,11 +303,11 @@ class Model(pydantic_settings.BaseSettings):
         raise ValueError("workers exceeds workers_max")
 
 class Quoting(BaseModel):
-    word: SecretStr
+    password: SecretStr
 
     @model_validator(mode="after")
     def fits(self):
-        assert False, f"cannot use {self.word.get_secret_value()} here"
+        assert False, f"cannot use {self.password.get_secret_value()} here"
 
 class Tagged(BaseModel):
     class One(BaseModel):
@@ -353,13 +354,15 @@ SECRET = os.environ["SMTP_PASSWORD"]
     ("statement", "shown"),
     [
         ("Model()", "Model: workers exceeds workers_max ("),
-        ("Quoting(word='unnamed' + '-secret')", "cannot use ********** here"),
+        ("Quoting(password='not in the' + ' environment')", "cannot use ********** here"),
         ("Tagged(part={'kind': SECRET})", "part: Input tag '**********'"),
         ("TypeAdapter(int).validate_python(SECRET)", "int: Input should be a valid integer"),
         ("wrap(Model, RuntimeError)", "RuntimeError, caused by Model: workers exceeds workers_max"),
         ("wrap(lambda: wrap(Model, OSError), SystemExit)", "SystemExit, caused by Model: workers exceeds workers_max"),
-        ("raise RuntimeError('no settings') from caught(Model)", "caused by Model: workers exceeds"),
-        ("raise ExceptionGroup('settings', [caught(Model)])", "caused by Model: workers exceeds workers_max"),
+        ("raise RuntimeError('no settings') from caught(Model)", "RuntimeError: no settings ("),
+        ("int(os.environ.pop('SMTP_PASSWORD'))", "base 10: '**********'"),
+        ("create_model('Shop', redis_url=str)(backend='redis')", "redis_url: Field required"),
+        ("raise ExceptionGroup('settings', [caught(Model)])", "ExceptionGroup: settings"),
         ("sys.exit(str(caught(Model)))", "'smtp_password': '**********'"),
         ("Plain(SECRET)", "ValueError: cannot use ********** here"),
         ("Plain(SECRET, OSError)", "OSError: cannot use ********** here"),

@@ -16,7 +16,7 @@ from replikv.errors import ConfigurationError
 from replikv.store.bound.credentials import is_credential
 from replikv.store.bound.fields import InvalidValueError
 from replikv.store.bound.quotations import credential_texts
-from replikv.store.bound.secrets import error_text, redact, texts_of
+from replikv.store.bound.secrets import error_text, redact
 
 __all__ = ["import_application"]
 
@@ -37,6 +37,7 @@ def import_application(target: str) -> list[Cluster]:
     early_observers.extend([isolate_for_check, clusters.append])
     sys.path.insert(0, os.getcwd())
     sys.dont_write_bytecode = True
+    environment = dict(os.environ)  # the module may remove its secrets
     try:
         imported = importlib.import_module(module)
         found = operator.attrgetter(name.removesuffix("()"))(imported) if name else None
@@ -47,7 +48,7 @@ def import_application(target: str) -> list[Cluster]:
     except KeyboardInterrupt:
         raise
     except BaseException as exc:  # even sys.exit(0) must not pass for a successful check
-        raise ConfigurationError(f"cannot import {target}: {_describe(exc, module, clusters)}") from None
+        raise ConfigurationError(f"cannot import {target}: {_describe(exc, module, clusters, environment)}") from None
     if bound := [cluster for cluster in clusters if cluster._runner.registrations.bindings]:
         return bound
     raise ConfigurationError(
@@ -56,22 +57,25 @@ def import_application(target: str) -> list[Cluster]:
     )
 
 
-def _describe(error: BaseException, module: str, clusters: list[Cluster]) -> str:
+def _describe(error: BaseException, module: str, clusters: list[Cluster], environment: dict[str, str]) -> str:
     """Say what went wrong and where, without the input that a validator quotes, which may be the whole environment."""
     if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
         return f"there is no module {error.name!r} in {os.getcwd()} or on the module search path"
     bindings = [binding for cluster in clusters for binding in cluster._runner.registrations.bindings]
-    text, quoted = error_text(error, bindings), list[str]()
+    text = error_text(error, bindings)
+    named: list[tuple[object, object]] = [*environment.items(), *os.environ.items()]
     if (invalid := _validation_error(error)) is not None:
-        cause, wrapper = (
-            InvalidValueError.of(invalid),
-            "" if invalid is error else f"{type(error).__name__}, caused by ",
-        )
-        text = error_text(f"{wrapper}{cause.path[0] if cause.path else invalid.title}: {cause.reason}", bindings)
-        quoted += texts_of(invalid.errors()[0].get("input"))
-    # An object that failed its validation was never bound, so only their names say which variables are secret.
-    for name, value in os.environ.items():
-        quoted += credential_texts([value], name) if is_credential(name) and name not in ("PWD", "OLDPWD") else ()
+        cause, given = InvalidValueError.of(invalid), invalid.errors()[0].get("input")
+        named += given.items() if isinstance(given, dict) else [("/".join(cause.path), given)]
+        if invalid is error or "input_value=" in text:
+            wrapper = "" if invalid is error else f"{type(error).__name__}, caused by "
+            text = error_text(f"{wrapper}{cause.path[0] if cause.path else invalid.title}: {cause.reason}", bindings)
+    # An object that failed its validation was never bound, so only their names say which values are secret.
+    quoted = [
+        credential_texts([value], str(name))
+        for name, value in named
+        if isinstance(value, str) and is_credential(str(name)) and name not in ("PWD", "OLDPWD")
+    ]
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.name == "<module>"]
     return f"{redact(text, quoted):.1000}" + (f" ({frames[-1].filename}, line {frames[-1].lineno})" if frames else "")
 
