@@ -19,7 +19,7 @@ from replikv.blocking.invoking import ThreadInvoker
 from replikv.blocking.store import Store
 from replikv.blocking.waiting import ClusterLostEvent
 from replikv.bridge.entries import OpenBlocks
-from replikv.bridge.runs import Entry, SharedRun, shut_down_all
+from replikv.bridge.runs import Entry, SharedRun, in_failure_report, shut_down_all
 from replikv.bridge.supervision import ServerStoppingError
 from replikv.cluster.callbacks import Invoker
 from replikv.cluster.instances import created_from_env, instances
@@ -454,7 +454,8 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         the calling thread.
         """
         self._lifecycle.forbid_implicit_start()
-        self._leave([*self._blocks])
+        if not (in_failure_report.get() and self._lost.is_set()):  # or the program would exit without the error
+            self._leave([*self._blocks])
 
     def _leave(self, blocks: list[ThreadBlock[Any]]) -> None:
         """Exit the given blocks, and undo every ``start()`` call."""

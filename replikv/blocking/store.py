@@ -728,6 +728,9 @@ class Store(LocalReads[replikv.Store, Any]):
         The subscription lasts until you call its ``cancel()`` method or the cluster shuts down, and a forked child does
         not inherit it. To register a callback at import time, use :meth:`Cluster.on_change`.
 
+        If the peer runs in a background thread and fails, ``on_error`` receives its error, and can no longer use the
+        store. That call waits at most half of ``settings.shutdown_timeout_s`` for a running callback to return.
+
         SystemExit or KeyboardInterrupt in either function is logged, and stops the program if the function runs in your
         event loop. If such an exception cannot stop the program, as in a separate thread, it aborts only that call, and
         is reported as a RuntimeError.

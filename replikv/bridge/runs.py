@@ -6,6 +6,7 @@ import contextlib
 import errno
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeAlias
@@ -20,7 +21,7 @@ from replikv.errors import AddressError, DataDirInUseError
 from replikv.process.logs import get_logger
 from replikv.store.watches.hub import WatchHub
 
-__all__ = ["Entry", "SharedRun", "shut_down_all"]
+__all__ = ["Entry", "SharedRun", "in_failure_report", "shut_down_all"]
 
 Entry: TypeAlias = Callable[[PeerLoop], AbstractAsyncContextManager[trio.Event]]
 """Returns a context manager that keeps the cluster open, and yields an event that is set when the peer stops."""
@@ -36,6 +37,9 @@ class _Report:
 
 
 _running: Final = trio.lowlevel.RunVar[dict[Lifecycle, _Report]]("the running clusters", default={})
+
+in_failure_report: Final = ContextVar("in_failure_report", default=False)
+"""Whether this thread is passing a peer's failure to a subscription's ``on_error``."""
 
 
 class SharedRun:
@@ -102,6 +106,8 @@ class SharedRun:
                 raise
             raise error from None
         finally:
+            if report.delivered is None and lifecycle.runner.hub is not None:
+                lifecycle.runner.hub.subscriptions.clear()
             supervision.close()
             _running.set({other: each for other, each in _running.get().items() if other is not lifecycle})
             peer_loop.before_exit.remove(lifecycle)
@@ -121,9 +127,11 @@ class SharedRun:
 
 
 async def _tell_subscriptions(hub: WatchHub, failure: Exception, delivered: trio.Event) -> None:
+    in_failure_report.set(True)
     async with trio.open_nursery() as nursery:
         for subscription in hub.subscriptions.copy():
             nursery.start_soon(subscription._report_failure, failure)
+    hub.subscriptions.clear()
     delivered.set()
 
 

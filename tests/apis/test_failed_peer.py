@@ -7,6 +7,7 @@ import gc
 import logging
 import signal
 import threading
+import weakref
 
 import pytest
 from structlog.testing import capture_logs
@@ -96,6 +97,28 @@ def test_on_threads_it_is_logged_and_passed_to_each_open_subscription_once(joini
     assert ([raised.value], [raised.value], []) == (plain, typed, cancelled)
     assert [FutureRevisionError] == [type(error) for error in ended]
     assert (1, []) == (logged(), signals)
+
+
+@pytest.mark.fast_cases(first=1)
+@pytest.mark.parametrize("enter", [lambda cluster: cluster, started], ids=["block", "start"])
+def test_an_on_error_that_closes_the_cluster_does_not_hide_the_failure(joining, enter):
+    cluster, closed = joining(blocking), threading.Event()
+    with pytest.raises(RemovedError), enter(cluster):  # noqa: PT012
+        cluster.store.subscribe(ignore, on_error=lambda _: (cluster.close(), closed.set()))
+        joining.remove()
+        assert closed.wait(60)
+
+
+def test_a_closed_cluster_does_not_keep_its_callbacks_alive():
+    class Owner:
+        def apply(self, change):
+            pass
+
+    with blocking.Cluster("a") as cluster:
+        cluster.store.subscribe((owner := Owner()).apply)
+    reference = weakref.ref(owner)
+    del owner
+    wait_until(lambda: gc.collect() >= 0 and reference() is None)
 
 
 def test_a_normal_shutdown_is_not_reported(logged):

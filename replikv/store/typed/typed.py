@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import functools
 import inspect
 import operator
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
@@ -26,7 +25,7 @@ from replikv.store.typed.schema import Schema
 from replikv.store.views import Items, Rows, Values
 from replikv.store.watches.hub import WatchHub
 from replikv.store.watches.selection import select
-from replikv.store.watches.subscriptions import Relay, Subscription
+from replikv.store.watches.subscriptions import Relay, Subscription, name_of
 from replikv.store.watches.watch import Watch, WatchOptions
 
 if TYPE_CHECKING:
@@ -431,10 +430,10 @@ class TypedStore(LocalReads, Generic[T]):
         if not callable(callback):
             raise ConfigurationError(f"callback must be callable, not {callback!r}")
 
-        @functools.wraps(callback, ("__module__", "__qualname__"), ())  # for the notice about a callback that hangs
         def narrowed(change: Change) -> object:
             return callback(self._narrow(change))
 
+        narrowed.__module__, narrowed.__qualname__ = "", name_of(callback)  # for the notice about a hung callback
         return self._store.subscribe(
             Relay(lambda changes, when_needed: callback.each(map(self._narrow, changes), when_needed), callback.name)
             if isinstance(callback, Relay)

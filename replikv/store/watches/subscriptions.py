@@ -8,6 +8,7 @@ threads, all of them abort only the current call.
 
 from __future__ import annotations
 
+import functools
 import inspect
 import math
 import os
@@ -92,6 +93,7 @@ class CallTimer:
 
 def name_of(function: object) -> str:
     """Return the name of any callable."""
+    function = function.func if isinstance(function, functools.partial) else function
     return str(getattr(function, "__qualname__", type(function).__qualname__))
 
 
@@ -200,6 +202,8 @@ class Subscription(ProcessLocal):
         finally:
             self._cancelled = True  # a thread may still be working on a batch
             self._hub.relayed.pop(self, None)
+            if not isinstance(self._callback, Relay):  # on trio, the peer's failure reaches the program anyway
+                self._hub.subscriptions.pop(self, None)
             self._watch._close()
 
     async def _deliver(self) -> None:
@@ -307,8 +311,12 @@ class Subscription(ProcessLocal):
             nonlocal change
             while batch and not self._cancelled:
                 change, self._running, timer.started_at = batch.popleft(), relay, timer.now()
-                yield change
-                timer.started_at = math.inf
+                started_at = timer.started_at
+                try:
+                    yield change
+                finally:  # also if the caller drops this iterator, possibly after a later call has begun
+                    if timer.started_at is started_at:
+                        timer.started_at = math.inf
 
         while batch and not self._cancelled:
             try:
