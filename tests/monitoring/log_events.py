@@ -37,7 +37,8 @@ def _events_of(function: ast.AST) -> Iterator[tuple[str, str]]:
                 if isinstance(method, ast.Attribute) and method.attr in LEVELS and LOGGER.search(ast.unparse(method)):
                     for event in _values(call.args[0], function):
                         assert isinstance(event, ast.Constant), f"an event is a text of its own: {ast.unparse(call)}"
-                        yield event.value, LEVELS[method.attr]
+                        chosen = [each.value.value for each in call.keywords if each.arg == "level"]
+                        yield event.value, chosen[0] if method.attr == "exception" and chosen else LEVELS[method.attr]
 
 
 @functools.cache

@@ -52,9 +52,9 @@ def _is_secret_key(key: Any, item: Any) -> bool:
     """A dict's keys usually name its values, but a table such as ``api_keys`` can also map tokens to their owners."""
     if type(key) is not str:
         return not holds_secret(item) or holds_secret(key)
-    if item is HIDDEN or holds_secret(item):
-        return _TOKEN.search(key) is not None
-    return len(key) >= FRAGMENT_CHARACTERS_MIN or _GENERATED.search(key) is not None
+    if len(key) < FRAGMENT_CHARACTERS_MIN and not _GENERATED.search(key):
+        return False
+    return _TOKEN.search(key) is not None or not (item is HIDDEN or holds_secret(item))
 
 
 def _private_parts(url: re.Match[str]) -> Iterator[str]:
