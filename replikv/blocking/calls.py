@@ -7,7 +7,7 @@ import inspect
 import math
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from types import TracebackType
 from typing import Any, Generic, TypeVar, cast, overload
@@ -189,6 +189,8 @@ class Caller(BaseCaller):
                     for argument in arguments:
                         callback(argument)
             except BaseException as exc:  # return it, to keep the worker thread's frames out of the traceback
+                if isinstance(arguments, Generator):  # the traceback would keep it open
+                    arguments.close()
                 return as_failure(exc)
             return None
 

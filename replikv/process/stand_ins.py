@@ -83,14 +83,21 @@ def _copy(error: BaseException | None, messages: dict[int, str], redact: Callabl
     result.__cause__ = _copy(error.__cause__, messages, redact)
     result.__context__ = _copy(error.__context__, messages, redact)
     result.__suppress_context__ = error.__suppress_context__
-    for frame, number in reversed(list(traceback.walk_tb(error.__traceback__))):
-        code, line = frame.f_code, max(number or 0, 0)
-        source = re.sub(r"\{.*?}|%s", " ", linecache.getline(code.co_filename, line))  # a template has no password
-        if "://" in source and redact(source) != source:
-            line = 0  # or handlers would print the source
+    frames = [(frame, max(line or 0, 0)) for frame, line in traceback.walk_tb(error.__traceback__)]
+    sources = [_source(frame.f_code.co_filename, line) for frame, line in frames]
+    harmless = set(redact(_SEPARATOR.join(sources)).split(_SEPARATOR))
+    for (frame, line), source in zip(reversed(frames), reversed(sources), strict=True):
+        code, name = frame.f_code, frame.f_code.co_filename
+        if source not in harmless:
+            name = f"<{name}>"  # or handlers would read that line from the file
         blank = _BLANK.replace(
-            co_filename=code.co_filename, co_name=code.co_name, co_qualname=code.co_qualname, co_firstlineno=line
+            co_filename=name, co_name=code.co_name, co_qualname=code.co_qualname, co_firstlineno=line
         )
         generator = types.FunctionType(blank, {"__name__": frame.f_globals.get("__name__")})()
         result.__traceback__ = types.TracebackType(result.__traceback__, generator.gi_frame, 0, line)
     return result
+
+
+def _source(filename: str, line: int) -> str:
+    """Return a line of source code without its placeholders, since a URL's template has no password."""
+    return re.sub(r"\{[\w.()\[\]!']*}|%s", " ", linecache.getline(filename, line))

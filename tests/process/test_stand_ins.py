@@ -192,11 +192,11 @@ def test_a_frame_of_the_copy_has_a_position_as_djangos_error_mail_expects(logged
         assert next(itertools.islice(link.tb_frame.f_code.co_positions(), link.tb_lasti // 2, None))
 
 
-def test_a_line_of_source_with_a_password_in_a_url_is_not_shown(logged):
+def test_a_line_of_source_with_a_secret_is_not_shown(logged):
     with pytest.raises(ValueError, match="fish") as caught:
-        connect(ValueError(SECRET), "amqp://feed:swordfish@mq/")
+        connect(ValueError(SECRET), {"password": "swordfish"})
     own, inner = locations(caught.value)
-    assert [(*own[:3], 0), inner] == locations(logged(caught.value))
+    assert [(own[0], f"<{own[1]}>", *own[2:]), inner] == locations(logged(caught.value))
 
 
 def test_an_attribute_that_raises_does_not_cause_a_copy(logged):

@@ -6,8 +6,10 @@ import importlib
 import inspect
 import operator
 import os
+import re
 import sys
 import traceback
+from collections.abc import Iterator
 from typing import Any, Final
 
 from replikv.cluster.cluster import Cluster
@@ -20,8 +22,11 @@ from replikv.store.bound.secrets import error_text, redact
 
 __all__ = ["import_application"]
 
-CAUSES_MAX: Final = 20
-"""How far a chain of exceptions is followed, which can be circular."""
+DEPTH_MAX: Final = 8
+"""How far a chain of exceptions or a nested input is followed. Either can be circular."""
+
+PASSWORD_CHARACTERS_MIN: Final = 8
+"""The length from which any input is masked in the application's own message. Shorter ones would garble it."""
 
 
 def import_application(target: str) -> list[Cluster]:
@@ -62,27 +67,36 @@ def _describe(error: BaseException, module: str, clusters: list[Cluster], enviro
     if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
         return f"there is no module {error.name!r} in {os.getcwd()} or on the module search path"
     bindings = [binding for cluster in clusters for binding in cluster._runner.registrations.bindings]
-    text = error_text(error, bindings)
-    named: list[tuple[object, object]] = [*environment.items(), *os.environ.items()]
+    text = re.sub(r"input_value=.*?, (?=input_type=)", "", error_text(error, bindings))
+    named, quoted = [*environment.items(), *os.environ.items()], list[object]()
     if (invalid := _validation_error(error)) is not None:
-        cause, given = InvalidValueError.of(invalid), invalid.errors()[0].get("input")
-        named += given.items() if isinstance(given, dict) else [("/".join(cause.path), given)]
-        if invalid is error or "input_value=" in text:
-            wrapper = "" if invalid is error else f"{type(error).__name__}, caused by "
-            text = error_text(f"{wrapper}{cause.path[0] if cause.path else invalid.title}: {cause.reason}", bindings)
+        inputs = [pair for each in invalid.errors() for pair in _texts(each.get("input"), each["loc"], DEPTH_MAX)]
+        named += inputs
+        is_wrapped = invalid is not error
+        if not is_wrapped:
+            cause = InvalidValueError.of(error)
+            text = error_text(f"{cause.path[0] if cause.path else invalid.title}: {cause.reason}", bindings)
+        if is_wrapped or "error" in invalid.errors()[0].get("ctx", {}):  # the application wrote the message
+            quoted += [value for _, value in inputs if len(value) >= PASSWORD_CHARACTERS_MIN]
     # An object that failed its validation was never bound, so only their names say which values are secret.
-    quoted = [
-        credential_texts([value], str(name))
-        for name, value in named
-        if isinstance(value, str) and is_credential(str(name)) and name not in ("PWD", "OLDPWD")
-    ]
+    for name, value in named:
+        quoted += credential_texts([value], name) if is_credential(name) and name not in ("PWD", "OLDPWD") else ()
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.name == "<module>"]
     return f"{redact(text, quoted):.1000}" + (f" ({frames[-1].filename}, line {frames[-1].lineno})" if frames else "")
 
 
+def _texts(value: object, path: tuple[object, ...], depth: int) -> Iterator[tuple[str, str]]:
+    """Yield the path and the value of each text in pydantic's input."""
+    if isinstance(value, str):
+        yield "/".join(map(str, path)), value
+    elif isinstance(value, dict | list) and depth:
+        for name, item in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _texts(item, (*path, name), depth - 1)
+
+
 def _validation_error(error: BaseException | None) -> Any:
     """Return the pydantic ValidationError that an error is or wraps, or None. A wrapper's message may repeat it."""
-    for _ in range(CAUSES_MAX):
+    for _ in range(DEPTH_MAX):
         if error is None or (type(error).__module__.startswith("pydantic") and hasattr(error, "errors")):
             return error
         error = error.exceptions[0] if isinstance(error, BaseExceptionGroup) else error.__cause__ or error.__context__

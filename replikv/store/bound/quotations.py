@@ -14,11 +14,13 @@ from replikv.store.bound.secrets import FRAGMENT_CHARACTERS_MIN, HIDDEN, SHORT_C
 __all__ = ["credential_texts", "declared_texts"]
 
 _URL: Final = re.compile(
-    r"[a-z][a-z0-9+.:-]{0,40}://(?P<rest>(?P<login>.+@)?(?P<host>\[[^]]*]|[\w.-]*)(:\d+(?!\w))?(?P<path>.*))", re.DOTALL
+    r"[a-z][a-z0-9+.:-]{0,40}://(?P<rest>(?P<login>[^/?#]+@|[^/?#:]+:.+@)?"
+    r"(?P<host>\[[^]]*]|[\w.-]*)(:\d+(?!\w))?(?P<path>.*))",
+    re.DOTALL,
 )
 
 _DESCRIPTIVE: Final = re.compile(
-    r"(?!.*(secret|credential|pass|pwd|key|salt)).*(api_?(v\d+_?)?(str|path|prefix|root)?|(algorithm|audience|class"
+    r"(?!.*(secret|credential|pass|pwd|key|salt|token.*api)).*(api_?(v\d+_?)?(str|path|prefix|root)?|(algorithm|audience|class"
     r"|issuer|level|location|method|mode|model|provider|region|scheme|scope|strategy|type|version)s?)(?<!api)",
     re.IGNORECASE,
 )
@@ -27,7 +29,9 @@ _DESCRIPTIVE: Final = re.compile(
 _GENERATED: Final = re.compile(r"[^\w ./-]|\d[A-Za-z]\w|\d{4}|[A-Za-z]{16}|[a-z][A-Z].*[a-z][A-Z]")
 """Signs that a text is more than plain words, such as ``eu-west-1`` or ``HS256``."""
 
-_TOKEN: Final = re.compile(r"(?<![A-Za-z0-9])(?=[A-Za-z]*\d|[A-Za-z]*[a-z][A-Z])[A-Za-z0-9]{14,}")
+_TOKEN: Final = re.compile(
+    r"(?<![\w-])(?=[\w-]*[a-z][A-Z])[\w-]{20,}|(?<![A-Za-z0-9])(?=[A-Za-z]*\d|[A-Za-z]*[a-z][A-Z])[A-Za-z0-9]{14,}"
+)
 """A run of random characters, which is masked even in a host name or a dict key."""
 
 
