@@ -89,14 +89,15 @@ class MachineErrors:
         Repeats are recognized by their class and traceback. Refusals tend to differ in their messages, and would
         otherwise be slow to mask and crowd out a rare exception.
         """
-        if (repeated := self._recent.record((method, type(error).__qualname__, *_trim_traceback(error)))) is None:
+        knows_secrets, lines = self._knows_secrets(), _trim_traceback(error)
+        if (repeated := self._recent.record((method, str(knows_secrets), type(error).__qualname__, *lines))) is None:
             return
-        fields = {"position": position} | ({"repeated": repeated} if repeated else {})
+        log = self._log if knows_secrets else self._without_texts
+        log = log.bind(position=position, **({"repeated": repeated} if repeated else {}))
         if method == "apply":
-            log = self._log if self._knows_secrets() else self._without_texts
-            log.bind(**fields).exception("state machine refused a command", exc_info=error, level="info")
+            log.exception("state machine refused a command", exc_info=error, level="info")
         else:
-            self._log.bind(**fields).exception("state machine snapshot failed", exc_info=error)
+            log.exception("state machine snapshot failed", exc_info=error)
 
 
 def _trim_traceback(error: Exception) -> list[str]:

@@ -37,7 +37,7 @@ from replikv.peer.leases.handover import LeaseHandover
 from replikv.peer.leases.messages import LeaseMessages
 from replikv.peer.leases.server import LeaseServer
 from replikv.peer.membership.admission import Admission
-from replikv.peer.membership.voters import VoterManager
+from replikv.peer.membership.voters import JOINING_BYTES_PER_S, VoterManager
 from replikv.peer.network.fragments import FragmentReceiver, FragmentSender
 from replikv.peer.network.protocol import (
     Digest,
@@ -718,7 +718,10 @@ class Driver:
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
     def _state_bytes(self) -> int:
-        return max(self.replica.keyspace.state_bytes, self._storage.snapshot_bytes)
+        """Return how much a new member has to load, allowing 1 ms for each command that a worker may have to replay."""
+        replay_s = self.snapshots.unsaved_commands / 1000 if self.replica.has_custom_state else 0
+        size = max(self.replica.keyspace.state_bytes, self._storage.snapshot_bytes)
+        return size + int(replay_s * JOINING_BYTES_PER_S)
 
     def restored(self) -> None:
         """Complete this peer's pending commands that a restored snapshot already contains, and notify listeners."""

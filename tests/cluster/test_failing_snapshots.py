@@ -198,6 +198,47 @@ async def test_recycled_workers_replay_the_log(autojump_clock, start, machine, h
     await until(lambda: 1 == len({peer.replica.digest() for peer in worker._runner.peers}), 5)
 
 
+@pytest.mark.slow
+async def test_a_worker_is_not_removed_during_a_long_replay(autojump_clock, start):
+    class Slow(FailsAtOnce):
+        def apply(self, position, command):
+            autojump_clock.jump(0.001)
+            return super().apply(position, command)
+
+    settings = Settings(memory_member_remove_after_s=4)
+    first = await start("one", machine=FailsAtOnce(), settings=settings)
+    await first.propose(b"bad +1")
+    async with trio.open_nursery() as nursery:
+        for _ in range(10_000):
+            nursery.start_soon(first.propose, b"ann +1")
+    second = await start("one", machine=Slow(), settings=settings)
+    assert b"10001" == await second.propose(b"ann +1")
+
+
+async def test_a_stored_secret_is_masked_in_the_first_failure_after_a_restart(autojump_clock, start, tmp_path):
+    @dataclasses.dataclass
+    class Live:
+        api_key: str = ""
+
+    class Quoting(Bank):
+        def snapshot(self):
+            self.accounts = {int(name): balance for name, balance in self.accounts.items()}
+            return super().snapshot()
+
+    secret, first = "rotated" + "Zq81", await start("one", machine=Quoting())
+    await first.store.put("settings/api_key", secret)
+    await first.propose(f"{secret} +1".encode())
+    await first.shutdown()
+    place = {"address": "one:7000", "data_dir": tmp_path / "one", "transport": MemoryTransport(MemoryNetwork())}
+    (cluster := Cluster("one", workers=True, machine=Quoting(), **place)).bind("settings/", Live())
+    with capture_logs() as logs:
+        async with cluster:
+            await trio.sleep(15)
+    messages = [str(line["exc_info"]) for line in logs if line["event"] == FAILED]
+    assert ["", "invalid literal for int() with base 10: '**********'"] == messages
+    assert secret not in repr(logs)
+
+
 async def test_a_corrected_worker_starts_beside_an_old_one_and_takes_over(autojump_clock, start):
     old = await start("one", machine=FailsAtOnce())
     await old.propose(b"bad +1")

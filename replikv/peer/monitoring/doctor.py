@@ -453,7 +453,8 @@ def _snapshot_failed(seen: Observations) -> Iterator[str]:
     if seen.machine_failure:
         yield (
             f"{seen.node_id} cannot take snapshots, because {seen.machine_failure}; backups fail, no new member can"
-            f" join, and {seen.node_id} will stop when its log reaches the limit: deploy a corrected class"
+            f" join, and {seen.node_id} will stop when its log reaches the limit: deploy a corrected class, but first"
+            " save the data if no member has a disk"
         )
 
 

@@ -74,6 +74,8 @@ class SnapshotCoordinator:
         self._log_entries = 0
         # The size of the entries applied since the last durable snapshot.
         self._unsaved_bytes = 0
+        # The applier's command count when the last snapshot started, and when the last durable one did.
+        self._started_commands = self._saved_commands = 0
         self.relies_on_snapshots = False
         """See :attr:`PeerConfig.relies_on_snapshots`."""
         # This event is set and replaced whenever a snapshot is taken, is installed or fails.
@@ -119,7 +121,13 @@ class SnapshotCoordinator:
                 self.taker.retry_later(exc)
                 self._notify_finished()
             else:
+                self._started_commands = self._applier.commands
                 self.taker.begin(self._applied(), chunks)
+
+    @property
+    def unsaved_commands(self) -> int:
+        """The number of commands applied since the last durable snapshot."""
+        return self._applier.commands - self._saved_commands
 
     @property
     def machine_failure(self) -> MachineSnapshotError | None:
@@ -135,8 +143,8 @@ class SnapshotCoordinator:
             ) from failure
         if self.taker.is_log_too_large(self._unsaved_bytes, self._applier.index - self._storage.image.snapshot().index):
             raise StorageError(
-                f"the log has reached its limit, because {failure}; restart with a corrected class, which replays the"
-                " log in the data directory, or raise Settings.snapshot_log_entries and snapshot_log_bytes"
+                f"the log has reached its limit, because {failure}; if this peer has a data directory, restart it with"
+                " a corrected class, or raise Settings.snapshot_log_entries and snapshot_log_bytes"
             ) from failure
 
     def _applied(self) -> SnapshotMetadata:
@@ -197,7 +205,7 @@ class SnapshotCoordinator:
         if metadata.index <= image.snapshot().index:
             return  # a newer snapshot was received in the meantime
         image.record_snapshot(metadata)
-        self._unsaved_bytes = self._log_bytes
+        self._unsaved_bytes, self._saved_commands = self._log_bytes, self._started_commands
         index = metadata.index
         if self._storage.keeps_snapshots:  # otherwise this is a worker, which never leads and so never sends entries
             index = self._spare_followers(compactable_index(image, self._settings))
@@ -257,6 +265,7 @@ class SnapshotCoordinator:
         self._admission.applied_index = metadata.index
         self._node.installed(metadata.index)
         self._log_bytes = self._log_entries = self._unsaved_bytes = 0
+        self._saved_commands = self._applier.commands
         on_installed(metadata)
         self._notify_finished()
         installing.done.set()

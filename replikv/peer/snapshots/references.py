@@ -36,6 +36,9 @@ __all__ = ["ReferenceLoader", "adopt_loaded", "is_reference", "is_worth_referenc
 
 _REFERENCE: Final = b"\x08"
 
+REPLAYED_PER_CLOCK_CHECK: Final = 4
+"""A StateMachine may take a millisecond per command, and the host's peer may share the event loop."""
+
 LOG_BYTES_MIN: Final = 1024 * 1024
 LOG_SHARE: Final = 1 / 16
 """How large the log after a snapshot may be, in bytes and relative to the snapshot, before a new snapshot is quicker
@@ -67,7 +70,7 @@ async def adopt_loaded(replica: Replica, loaded: Replica) -> None:
     """Give a replica the state from :meth:`ReferenceLoader.load`. If this is cancelled, the peer must stop."""
     replica.adopt(loaded)
     if isinstance(loaded, _Referenced):
-        await _apply(replica, loaded.backlog, Slices())
+        await _apply(replica, loaded.backlog, Slices(), REPLAYED_PER_CLOCK_CHECK)
 
 
 class ReferenceLoader:
@@ -101,7 +104,7 @@ class ReferenceLoader:
         if replays:
             state.backlog = list(chunks)
         else:
-            await _apply(state, chunks, slices)
+            await _apply(state, chunks, slices, COMMANDS_PER_CLOCK_CHECK)
         return state
 
     async def _read(self, snapshot: SnapshotMetadata, restorer: Restorer, slices: Slices) -> None:
@@ -122,9 +125,9 @@ class ReferenceLoader:
             raise TransferError(f"cannot load {path}: {exc}") from exc
 
 
-async def _apply(replica: Replica, chunks: Iterable[bytes], slices: Slices) -> None:
+async def _apply(replica: Replica, chunks: Iterable[bytes], slices: Slices, step: int) -> None:
     for commands in map(unpack_commands, chunks):
         done = 0
         while done < len(commands):
-            done += len(replica.apply_some(commands[done : done + COMMANDS_PER_CLOCK_CHECK]))
+            done += len(replica.apply_some(commands[done : done + step]))
             await slices.pause_if_due()
