@@ -719,7 +719,7 @@ class Driver:
 
     def _state_bytes(self) -> int:
         """Return how much a new member has to load, allowing 1 ms for each command that a worker may have to replay."""
-        replay_s = self.snapshots.unsaved_commands / 1000 if self.replica.has_custom_state else 0
+        replay_s = self.snapshots.unsaved_commands / 1000 if self.snapshots.machine_failure else 0
         size = max(self.replica.keyspace.state_bytes, self._storage.snapshot_bytes)
         return size + int(replay_s * JOINING_BYTES_PER_S)
 

@@ -6,7 +6,6 @@ Handlers format an exception themselves, and some, such as Sentry's, also read t
 from __future__ import annotations
 
 import contextlib
-import itertools
 import linecache
 import re
 import traceback
@@ -43,13 +42,14 @@ def stand_in_for(error: BaseException, redact: Callable[[str], str]) -> Exceptio
     try:
         text = _SEPARATOR.join([*map(_message, errors), *map(_details, errors)])
     except Exception:  # raised by the application's class, so handlers could not format it either
-        return _copy(error, {id(error): ""}, redact)
+        return _copy(error, {id(error): ""}, _harmless_lines([error], redact))
     if (masked := redact(text)) == text.encode(errors="replace").decode():
         return None
     messages = masked.split(_SEPARATOR)
     if len(messages) != 2 * len(errors):  # a message or a secret contains the separator
         messages = [""] * len(errors)
-    return _copy(error, dict(itertools.islice(zip(map(id, errors), messages, strict=False), COPIES_MAX)), redact)
+    copied = errors[:COPIES_MAX]
+    return _copy(error, dict(zip(map(id, copied), messages, strict=False)), _harmless_lines(copied, redact))
 
 
 def _members(error: BaseException) -> Sequence[BaseException]:
@@ -72,23 +72,20 @@ def _details(error: BaseException) -> str:
     return "\n".join([*shown, *(each[:ATTRIBUTE_CHARACTERS_MAX] for each in others if isinstance(each, str))])
 
 
-def _copy(error: BaseException | None, messages: dict[int, str], redact: Callable[[str], str]) -> Exception | None:
+def _copy(error: BaseException | None, messages: dict[int, str], harmless: set[str]) -> Exception | None:
     """Copy an exception if ``messages`` has its ID. Each entry is used only once, because chains can have cycles."""
     if error is None or (message := messages.pop(id(error), None)) is None:
         return None
-    members = [copy for each in _members(error) if (copy := _copy(each, messages, redact)) is not None]
+    members = [copy for each in _members(error) if (copy := _copy(each, messages, harmless)) is not None]
     names = {"__module__": type(error).__module__, "__qualname__": type(error).__qualname__}
     kind = type(type(error).__name__, (ExceptionGroup if members else Exception,), names)
     result: Exception = kind(message, members) if members else kind(message)
-    result.__cause__ = _copy(error.__cause__, messages, redact)
-    result.__context__ = _copy(error.__context__, messages, redact)
+    result.__cause__ = _copy(error.__cause__, messages, harmless)
+    result.__context__ = _copy(error.__context__, messages, harmless)
     result.__suppress_context__ = error.__suppress_context__
-    frames = [(frame, max(line or 0, 0)) for frame, line in traceback.walk_tb(error.__traceback__)]
-    sources = [_source(frame.f_code.co_filename, line) for frame, line in frames]
-    harmless = set(redact(_SEPARATOR.join(sources)).split(_SEPARATOR))
-    for (frame, line), source in zip(reversed(frames), reversed(sources), strict=True):
+    for frame, line in reversed(_frames(error)):
         code, name = frame.f_code, frame.f_code.co_filename
-        if source not in harmless:
+        if _source(frame, line) not in harmless:
             name = f"<{name}>"  # or handlers would read that line from the file
         blank = _BLANK.replace(
             co_filename=name, co_name=code.co_name, co_qualname=code.co_qualname, co_firstlineno=line
@@ -98,6 +95,16 @@ def _copy(error: BaseException | None, messages: dict[int, str], redact: Callabl
     return result
 
 
-def _source(filename: str, line: int) -> str:
+def _frames(error: BaseException) -> list[tuple[types.FrameType, int]]:
+    return [(frame, max(line or 0, 0)) for frame, line in traceback.walk_tb(error.__traceback__)]
+
+
+def _harmless_lines(errors: list[BaseException], redact: Callable[[str], str]) -> set[str]:
+    """Return the lines of source code in the tracebacks, of which only those without a secret are unchanged."""
+    lines = {_source(*place) for error in errors for place in _frames(error)}
+    return set(redact(_SEPARATOR.join(lines)).split(_SEPARATOR))
+
+
+def _source(frame: types.FrameType, line: int) -> str:
     """Return a line of source code without its placeholders, since a URL's template has no password."""
-    return re.sub(r"\{[\w.()\[\]!']*}|%s", " ", linecache.getline(filename, line))
+    return re.sub(r"\{[\w.()\[\]!']*}|%s", " ", linecache.getline(frame.f_code.co_filename, line))

@@ -67,15 +67,18 @@ def _describe(error: BaseException, module: str, clusters: list[Cluster], enviro
     if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
         return f"there is no module {error.name!r} in {os.getcwd()} or on the module search path"
     bindings = [binding for cluster in clusters for binding in cluster._runner.registrations.bindings]
-    text = re.sub(r"input_value=.*?, (?=input_type=)", "", error_text(error, bindings))
+    invalid = _validation_error(error)
+    is_wrapped = invalid is not error
+    if is_wrapped:
+        text = re.sub(r"input_value=.*?, (?=input_type=)", "", error_text(error, bindings))
+    else:
+        cause = InvalidValueError.of(error)
+        text = error_text(f"{cause.path[0] if cause.path else invalid.title}: {cause.reason}", bindings)
     named, quoted = [*environment.items(), *os.environ.items()], list[object]()
-    if (invalid := _validation_error(error)) is not None:
-        inputs = [pair for each in invalid.errors() for pair in _texts(each.get("input"), each["loc"], DEPTH_MAX)]
+    if invalid is not None:
+        seen = set[int]()
+        inputs = [pair for each in invalid.errors() for pair in _texts(each.get("input"), each["loc"], seen)]
         named += inputs
-        is_wrapped = invalid is not error
-        if not is_wrapped:
-            cause = InvalidValueError.of(error)
-            text = error_text(f"{cause.path[0] if cause.path else invalid.title}: {cause.reason}", bindings)
         if is_wrapped or "error" in invalid.errors()[0].get("ctx", {}):  # the application wrote the message
             quoted += [value for _, value in inputs if len(value) >= PASSWORD_CHARACTERS_MIN]
     # An object that failed its validation was never bound, so only their names say which values are secret.
@@ -85,19 +88,20 @@ def _describe(error: BaseException, module: str, clusters: list[Cluster], enviro
     return f"{redact(text, quoted):.1000}" + (f" ({frames[-1].filename}, line {frames[-1].lineno})" if frames else "")
 
 
-def _texts(value: object, path: tuple[object, ...], depth: int) -> Iterator[tuple[str, str]]:
+def _texts(value: object, path: tuple[object, ...], seen: set[int]) -> Iterator[tuple[str, str]]:
     """Yield the path and the value of each text in pydantic's input."""
-    if isinstance(value, str):
-        yield "/".join(map(str, path)), value
-    elif isinstance(value, dict | list) and depth:
+    if isinstance(value, str | bytes):
+        yield "/".join(map(str, path)), value if isinstance(value, str) else value.decode(errors="replace")
+    elif isinstance(value, dict | list | tuple | set) and len(path) < DEPTH_MAX and id(value) not in seen:
+        seen.add(id(value))
         for name, item in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from _texts(item, (*path, name), depth - 1)
+            yield from _texts(item, (*path, name), seen)
 
 
 def _validation_error(error: BaseException | None) -> Any:
     """Return the pydantic ValidationError that an error is or wraps, or None. A wrapper's message may repeat it."""
     for _ in range(DEPTH_MAX):
-        if error is None or (type(error).__module__.startswith("pydantic") and hasattr(error, "errors")):
+        if error is None or (type(error).__module__.startswith("pydantic") and getattr(error, "errors", list)()):
             return error
         error = error.exceptions[0] if isinstance(error, BaseExceptionGroup) else error.__cause__ or error.__context__
     return None

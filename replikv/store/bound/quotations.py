@@ -14,7 +14,7 @@ from replikv.store.bound.secrets import FRAGMENT_CHARACTERS_MIN, HIDDEN, SHORT_C
 __all__ = ["credential_texts", "declared_texts"]
 
 _URL: Final = re.compile(
-    r"[a-z][a-z0-9+.:-]{0,40}://(?P<rest>(?P<login>[^/?#]+@|[^/?#:]+:.+@)?"
+    r"[a-z][a-z0-9+.:-]{0,40}://(?P<rest>(?P<login>[^/?#]+@|([^/?#:]+:|[^/?#:.]+[/#]).+@)?"
     r"(?P<host>\[[^]]*]|[\w.-]*)(:\d+(?!\w))?(?P<path>.*))",
     re.DOTALL,
 )

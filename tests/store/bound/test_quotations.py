@@ -106,6 +106,7 @@ async def test_an_error_that_quotes_no_secret_is_logged_as_it_is(case, autojump_
         ("hook", SecretStr("https://k8zq.hooks.example/x"), "no host k8zq.hooks.example", "no host #"),
         *[(name, "letmein", "bad letmein", "bad #") for name in ("PASSWORD_API_V2", "TOKEN_API_V2", "SMS_API")],
         ("TOKEN_EU_REGION", "let$me!in", "bad let$me!in", "bad #"),
+        ("GIT_DSN", "https://Xt64HL/glhs@git.example", "https://Xt64HL/glhs@git.example", "https://#git.example"),
         ("NOTIFY_DSN", f"pbul://o.{KEY}", f"pbul://o.{KEY}", "pbul://o.#"),
         ("DB_DSN", "pg://app:86753/Zq@db", "pg://app:86753/Zq@db", "pg://app:#@db"),
         ("discount", 0, 'pg://"app":letmein@db', 'pg://"app":#@db'),
