@@ -20,7 +20,7 @@ EXEMPT = {
     "the blocking map's dict interface, built on operations that are measured": (
         "Store.__setitem__+__delitem__+popitem+clear, TypedStore.__setitem__+__delitem__+popitem+clear"
     ),
-    "depends on the application's state machine": "Cluster.propose+outcome",
+    "depends on the application's state machine": "Cluster.propose+query+outcome",
     "writes a snapshot to a file": "Cluster.backup",
 }
 
