@@ -20,9 +20,11 @@ from replikv.errors import (
     with_cli_message,
 )
 from replikv.machine.cluster_settings import Versions
+from replikv.machine.envelope import CommandKind
 from replikv.peer.monitoring.monitor import Monitor
 from replikv.peer.monitoring.unavailability import why_unavailable
 from replikv.peer.network.sizes import ALWAYS_ACCEPTED_BYTES
+from replikv.peer.requests.brackets import Bracket
 from replikv.peer.requests.detached import DetachedProposal
 from replikv.peer.requests.outcomes import Outcome, outcome_of
 from replikv.peer.requests.proposals import Proposal
@@ -95,6 +97,15 @@ class Peer:
             return driver.proposals.submit(kind, payload, driver.shared_deadline())
         driver.wake()
         return driver.proposals.submit_with_early_deadline(kind, payload, min(deadline, driver.deadline()))
+
+    def propose_bracketed(self, payload: bytes, bracket: Bracket) -> Coroutine[Any, Any, bytes]:
+        """Implement :meth:`Replicator.propose_bracketed`."""
+        runtime = self.supervisor.current
+        assert bracket.fits(payload, self.settings)
+        if not self.access.is_open or runtime is None or runtime.removed.is_set():
+            return self.propose(CommandKind.MAP, payload)
+        self.access.check()
+        return runtime.driver.proposals.submit(CommandKind.MAP, payload, runtime.driver.shared_deadline(), bracket)
 
     def propose_detached(self, kind: int, payload: bytes) -> DetachedProposal:
         """Implement :meth:`Replicator.propose_detached`."""

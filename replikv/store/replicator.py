@@ -7,6 +7,7 @@ from typing import Protocol
 
 from replikv.machine.replica import Replica
 from replikv.peer.leases.blocks import LeaseHolders
+from replikv.peer.requests.brackets import Bracket
 from replikv.peer.requests.detached import DetachedProposal
 from replikv.peer.shutdown import ShutdownDeadline
 from replikv.settings import Settings
@@ -67,6 +68,13 @@ class Replicator(Protocol):
             ClusterClosedError: the cluster is not open.
 
         If this call is cancelled, the command may already have been applied or may be applied later, but never twice.
+        """
+        ...
+
+    async def propose_bracketed(self, payload: bytes, bracket: Bracket) -> bytes:
+        """Like :meth:`propose` for a map command, but put it between two others in its log entry.
+
+        The bracket must fit. It is left out if this peer has yet to join the cluster, or has been removed.
         """
         ...
 

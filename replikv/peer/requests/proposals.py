@@ -33,6 +33,7 @@ from replikv.errors import InternalError, OutcomeUnknownError, UnavailableError
 from replikv.machine.envelope import CommandKind, Envelope, ResultStatus, pack_commands, pack_header
 from replikv.machine.sessions import WINDOW, Sessions
 from replikv.peer.monitoring.histograms import Distribution
+from replikv.peer.requests.brackets import Bracket
 from replikv.peer.requests.outcomes import Seals
 from replikv.process.results import Raised
 
@@ -48,12 +49,24 @@ UNSETTLED_MAX: Final = WINDOW // 2
 class Proposal:
     """A command and the task that is waiting for its result. For speed, it does the work of a ``Sleeper`` inline."""
 
-    __slots__ = ("attempts", "deadline", "kind", "owner", "payload", "result", "sent_ticks", "sequence", "task")
+    __slots__ = (
+        "attempts",
+        "bracket",
+        "deadline",
+        "kind",
+        "owner",
+        "payload",
+        "result",
+        "sent_ticks",
+        "sequence",
+        "task",
+    )
 
     def __init__(self, owner: Proposals, kind: int, payload: bytes, task: trio.lowlevel.Task, deadline: float) -> None:
         self.owner = owner
         self.kind = kind
         self.payload = payload
+        self.bracket: Bracket | None = None
         # None once the caller has been cancelled or has received its result.
         self.task: trio.lowlevel.Task | None = task
         self.deadline = deadline
@@ -139,12 +152,13 @@ class Proposals:
     # -- called by tasks -----------------------------------------------------------------------------------------------
 
     @trio.lowlevel.enable_ki_protection
-    async def submit(self, kind: int, payload: bytes, deadline: float) -> bytes:
+    async def submit(self, kind: int, payload: bytes, deadline: float, bracket: Bracket | None = None) -> bytes:
         """Queue a command and wait for its result. The caller must wake the driver first.
 
         If the call is cancelled before the command is sent, it is never applied. After that, it may be applied once.
         """
         proposal = Proposal(self, kind, payload, trio.lowlevel.current_task(), deadline)
+        proposal.bracket = bracket
         self._queue.append(proposal)
         await trio.lowlevel.wait_task_rescheduled(proposal.abandon)
         return proposal.unwrap()
@@ -196,7 +210,7 @@ class Proposals:
                 break  # if the leader rejects this command as too large, it also rejects the rest of the batch
             proposal = retries.popleft()
             if proposal.task is not None and proposal.sequence in in_flight:
-                size += len(proposal.payload)
+                size += len(proposal.payload) + (proposal.bracket.size if proposal.bracket else 0)
                 taken.append(proposal)
         low = self._advance_low_watermark()
         sequence = self._next_sequence
@@ -207,7 +221,7 @@ class Proposals:
                 continue
             proposal.sequence = sequence
             in_flight[sequence] = proposal
-            size += len(proposal.payload)
+            size += len(proposal.payload) + (proposal.bracket.size if proposal.bracket else 0)
             taken.append(proposal)
             sequence += 1
             room -= 1
@@ -225,7 +239,9 @@ class Proposals:
             proposal.attempts += 1
             proposal.sent_ticks = now_ticks
             payload = proposal.payload
-            parts += (pack_header(len(payload), proposal.kind, session, proposal.sequence, low), payload)
+            header = pack_header(len(payload), proposal.kind, session, proposal.sequence, low)
+            bracket = proposal.bracket
+            parts += (header, payload) if bracket is None else (bracket.before, header, payload, bracket.after)
         return b"".join(parts)
 
     def take_seals(self, now_ticks: int) -> tuple[bytes, Callable[[], None]] | None:

@@ -8,13 +8,17 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
+import os
+import socket
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import PurePath
 from typing import Final
 
 from replikv.errors import ConfigurationError
 
-__all__ = ["Attribution", "attributed", "current_attribution"]
+__all__ = ["Attribution", "attributed", "current_attribution", "this_process"]
 
 AUTHOR_CHARACTERS_MAX: Final = 200
 COMMENT_CHARACTERS_MAX: Final = 500
@@ -55,3 +59,11 @@ def attributed(attribution: Attribution) -> Iterator[None]:
     finally:
         with contextlib.suppress(ValueError):  # the garbage collector is closing a coroutine
             current_attribution.reset(token)
+
+
+def this_process() -> Attribution:
+    """Return the origin of the application's own writes."""
+    program = PurePath(sys.argv[0] if sys.argv else "")
+    name = program.parent.name if program.name == "__main__.py" else program.name
+    name = name if name.strip("-c") else "python"
+    return Attribution(f"{name:.60} (pid {os.getpid()}) on {socket.gethostname():.100}", "process")

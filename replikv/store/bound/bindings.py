@@ -136,8 +136,11 @@ class Bindings:
             if bindings and self.may_concern(payload):
                 replicator.check_open()
                 replicator.check_thread()
-                for writes in writes_of(payload, replicator.replica.keyspace, self._index.fields_in):
+                branches = [*filter(None, writes_of(payload, replicator.replica.keyspace, self._index.fields_in))]
+                for writes in branches:
                     self.check(writes)
+                if len(branches) == 1 and deadline is None:
+                    return recorder.propose(payload, branches[0], origin())
             elif origin() is None and not (bindings and payload[0] in _DELETING_RANGES):
                 return propose(kind, payload, deadline)
             return recorder.attribute(partial(propose, kind, payload, deadline), payload, origin())
@@ -274,21 +277,24 @@ class Bindings:
         if is_reloaded or since < keyspace.floor:  # anything may have changed
             self._count = 0
             self._unknown_keys.clear()
-        changed = dict.fromkeys(self._changed_since(keyspace, since) if self._count else ())
+        keys = {change[0]: None for _, made in keyspace.changes_since(since) for change in made} if self._count else {}
+        changed = dict.fromkeys(self._changed_by(keyspace, keys))
+        settings = [key for each in changed for key in each.paths if key in keys]
         added = self._all[self._count :]
         self._keyspace, self._revision, self._count = keyspace, keyspace.revision, self._count + len(added)
         for binding in added:
             changed[binding] = None
+            settings += binding.paths
             # The new binding may know a key that another one has reported.
             for other in itertools.chain.from_iterable(map(self._index.above, binding.fields)):
                 if self._unknown_keys.get(other):
                     self._scan_again(other)
         self._stale |= changed
-        self.recorder.observe([key for each in changed for key in each.paths], since, is_reloaded=is_reloaded)
+        self.recorder.observe(settings, since, is_reloaded=is_reloaded)
 
-    def _changed_since(self, keyspace: Keyspace, since: int) -> Iterator[Binding]:
-        """Yield the binding of each field that has changed, and mark as stale those that other keys affect."""
-        for key in dict.fromkeys(change[0] for _, changes in keyspace.changes_since(since) for change in changes):
+    def _changed_by(self, keyspace: Keyspace, keys: Iterable[str]) -> Iterator[Binding]:
+        """Yield the binding of each field among the changed keys, and mark as stale those that other keys affect."""
+        for key in keys:
             if key in self._index.fields:
                 yield from self._index.with_field(key)
             elif key.startswith(LAST_VALID_PREFIX):

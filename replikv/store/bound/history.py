@@ -36,6 +36,7 @@ __all__ = [
     "state_of",
     "undo_key",
     "undone_by",
+    "undone_in",
     "was_secret",
     "with_values",
     "without_secrets",
@@ -85,9 +86,16 @@ def undo_key(key: str) -> str:
 def undone_by(keyspace: Keyspace, key: str, revision: int) -> int | None:
     """If a setting's change at a revision was an undo, return the revision of the change that it reverted."""
     for record in keyspace.versions(undo_key(key), RECORDS_MAX):
-        with contextlib.suppress(EncodingError):
-            if mod_revision_of(record) == revision and is_live(record):
-                return value if type(value := decode_value(value_of(record))) is int else None
+        if mod_revision_of(record) == revision and is_live(record):
+            return undone_in(value_of(record))
+    return None
+
+
+def undone_in(data: bytes | None) -> int | None:
+    """Return the revision in an encoded value of :func:`undo_key`, or None if there is none."""
+    with contextlib.suppress(EncodingError):
+        if data is not None and type(value := decode_value(data)) is int:
+            return value
     return None
 
 

@@ -1,10 +1,12 @@
 """Writes a history record for every change to a bound setting.
 
 Every process that has bound a setting sees each of its changes, whatever caused them, but only the process that made a
-change knows its author. That process writes the record at once, before the call that made the change returns. If no
-record appears within a second or two, the other processes write one without an author. That covers an expired lease, a
-peer that runs an earlier release, and a process that died between the change and its record. If no running process has
-bound the setting, the change is recorded at the next startup, without a time.
+change knows its author. That process writes the record before the call that made the change returns: in the same log
+entry if it can (see ``predictions.py``), and otherwise in a second round.
+
+If no record appears within a second or two, the other processes write one without an author. That covers an expired
+lease, a peer that runs an earlier release, and a process that died between the change and its record. If no running
+process has bound the setting, the change is recorded at the next startup, without a time.
 
 A process without the settings class cannot tell which keys are settings, or which are secret. It remembers who made its
 recent writes, and adds the author to the records of those writes when they appear.
@@ -14,31 +16,30 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
 import random
-import socket
-import sys
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterator
-from pathlib import PurePath
-from typing import Any, Final, NamedTuple
+from functools import partial
+from typing import Any, Final
 
 import trio
 
-from replikv.errors import EncodingError, OutcomeUnknownError, ReplikvError, UnavailableError
+from replikv.errors import OutcomeUnknownError, ReplikvError, UnavailableError
 from replikv.machine.envelope import CommandKind
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.ranges import KeyRange
-from replikv.machine.record import is_live, mod_revision_of, unpack_record
+from replikv.machine.record import Record, is_live, mod_revision_of, unpack_record
 from replikv.machine.reserved_keys import HISTORY_PREFIX
-from replikv.machine.txn import Comparison, Delete, Put, RawTxn, Relation, Step, Target, encode_transact
-from replikv.machine.values import decode_value, encode_value
+from replikv.machine.txn import Comparison, RawTxn, Relation, Step, Target, encode_transact
+from replikv.peer.requests.brackets import Bracket
 from replikv.process.logs import get_logger
 from replikv.store.bound import history
-from replikv.store.bound.attribution import Attribution
-from replikv.store.bound.history import RECORDS_MAX, UNKNOWN, entries_of, read_record, record_key
-from replikv.store.bound.objects import same
-from replikv.store.bound.secrecy import IsSecret, always
+from replikv.store.bound.attribution import Attribution, this_process
+from replikv.store.bound.binding import Values
+from replikv.store.bound.composition import Seen, Signature, as_stored, changed_with, evictions, put_step, states_of
+from replikv.store.bound.history import RECORDS_MAX, entries_of, read_record, record_key
+from replikv.store.bound.predictions import predict
+from replikv.store.bound.secrecy import IsSecret
 from replikv.store.bound.writes import revision_made_by
 from replikv.store.replicator import Replicator
 
@@ -50,23 +51,11 @@ GRACE_S: Final = 1.0
 AUTHORS_MAX: Final = 4096
 """The number of recent writes whose authors are remembered."""
 
-TOGETHER_MAX: Final = 32
-"""The maximum number of other keys that a record lists as having changed in the same revision."""
-
 BATCH_RECORDS_MAX: Final = 50
 BATCH_BYTES_MAX: Final = 64 * 1024
 """The size at which no further record is added to a command."""
 
 _HISTORY: Final = KeyRange(prefix=HISTORY_PREFIX)
-
-
-class _Seen(NamedTuple):
-    """The latest version of a setting that has been recorded or is waiting to be."""
-
-    revision: int
-    state: dict[str, Any] | None
-    data: bytes | None = None
-    """The encoded value, if it is known."""
 
 
 class Recorder:
@@ -75,11 +64,13 @@ class Recorder:
     def __init__(self, replicator: Replicator, secrecy: Callable[[str], IsSecret | None]) -> None:
         self._replicator = replicator
         self._secrecy = secrecy
-        self._seen: dict[str, _Seen] = {}
+        self._seen: dict[str, Seen] = {}
         # Maps each setting to its records that may be missing, by revision. There are at most RECORDS_MAX of each.
         self._pending: dict[str, dict[int, dict[str, Any]]] = {}
         # Maps the revision of each recent write from this process to its origin and time.
-        self._authors: dict[int, tuple[Attribution, float]] = {}
+        self._authors: dict[int, Signature] = {}
+        # The revision that a command in flight has predicted for its records, or 0.
+        self._predicted = 0
         self._fallback_at = math.inf
         self._is_writing = False
         # Whether the replica has replayed the changes from before the start. None until there is a setting to follow.
@@ -106,7 +97,7 @@ class Recorder:
             self._is_caught_up = False
             with contextlib.suppress(ReplikvError):  # the peer is shutting down
                 self._replicator.start_soon(self._catch_up, "history of settings")
-        found: dict[int, dict[str, dict[str, Any]]] = {}
+        found: dict[int, dict[str, dict[str, Any] | None]] = {}
         for key in keys:
             seen, latest = self._seen.get(key), keyspace.get(key)
             if seen and latest and seen.data is not None and mod_revision_of(latest) == seen.revision:
@@ -115,8 +106,8 @@ class Recorder:
                 found.setdefault(revision, {})[key] = record
         for revision, records in sorted(found.items()):
             for key, record in records.items():
-                record["together"] = [other for other in list(records)[: TOGETHER_MAX + 1] if other != key]
-                self._add(key, revision, record)
+                if record is not None:
+                    self._add(key, revision, record | {"together": changed_with(key, records)})
         if self._pending and not keyspace.unchanged_since(_HISTORY, since):
             self._discard_recorded(keyspace)
         if self._authors:
@@ -129,35 +120,33 @@ class Recorder:
                     await self._replicator.barrier()
                     self._is_caught_up = True
 
-    def _changes_of(self, keyspace: Keyspace, key: str) -> Iterator[tuple[int, dict[str, Any]]]:
-        """Yield the revision and the record of each change to a setting since it was last seen."""
+    def _changes_of(self, keyspace: Keyspace, key: str) -> Iterator[tuple[int, dict[str, Any] | None]]:
+        """Yield the revision of each change to a setting since it was last seen, and the record that it may need."""
         now = time.time() if key in self._seen and self._is_caught_up else None  # otherwise, it may be much older
         seen = self._seen[key] = self._seen.get(key) or self._last_recorded(keyspace, key)
-        versions = [unpack_record(each) for each in keyspace.versions(key, RECORDS_MAX)]
+        versions = [unpack_record(each) for each in _versions_since(keyspace, key, seen.revision)]
         if not versions and seen.state is not None:  # its deletion has been compacted
             versions = [(None, 0, seen.revision + 1, 0, 0)]
         for data, _, revision, version, lease in reversed(versions):
             if revision <= seen.revision:
                 seen = self._seen[key] = seen._replace(data=data if seen.state else None)
                 continue
-            is_secret = self._secrecy(key)
-            old, new = seen.state, history.state_of(data, lease, is_secret=is_secret is always)
-            if seen.data is not None and is_secret is not None and is_secret is not always:
-                old, new = _carrying_secret(seen.data, old, new, is_secret)
-            if old is None and version != 1:  # the key existed, but the change that created it is out of reach
-                old = UNKNOWN
-            is_unchanged = same(old, new) and (data == seen.data or "value" in (new or ()))
+            if signed := _signed_record(keyspace, key, revision):
+                yield revision, None
+                seen = self._seen[key] = Seen(revision, signed["new"], data)
+                continue
+            old, new, is_change = states_of(seen, data, lease, self._secrecy(key), is_created=version == 1)
             is_purged = any(not is_live(each) for each in keyspace.versions(record_key(key, revision), 1))
-            if not is_unchanged and not is_purged:
+            if is_change and not is_purged:
                 via, undoes = "lease" if data is None and lease else None, history.undone_by(keyspace, key, revision)
                 yield revision, {"time": now, "via": via, "old": old, "new": new, "undoes": undoes}
-            seen = self._seen[key] = _Seen(revision, new, data)
+            seen = self._seen[key] = Seen(revision, new, data)
 
     @staticmethod
-    def _last_recorded(keyspace: Keyspace, key: str) -> _Seen:
+    def _last_recorded(keyspace: Keyspace, key: str) -> Seen:
         for entry in entries_of(keyspace, key)[-1:]:
-            return _Seen(entry.position, read_record(keyspace, entry.key)["new"])
-        return _Seen(0, None)
+            return Seen(entry.position, read_record(keyspace, entry.key)["new"])
+        return Seen(0, None)
 
     def _add(self, key: str, revision: int, record: dict[str, Any]) -> None:
         records = self._pending.setdefault(key, {})
@@ -176,8 +165,7 @@ class Recorder:
     def _discard_recorded(self, keyspace: Keyspace) -> None:
         """Forget the changes that their authors have recorded."""
         for key, revision in [(key, each) for key, records in self._pending.items() for each in records]:
-            record = keyspace.get(name := record_key(key, revision))
-            if record and mod_revision_of(record) > revision and read_record(keyspace, name)["via"] is not None:
+            if _signed_record(keyspace, key, revision):
                 self._discard(key, revision)
 
     def _notice_unsigned(self, keyspace: Keyspace, since: int) -> None:
@@ -193,6 +181,31 @@ class Recorder:
 
     # -- the writes of this process ------------------------------------------------------------------------------------
 
+    def propose(self, payload: bytes, writes: Values, origin: Attribution | None) -> Awaitable[bytes]:
+        """Like :meth:`attribute`, for a command that makes either these writes or none. It may take only one round."""
+        replicator, keyspace = self._replicator, self._replicator.replica.keyspace
+        settings = {key: self._seen[key] for key in writes if key in self._seen}
+        # A missing record may yet say that the old value is a secret. Only one command can make the next revision.
+        if settings and self._pending.keys().isdisjoint(settings) and self._predicted != keyspace.revision + 1:
+            signature = Signature(origin or this_process(), time.time())
+            bracket = predict(keyspace, payload, writes, settings, self._secrecy, signature)
+            if bracket is not None and bracket.fits(payload, replicator.settings):
+                propose = partial(self._propose_bracketed, payload, bracket, keyspace.revision + 1)
+                return self.attribute(propose, payload, origin)
+        return self.attribute(partial(replicator.propose, CommandKind.MAP, payload), payload, origin)
+
+    async def _propose_bracketed(self, payload: bytes, bracket: Bracket, revision: int) -> bytes:
+        replicator, self._predicted = self._replicator, revision
+        try:
+            result = await replicator.propose_bracketed(payload, bracket)
+        finally:
+            self._predicted = 0
+        if replicator.replica.keyspace.revision == revision == revision_made_by(payload, result):
+            # The entry may be only partly applied, in which case a second round would write the records twice.
+            with trio.move_on_after(replicator.settings.heartbeat_interval_s), contextlib.suppress(ReplikvError):
+                await replicator.barrier()
+        return result
+
     async def attribute(
         self, propose: Callable[[], Awaitable[bytes]], payload: bytes, origin: Attribution | None
     ) -> bytes:
@@ -202,7 +215,7 @@ class Recorder:
             return result
         is_recorded = any(revision in records for records in self._pending.values())
         if is_recorded or origin is not None:
-            self._authors[revision] = (origin or _this_process(), time.time())
+            self._authors[revision] = Signature(origin or this_process(), time.time())
             if len(self._authors) > AUTHORS_MAX:
                 del self._authors[next(iter(self._authors))]
         if is_recorded:
@@ -232,11 +245,7 @@ class Recorder:
         # Another process may have recorded a secret since the change was seen, but not for this process's own write.
         sides = ["old"] if revision in self._authors else ["old", "new"]
         pending = history.without_secrets(self._pending[key][revision], self._secrecy(key), sides)
-        record = {"format": history.FORMAT} | pending
-        if revision in self._authors:
-            origin, at = self._authors[revision]
-            record |= {"time": at, "author": origin.author, "via": origin.via, "comment": origin.comment}
-        return {name: value for name, value in record.items() if value or name in ("old", "new")}
+        return as_stored(pending, self._authors.get(revision))
 
     # -- writing -------------------------------------------------------------------------------------------------------
 
@@ -301,33 +310,25 @@ class Recorder:
         """Return the steps that write one record and delete the oldest ones, and the record's size."""
         name, entries = record_key(key, revision), entries_of(keyspace, key)
         new = history.Entry(revision, revision, name)
-        excess = sorted([*(entry for entry in entries if entry.key != name), new])[:-RECORDS_MAX]
-        if new in excess or (new in entries and revision not in self._authors):
+        deletions = evictions(entries, new)
+        if deletions is None or (new in entries and revision not in self._authors):
             return [], 0
-        record = self._record(key, revision)
-        try:
-            data = encode_value(record, sys.maxsize)
-        except EncodingError:  # a value is already nested as deeply as the map allows
-            data = encode_value(record | {"old": UNKNOWN, "new": UNKNOWN}, sys.maxsize)
-        step: Step = Put(name, data, 0)
+        step: Step = (put := put_step(name, self._record(key, revision)))
         if revision not in self._authors:  # never replace a record that has an author
             step = RawTxn([Comparison(Target.MOD_REVISION, name, Relation.LESS, revision + 1)], [step], ())
-        return [step, *(Delete(entry.key) for entry in excess[:4])], len(data)
+        return [step, *deletions], len(put.value)
 
 
-def _carrying_secret(
-    previous: bytes, old: dict[str, Any] | None, new: dict[str, Any] | None, is_secret: IsSecret
-) -> tuple[dict[str, Any] | None, dict[str, Any] | None]:
-    """Return the states of a change to a value that may have another release's secret, which the new value may keep."""
-    with contextlib.suppress(EncodingError):
-        if is_secret(value := decode_value(previous)) and not history.has_password(value):
-            record = history.without_secrets({"old": old, "new": new}, is_secret)
-            return record["old"], record["new"]
-    return old, new
+def _versions_since(keyspace: Keyspace, key: str, revision: int) -> list[Record]:
+    """Return a key's recent versions, newest first. If possible, they reach back to ``revision``."""
+    versions = keyspace.versions(key, 2)
+    is_enough = len(versions) < 2 or mod_revision_of(versions[-1]) <= revision
+    return versions if is_enough else keyspace.versions(key, RECORDS_MAX)
 
 
-def _this_process() -> Attribution:
-    program = PurePath(sys.argv[0] if sys.argv else "")
-    name = program.parent.name if program.name == "__main__.py" else program.name
-    name = name if name.strip("-c") else "python"
-    return Attribution(f"{name:.60} (pid {os.getpid()}) on {socket.gethostname():.100}", "process")
+def _signed_record(keyspace: Keyspace, key: str, revision: int) -> dict[str, Any] | None:
+    """Return the record of a setting's change, if there is one that says how the change was made."""
+    stored = keyspace.get(name := record_key(key, revision))
+    if stored is None or mod_revision_of(stored) <= revision:
+        return None
+    return record if (record := read_record(keyspace, name))["via"] is not None else None

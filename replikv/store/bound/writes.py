@@ -6,7 +6,7 @@ All writes are submitted as commands, so no write can bypass validation.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 
 from replikv.machine import commands, txn
 from replikv.machine.commands import Operation
@@ -15,7 +15,7 @@ from replikv.machine.ranges import KeyRange
 from replikv.machine.values import decode_value, encode_value
 from replikv.store.bound.binding import Values
 
-__all__ = ["branches_of", "revision_made_by", "writes_of"]
+__all__ = ["branches_of", "leased_keys", "revision_made_by", "writes_of"]
 
 
 def revision_made_by(payload: bytes, result: bytes) -> int | None:
@@ -67,10 +67,30 @@ def writes_of(payload: bytes, keyspace: Keyspace, fields_in: Callable[[KeyRange]
         _, key_bytes, _, expected_bytes, _ = commands.COMPARE.unpack_from(payload)
         end = commands.COMPARE.size + key_bytes
         yield {payload[commands.COMPARE.size : end].decode(): payload[end + expected_bytes :] or None}
+    elif operation in (Operation.DELETE, Operation.POP):
+        yield {payload[commands.KEYED.size :].decode(): None}
     elif operation == Operation.UPDATE:
         yield dict(_items(payload))
     elif operation == Operation.TRANSACT:
         yield from branches_of(txn.decode_transact(payload, 0, sys.maxsize)[0], {}, fields_in)
+
+
+def leased_keys(payload: bytes, writes: Values) -> Collection[str] | None:
+    """Return the keys that get a lease from a command that makes these writes, or None if the command does not say."""
+    if commands.without_ttl(payload)[0] == Operation.INCREMENT:
+        return None
+    if payload[0] == Operation.TRANSACT:
+        return set(_leased_in(txn.decode_transact(payload, 0, sys.maxsize)[0]))
+    # In every other command that writes a key, the lease is where it is in a PUT.
+    return writes if payload[0] == Operation.WITH_TTL or commands.KEYED.unpack_from(payload)[2] else ()
+
+
+def _leased_in(choice: txn.RawTxn) -> Iterator[str]:
+    for step in (*choice.then, *choice.otherwise):
+        if isinstance(step, txn.RawTxn):
+            yield from _leased_in(step)
+        elif isinstance(step, txn.Put) and step.lease:
+            yield step.key
 
 
 def _items(payload: bytes) -> Iterator[tuple[str, bytes]]:

@@ -18,6 +18,7 @@ from replikv.cli import main
 from replikv.control.client import ControlClient, socket_of
 from replikv.control.operations import Operations
 from replikv.machine.reserved_keys import HISTORY_PREFIX
+from replikv.store.bound import predictions
 from replikv.store.bound.attribution import Attribution, attributed
 from replikv.store.bound.history import RECORDS_MAX, VALUE_BYTES_MAX
 
@@ -303,14 +304,15 @@ async def test_an_undo_does_not_restore_a_temporary_value(cluster, autojump_cloc
 
 
 async def test_an_undo_is_not_undone_before_its_record_is_written(autojump_clock):
-    """Another peer recognizes it as soon as it has been applied."""
+    """Another peer recognizes it as soon as it has been applied. A large value makes the record take a second round."""
     async with running() as peers, trio.open_nursery() as nursery:
         for cluster in peers.all:
             cluster.bind("s/", Shop())
+        await peers["a"].store.put("s/motd", "x" * predictions.BYTES_MAX)
         for number in (1, 2, 3):
             await peers["a"].store.put("s/low", number)
         async with peers["b"].store.watch(key="s/low", since=peers["a"].store.revision) as changes:
-            nursery.start_soon(Operations(peers["a"], None).undo_settings, ["s/low"])
+            nursery.start_soon(Operations(peers["a"], None).undo_settings, ["s/low", "s/motd"])
             await anext(changes)
             assert [3, 2] == [value_of(each["new"]) for each in stored(peers["b"])][:-3:-1]
             history = await Operations(peers["b"], None).setting_history("s/low")
