@@ -482,6 +482,8 @@ class Keyspace:
         """
         if revision < self.floor:
             return False
+        if revision >= self.revision:
+            return True
         count = self.count_retained(keys)
         start, stop = keys.start, keys.stop
         log = self._log

@@ -384,7 +384,8 @@ class KeyValueMachine(StateMachine):
         txn, operations = decode_transact(data, offset, limit)
         executor = TxnExecutor(self.keyspace, operations, limit, self.cluster_settings.versions.commands)
         result = executor.run(txn)  # this does not modify the keyspace
-        return _pack_number(0, self._commit(executor.writes(), may_keep=True)) + result
+        writes = executor.writes()
+        return _pack_number(0, self._commit(writes, may_keep=True) if writes else self.keyspace.revision) + result
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 

@@ -6,8 +6,6 @@ import itertools
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from sortedcontainers import SortedList
-
 from replikv.machine.sorted_keys import SortedKeys
 
 __all__ = ["KeyRange"]
@@ -44,7 +42,7 @@ class KeyRange:
             found = keys.irange(after, self.stop, (False, False))
         return list(itertools.islice(found, limit))
 
-    def iterate(self, keys: SortedKeys | SortedList[str]) -> Iterator[str]:
+    def iterate(self, keys: SortedKeys) -> Iterator[str]:
         """Iterate over the range in order. ``keys`` must not change while iterating. O(log n), then O(1) per key."""
         return keys.irange(self.start, self.stop, (True, False))
 

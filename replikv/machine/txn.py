@@ -30,8 +30,6 @@ import struct
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias, cast
 
-from sortedcontainers import SortedList
-
 from replikv.machine.commands import CommandRejectedError, Operation
 from replikv.machine.envelope import ResultStatus
 from replikv.machine.keyspace import Keyspace, KeyWrite
@@ -332,6 +330,8 @@ class _Reader:
 def written_twice(txn: RawTxn) -> str | None:
     """Return a key that the transaction may put twice, or both put and delete (rule 3), or None if there is none."""
     for steps in (txn.then, txn.otherwise):
+        if len({step[0] for step in steps if type(step[0]) is str}) == len(steps):
+            continue  # each step has a single key of its own
         found = _WriteSet().add_all(steps)
         if found is not None:
             return found
@@ -492,8 +492,8 @@ class TxnExecutor:
         """The revision for all writes in this transaction."""
         self._written: dict[str, Record] = {}
         """Maps each written key to its new record, which is a tombstone if the key is deleted."""
-        self._new: SortedList[str] = SortedList()
-        """The keys that this transaction creates, which are not yet in the keyspace."""
+        self._new: list[str] = []
+        """The keys that this transaction creates, which are not yet in the keyspace, in order."""
 
     def run(self, txn: RawTxn) -> bytes:
         """Return the encoded result. Raises CommandRejectedError, or EncodingError for an undecodable operand."""
@@ -568,7 +568,7 @@ class TxnExecutor:
         key, value, lease = step
         old = self._keyspace.get(key)  # a transaction cannot put a key that it has already written (rule 3)
         if old is None:
-            self._new.add(key)
+            bisect.insort(self._new, key)
             created, version = self._revision, 1
         else:
             _, created, _, version, _ = unpack_record(old)
@@ -597,7 +597,9 @@ class TxnExecutor:
             if record is not None and is_live(record):
                 yield keys, record
             return
-        for key in heapq.merge(self._keyspace.iterate_keys(keys), keys.iterate(self._new)):
+        stop = None if keys.stop is None else bisect.bisect_left(self._new, keys.stop)
+        new = self._new[bisect.bisect_left(self._new, keys.start) : stop]
+        for key in heapq.merge(self._keyspace.iterate_keys(keys), new):
             self._count_range_key()
             record = self._written.get(key) or self._keyspace.get(key)
             assert record is not None  # the key came from either the keyspace or this transaction's writes
