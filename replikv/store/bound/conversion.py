@@ -30,6 +30,7 @@ __all__ = [
     "forbids_extras",
     "interpretations",
     "may_be_json",
+    "may_be_structured",
     "parse_text",
     "structured",
     "unknown_fields",
@@ -73,9 +74,14 @@ def interpretations(value: Any) -> Iterator[Any]:
 
 def structured(value: Any) -> Any:
     """Return the dict or list that a string contains as JSON, and any other value as it is."""
-    if isinstance(value, str) and value.lstrip().startswith(("{", "[")):
+    if isinstance(value, str) and may_be_structured(value):
         *_, value = interpretations(value)
     return value
+
+
+def may_be_structured(value: Any) -> bool:
+    """Return False if :func:`structured` would return neither a dict nor a list. This parses nothing."""
+    return value.lstrip().startswith(("{", "[")) if isinstance(value, str) else isinstance(value, dict | list)
 
 
 def first_accepted(accept: Callable[[Any], Any], value: Any) -> Any:
@@ -96,7 +102,7 @@ def first_accepted(accept: Callable[[Any], Any], value: Any) -> Any:
 
 def convert(annotation: Any, value: Any) -> Any:
     """Convert a value to the annotated type, or raise InvalidValueError."""
-    return _Type(annotation).convert(value)
+    return value if type(value) is annotation else _Type(annotation).convert(value)
 
 
 def unknown_fields(annotation: Any, value: Any, current: object = None) -> list[tuple[str, ...]]:
@@ -105,7 +111,7 @@ def unknown_fields(annotation: Any, value: Any, current: object = None) -> list[
     ``current`` is the object that the value changes, if any. Where there is none, pydantic and msgspec apply their own
     rules for unknown fields. In a union, the member that fits best counts.
     """
-    return _Type(annotation).unknown_fields(value, current)
+    return _Type(annotation).unknown_fields(value, current) if may_be_structured(value) else []
 
 
 class _Type:

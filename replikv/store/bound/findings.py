@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, NamedTuple
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.machine.values import decode_value
 from replikv.store.bound.binding import Refusal
-from replikv.store.bound.conversion import convert, structured
+from replikv.store.bound.conversion import convert, may_be_structured, structured
 from replikv.store.bound.effective import EffectiveValues
 from replikv.store.bound.fields import MISSING, InvalidValueError
 from replikv.store.bound.index import BindingIndex
@@ -54,7 +54,7 @@ def value_findings(effective: EffectiveValues) -> Iterator[Finding]:
     for key in binding.overwritten(effective.made):
         yield Finding("computed", key, f"{key}: {binding.name} computes this field, so the stored value has no effect")
     for key in binding.paths:
-        if value := effective.used(key):
+        if (value := effective.used(key)) and value.result_of(may_be_structured):
             if unknown := value.result_of(binding.unknown_in, key):
                 yield Finding("unknown entry", key, f"{key}: {unknown[0]}")
             else:
