@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
+import functools
 import os
 import socket
 import sys
@@ -63,7 +64,12 @@ def attributed(attribution: Attribution) -> Iterator[None]:
 
 def this_process() -> Attribution:
     """Return the origin of the application's own writes."""
-    program = PurePath(sys.argv[0] if sys.argv else "")
+    return _process(sys.argv[0] if sys.argv else "", os.getpid(), socket.gethostname())
+
+
+@functools.lru_cache(maxsize=1)
+def _process(path: str, pid: int, host: str) -> Attribution:
+    program = PurePath(path)
     name = program.parent.name if program.name == "__main__.py" else program.name
     name = name if name.strip("-c") else "python"
-    return Attribution(f"{name:.60} (pid {os.getpid()}) on {socket.gethostname():.100}", "process")
+    return Attribution(f"{name:.60} (pid {pid}) on {host:.100}", "process")

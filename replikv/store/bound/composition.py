@@ -17,7 +17,7 @@ from replikv.store.bound.history import RECORDS_MAX, UNKNOWN, Entry
 from replikv.store.bound.objects import same
 from replikv.store.bound.secrecy import IsSecret, always
 
-__all__ = ["Seen", "Signature", "as_stored", "changed_with", "evictions", "put_step", "states_of"]
+__all__ = ["DEFERRED", "Seen", "Signature", "as_stored", "changed_with", "evictions", "put_step", "states_of"]
 
 TOGETHER_MAX: Final = 32
 """The maximum number of other keys that a record lists as having changed in the same revision."""
@@ -25,14 +25,19 @@ TOGETHER_MAX: Final = 32
 EVICTIONS_MAX: Final = 4
 """The maximum number of old records that are deleted along with writing a new one."""
 
+DEFERRED: Final = {"omitted": "deferred"}
+"""Stands for a state that is computed from the data and the lease once it is needed. It is never stored."""
+
 
 class Seen(NamedTuple):
     """The latest version of a setting that has been recorded or is waiting to be."""
 
     revision: int
     state: dict[str, Any] | None
+    """What the version's record says, or ``DEFERRED``."""
     data: bytes | None = None
     """The encoded value, if it is known."""
+    lease: int = 0
 
 
 class Signature(NamedTuple):
@@ -47,6 +52,8 @@ def states_of(
 ) -> tuple[dict[str, Any] | None, dict[str, Any] | None, bool]:
     """Return the old and the new state for a write of ``data``, and whether that write is a change."""
     old, new = seen.state, history.state_of(data, lease, is_secret=is_secret is always)
+    if old is DEFERRED:
+        old = history.state_of(seen.data, seen.lease, is_secret=is_secret is always)
     if seen.data is not None and is_secret is not None and is_secret is not always:
         old, new = _carrying_secret(seen.data, old, new, is_secret)
     if old is None and not is_created:  # the key existed, but the change that created it is out of reach

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from replikv.errors import EncodingError
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.ranges import KeyRange
-from replikv.machine.record import is_live, mod_revision_of, value_of
+from replikv.machine.record import Record, is_live, mod_revision_of, value_of
 from replikv.machine.reserved_keys import HISTORY_PREFIX
 from replikv.machine.values import decode_value
 from replikv.store.bound.secrets import texts_of, without_passwords
@@ -149,7 +149,7 @@ def without_secrets(
 
 def was_secret(keyspace: Keyspace, key: str) -> bool:
     """Return whether any record in a setting's history omits the new value as a secret."""
-    names = [entry.key for entry in entries_of(keyspace, key) if b"omitted" in (keyspace.get_value(entry.key) or b"")]
+    names = [name for name, record in _records_of(keyspace, key) if b"omitted" in value_of(record)]
     return any((read_record(keyspace, name)["new"] or {}).get("omitted") == "secret" for name in names)
 
 
@@ -161,12 +161,23 @@ def recorded_values(keyspace: Keyspace, key: str) -> list[Any]:
 
 def entries_of(keyspace: Keyspace, key: str) -> list[Entry]:
     """Return the entries of a setting's history, oldest first."""
-    prefix, found = f"{HISTORY_PREFIX}{key}@", []
-    for name in keyspace.first_keys(KeyRange(prefix=prefix), 5 * RECORDS_MAX):
-        digits, record = name.removeprefix(prefix), keyspace.get(name)
-        if len(digits) == 20 and digits.isdecimal() and record is not None:
-            found.append(Entry(min(int(digits), mod_revision_of(record)), int(digits), name))
+    found = []
+    for name, record in _records_of(keyspace, key):
+        revision = int(name[-20:])
+        found.append(Entry(min(revision, mod_revision_of(record)), revision, name))
     return sorted(found)
+
+
+def _records_of(keyspace: Keyspace, key: str) -> list[tuple[str, Record]]:
+    prefix = f"{HISTORY_PREFIX}{key}@"
+    names = keyspace.first_keys(KeyRange(prefix=prefix), 5 * RECORDS_MAX)
+    size = len(prefix) + 20
+    return [
+        (name, record)
+        for name in names
+        if len(name) == size and name[-20:].isdecimal()
+        if (record := keyspace.get(name))
+    ]
 
 
 def read_record(keyspace: Keyspace, name: str) -> dict[str, Any]:

@@ -36,7 +36,16 @@ from replikv.process.logs import get_logger
 from replikv.store.bound import history
 from replikv.store.bound.attribution import Attribution, this_process
 from replikv.store.bound.binding import Values
-from replikv.store.bound.composition import Seen, Signature, as_stored, changed_with, evictions, put_step, states_of
+from replikv.store.bound.composition import (
+    DEFERRED,
+    Seen,
+    Signature,
+    as_stored,
+    changed_with,
+    evictions,
+    put_step,
+    states_of,
+)
 from replikv.store.bound.history import RECORDS_MAX, entries_of, read_record, record_key
 from replikv.store.bound.predictions import predict
 from replikv.store.bound.secrecy import IsSecret
@@ -69,7 +78,9 @@ class Recorder:
         self._pending: dict[str, dict[int, dict[str, Any]]] = {}
         # Maps the revision of each recent write from this process to its origin and time.
         self._authors: dict[int, Signature] = {}
-        # The revision that a command in flight has predicted for its records, or 0.
+        # The number of commands from this process that await their result, and that may have changed a setting.
+        self._in_flight = 0
+        # The revision that one of them has predicted for its records, or 0.
         self._predicted = 0
         self._fallback_at = math.inf
         self._is_writing = False
@@ -129,11 +140,12 @@ class Recorder:
             versions = [(None, 0, seen.revision + 1, 0, 0)]
         for data, _, revision, version, lease in reversed(versions):
             if revision <= seen.revision:
-                seen = self._seen[key] = seen._replace(data=data if seen.state else None)
+                seen = self._seen[key] = Seen(seen.revision, seen.state, data if seen.state else None, lease)
                 continue
-            if signed := _signed_record(keyspace, key, revision):
+            # A record that arrives along with its change leaves nothing to do, unless this process may have to sign it.
+            if (_is_signed if self._in_flight else _is_recorded)(keyspace, key, revision):
                 yield revision, None
-                seen = self._seen[key] = Seen(revision, signed["new"], data)
+                seen = self._seen[key] = Seen(revision, None if data is None else DEFERRED, data, lease)
                 continue
             old, new, is_change = states_of(seen, data, lease, self._secrecy(key), is_created=version == 1)
             is_purged = any(not is_live(each) for each in keyspace.versions(record_key(key, revision), 1))
@@ -165,7 +177,7 @@ class Recorder:
     def _discard_recorded(self, keyspace: Keyspace) -> None:
         """Forget the changes that their authors have recorded."""
         for key, revision in [(key, each) for key, records in self._pending.items() for each in records]:
-            if _signed_record(keyspace, key, revision):
+            if _is_signed(keyspace, key, revision):
                 self._discard(key, revision)
 
     def _notice_unsigned(self, keyspace: Keyspace, since: int) -> None:
@@ -210,7 +222,11 @@ class Recorder:
         self, propose: Callable[[], Awaitable[bytes]], payload: bytes, origin: Attribution | None
     ) -> bytes:
         """Wait for a command, and then for the records of the settings that it changed. Return the command's result."""
-        result = await propose()
+        self._in_flight += 1
+        try:
+            result = await propose()
+        finally:
+            self._in_flight -= 1
         if (revision := revision_made_by(payload, result)) is None:
             return result
         is_recorded = any(revision in records for records in self._pending.values())
@@ -326,9 +342,11 @@ def _versions_since(keyspace: Keyspace, key: str, revision: int) -> list[Record]
     return versions if is_enough else keyspace.versions(key, RECORDS_MAX)
 
 
-def _signed_record(keyspace: Keyspace, key: str, revision: int) -> dict[str, Any] | None:
-    """Return the record of a setting's change, if there is one that says how the change was made."""
-    stored = keyspace.get(name := record_key(key, revision))
-    if stored is None or mod_revision_of(stored) <= revision:
-        return None
-    return record if (record := read_record(keyspace, name))["via"] is not None else None
+def _is_recorded(keyspace: Keyspace, key: str, revision: int) -> bool:
+    """Return whether a setting's change has a record. One that is older than the change is from another cluster."""
+    record = keyspace.get(record_key(key, revision))
+    return record is not None and mod_revision_of(record) > revision
+
+
+def _is_signed(keyspace: Keyspace, key: str, revision: int) -> bool:
+    return _is_recorded(keyspace, key, revision) and read_record(keyspace, record_key(key, revision))["via"] is not None
