@@ -23,7 +23,7 @@ KEYS: Final = (100_000, 300_000, 1_000_000)
 WORKERS: Final = 4
 
 _CHILD: Final = Path(__file__).with_name("startup_child.py")
-_IMPORTS: Final = ("replikv.aio, replikv.aio.recipes", "trio, asyncio, cbor2, structlog, sortedcontainers")
+_IMPORTS: Final = ("replikv.aio, replikv.aio.recipes", "trio, asyncio, cbor2, sortedcontainers")
 _TIMED_IMPORT: Final = "import time; began = time.perf_counter(); import {}; print(time.perf_counter() - began)"
 
 

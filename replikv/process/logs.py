@@ -3,7 +3,7 @@
 If the application has configured structlog, log lines go there. Otherwise, they go to standard library loggers under
 ``replikv``, which have no handlers. By default, warnings are therefore written to standard error, and nothing is
 written to standard output. The choice is made per line, because an application may configure structlog after creating a
-cluster.
+cluster. This module does not import structlog, which is slow: an application that configures it has imported it.
 
 A problem such as a peer with the wrong secret can last for hours, and must not produce a line for every attempt.
 Duplicate lines within ``REPEAT_S`` are therefore suppressed and counted, and the count is included the next time the
@@ -15,14 +15,14 @@ from __future__ import annotations
 import contextlib
 import inspect
 import logging
+import sys
 import threading
 import time
 import traceback
 from collections.abc import Callable, Mapping
 from functools import partial
+from types import ModuleType
 from typing import Any, Final, Literal
-
-import structlog
 
 from replikv.process.forks import ForkGuard
 from replikv.process.stand_ins import stand_in_for
@@ -117,7 +117,7 @@ class Logger:
                     fields["repeated"] = repeated
             with _fork_guard.lock:
                 self._emit(level, event, {**self._bound, **fields}, error)
-        except structlog.DropEvent:
+        except getattr(sys.modules.get("structlog"), "DropEvent", ()):
             pass  # raised by a processor inside a ``logging`` formatter, where structlog cannot catch it
         except BaseException as exc:  # raised by the application's processor, filter or handler, or a closed pipe
             if not isinstance(exc, Exception) and threading.current_thread() is threading.main_thread():
@@ -133,10 +133,10 @@ class Logger:
     def _emit(self, level: str, event: str, fields: dict[str, object], error: BaseException | None) -> None:
         """Pass the line to structlog or ``logging``. Errors from the application's logging setup propagate."""
         name = f"replikv.{self._component}"
-        if structlog.is_configured():
+        if (structlog := _configured_structlog()) is not None:
             if error is not None:
                 fields["exc_info"] = error
-            _structlog_method(name, self._component, level)(event, **fields)
+            _structlog_method(structlog, name, self._component, level)(event, **fields)
             return
         logger = logging.getLogger(name)
         if logger.isEnabledFor(_LEVELS[level]):
@@ -193,7 +193,13 @@ def _formatted(error: BaseException) -> str:
         return describe(error)
 
 
-def _structlog_method(name: str, component: str, level: str) -> Callable[..., object]:
+def _configured_structlog() -> ModuleType | None:
+    structlog = sys.modules.get("structlog")
+    is_configured = getattr(structlog, "is_configured", None)  # another thread may be partway through importing it
+    return structlog if is_configured is not None and is_configured() else None
+
+
+def _structlog_method(structlog: ModuleType, name: str, component: str, level: str) -> Callable[..., object]:
     """Return a synchronous function that passes a line to the application's processors, for any wrapper class."""
     wrapper = structlog.get_config()["wrapper_class"]
     if inspect.iscoroutinefunction(getattr(wrapper, level, None)):

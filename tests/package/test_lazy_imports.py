@@ -16,6 +16,7 @@ UNUSED = {
     "replikv.etcd",
     "replikv.offline",
     "replikv.testing",
+    "structlog",
 }
 
 PROGRAM = """

@@ -54,7 +54,7 @@ class Clock:
 # -- where lines go ----------------------------------------------------------------------------------------------------
 
 PROGRAM = """
-import logging, sys, structlog, trio
+import logging, sys, trio
 from replikv import Cluster
 from replikv.process.logs import get_logger
 
@@ -100,8 +100,8 @@ def test_the_standard_librarys_levels_and_handlers_count() -> None:
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("when", ["before", "within"])
 def test_structlog_is_followed_once_it_is_configured(when: str) -> None:
-    """This includes loggers that were created before."""
-    configure = "structlog.configure(processors=[structlog.processors.JSONRenderer(default=repr)])"
+    """This includes loggers that were created before the application imported it."""
+    configure = "import structlog; structlog.configure(processors=[structlog.processors.JSONRenderer(default=repr)])"
     output, errors = run(**{when: configure})
     assert '"event": "a subscription\'s callback failed"' in output
     assert '"component": "subscriptions"' in output
