@@ -129,6 +129,8 @@ async def test_a_predicted_record_equals_the_one_from_a_second_round(autojump_cl
 
 SECOND_ROUND = {
     "increment": lambda store: store.increment("s/rate"),
+    "delete_prefix": lambda store: store.delete_prefix("s/"),
+    "transact": lambda store: store.transact(lambda tx: tx.put("s/rate", 3)),
     "large value": lambda store: store.put("s/motd", "x" * predictions.BYTES_MAX),
     "two branches": lambda store: store.txn([Compare.version("x", "==", 0)], [Put("s/rate", 3)], [Put("s/rate", 3.0)]),
 }
