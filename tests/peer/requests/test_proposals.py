@@ -18,6 +18,7 @@ from replikv.machine.commands import encode_put
 from replikv.machine.envelope import CommandKind, Envelope, pack_commands, unpack_commands
 from replikv.machine.replica import Replica
 from replikv.machine.sessions import WINDOW
+from replikv.peer.requests.brackets import Bracket
 from replikv.peer.requests.proposals import UNSETTLED_MAX, Proposal, Proposals
 
 
@@ -570,3 +571,27 @@ async def test_abandoned_results_are_released_to_make_room(peer: Peer) -> None:
     assert 2 not in await peer.settled()
     peer.apply(peer.take())
     assert isinstance((await peer.settled())[2], bytes)
+
+
+# -- brackets ----------------------------------------------------------------------------------------------------------
+
+
+async def test_a_bracket_surrounds_every_attempt_and_counts_towards_the_batch(peer, nursery) -> None:
+    """Its commands have no session, so replicas execute them each time, and the caller gets only its own result."""
+    bracket = Bracket(encode_put(b"before", b"\x01", 0), encode_put(b"after", b"\x01", 0))
+    payload, results = encode_put(b"between", b"\x01", 0), []
+
+    async def propose() -> None:
+        results.append(await peer.proposals.submit(CommandKind.MAP, payload, float("inf"), bracket))
+
+    nursery.start_soon(propose)
+    await trio.testing.wait_all_tasks_blocked()
+    await peer.put(1)
+    first = peer.take(bytes_max=len(payload) + bracket.size)
+    peer.proposals.retry_all()
+    assert first == peer.take(bytes_max=len(payload) + bracket.size)
+    commands = [Envelope.decode(each) for each in unpack_commands(first)]
+    assert [0, peer.proposals.session, 0] == [each.session for each in commands]
+    peer.apply(first + first)
+    await trio.testing.wait_all_tasks_blocked()
+    assert ([bytes(8) + b"\x02"], 5) == (results, peer.replica.keyspace.revision)

@@ -92,6 +92,17 @@ async def test_changing_a_flag_does_not_touch_a_large_field(autojump_clock, kind
     assert costs[1].total() < costs[0].total() + 1000
 
 
+async def test_only_the_writer_composes_a_record(autojump_clock):
+    """The other peers find it in the same entry, and analyse no type for a scalar."""
+    async with running() as peers:
+        for cluster in peers.all:
+            cluster.bind("s/", Data())
+        await peers["a"].store.put("s/flag", 1)
+        calls = await calls_of(peers["a"].store.put, "s/flag", 2)
+        assert [2, 2, 2] == [cluster.store["s/flag"] for cluster in peers.all]
+    assert (1, 0, 0) == (calls["states_of"], calls["_write_pending"], calls["alternatives"])
+
+
 async def test_a_change_decodes_no_other_field(autojump_clock):
     """The rest of the work for each of them is a few lookups."""
     costs = []
