@@ -82,7 +82,7 @@ class Proposal:
 
     def answer(self, result: bytes) -> None:
         """Wake the task with the result, unless it was cancelled."""
-        self.payload = b""  # frees memory: a forwarded batch may refer to the proposal for a while
+        self.payload, self.bracket = b"", None  # frees memory: a forwarded batch may refer to the proposal for a while
         if (task := self.task) is not None:
             self.task = None
             self.result: bytes | Raised = result

@@ -140,7 +140,7 @@ class Bindings:
                 for writes in branches:
                     self.check(writes)
                 if len(branches) == 1 and deadline is None:
-                    return recorder.propose(payload, branches[0], origin())
+                    return recorder.propose(payload, branches[0], self._index.fields_among(branches[0]), origin())
             elif origin() is None and not (bindings and payload[0] in _DELETING_RANGES):
                 return propose(kind, payload, deadline)
             return recorder.attribute(partial(propose, kind, payload, deadline), payload, origin())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final
 
 from replikv.machine.ranges import KeyRange
@@ -50,6 +51,13 @@ class BindingIndex:
     def with_field(self, key: str) -> list[Binding]:
         """Return the bindings in which the key is a live field."""
         return [each for each in self.above(key) if key in each.paths] if key in self.fields else []
+
+    def fields_among(self, keys: Collection[str]) -> list[str]:
+        """Return the keys that are live fields, in the order of the fields in their classes."""
+        if len(found := [key for key in keys if key in self.fields]) < 2:
+            return found
+        bindings = dict.fromkeys(each for key in found for each in self.with_field(key))
+        return list(dict.fromkeys(key for each in bindings for key in each.paths if key in keys))
 
     def fields_in(self, keys: KeyRange) -> list[str]:
         """Return the keys of the live fields in a range. This compares the range with every prefix."""

@@ -15,12 +15,14 @@ that this command made the predicted revision. That relies on three things:
 
 1. Nothing is applied between the three commands (see :class:`Bracket`).
 2. The condition is false on the writer's replica, because the setting has yet to change.
-3. No limit rejects the guard unless it also rejects the records. The guard has no more operations, deletes the same old
-   records, and writes less.
+3. No limit rejects the guard unless it also rejects the records. The guard has fewer operations, and adds less to the
+   map. To that end, it deletes the old records that the other process's change to the setting displaces anyway.
 """
 
 from __future__ import annotations
 
+import itertools
+import operator
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -38,11 +40,8 @@ from replikv.store.bound.writes import leased_keys
 
 __all__ = ["predict"]
 
-RECORDS_MAX: Final = 16
-"""The maximum number of settings in a command whose records are predicted."""
-
 BYTES_MAX: Final = 4096
-"""The maximum size of such a command and the values that it replaces. A bracket has more copies of the values."""
+"""The maximum size of a command and the values that it replaces. Its bracket has more copies of the values."""
 
 _EVERY_KEY: Final = KeyRange()
 _MARKER: Final = Put(HISTORY_PREFIX + "@guard", encode_value(None, 1), 0)
@@ -61,7 +60,7 @@ def predict(
     ``settings`` are the bound ones among the written keys. Their earlier changes must have been recorded.
     """
     size = len(payload) + sum(len(seen.data or b"") for seen in settings.values())
-    if len(settings) > RECORDS_MAX or size > BYTES_MAX or (leased := leased_keys(payload, writes)) is None:
+    if size > BYTES_MAX or (leased := leased_keys(payload, writes)) is None:
         return None
     changes: dict[str, dict[str, Any]] = {}
     for key, seen in settings.items():
@@ -77,20 +76,29 @@ def predict(
     return _bracket(keyspace, writes, changes, signature) if changes else None
 
 
-def _bracket(keyspace: Keyspace, writes: Values, changes: dict[str, dict[str, Any]], signature: Signature) -> Bracket:
+def _bracket(
+    keyspace: Keyspace, writes: Values, changes: dict[str, dict[str, Any]], signature: Signature
+) -> Bracket | None:
     revision = keyspace.revision + 1
     records: list[Put] = []
-    deletions: list[Delete] = []
+    deletions: list[list[Delete]] = []
     for key, change in changes.items():
         name = history.record_key(key, revision)
         records.append(put_step(name, as_stored(change | {"together": changed_with(key, changes)}, signature)))
-        deletions += evictions(history.entries_of(keyspace, key), history.Entry(revision, revision, name)) or ()
+        deletions.append(evictions(history.entries_of(keyspace, key), history.Entry(revision, revision, name)) or [])
     key = next(iter(changes))
     condition = [
         Comparison(Target.MOD_REVISION, key, Relation.EQUAL, 0 if writes[key] is None else revision),
         Comparison(Target.UNCHANGED, _EVERY_KEY, Relation.EQUAL, revision),
         Comparison(Target.VALUE, key, Relation.EQUAL, writes[key]),  # only so that the guard rarely has to write
     ]
-    guard = RawTxn(condition, [_MARKER, *deletions], ())
-    write = RawTxn(condition, [*records, *deletions], [Delete(_MARKER.key)])
-    return Bracket(encode_transact(guard), encode_transact(write))
+    guard: list[Put | Delete] = [_MARKER, *deletions[0]]
+    write: list[Put | Delete] = [*records, *itertools.chain.from_iterable(deletions)]
+    if len(records) > 1 and any(map(operator.gt, _growth(keyspace, guard), _growth(keyspace, write))):
+        return None
+    before, after = RawTxn(condition, guard, ()), RawTxn(condition, write, [Delete(_MARKER.key)])
+    return Bracket(encode_transact(before), encode_transact(after))
+
+
+def _growth(keyspace: Keyspace, steps: list[Put | Delete]) -> tuple[int, int]:
+    return keyspace.growth(step if isinstance(step, Put) else (str(step.keys), None, 0) for step in steps)

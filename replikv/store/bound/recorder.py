@@ -25,6 +25,7 @@ from typing import Any, Final
 import trio
 
 from replikv.errors import OutcomeUnknownError, ReplikvError, UnavailableError
+from replikv.machine.commands import Operation
 from replikv.machine.envelope import CommandKind
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.ranges import KeyRange
@@ -48,7 +49,7 @@ from replikv.store.bound.composition import (
 )
 from replikv.store.bound.history import RECORDS_MAX, entries_of, read_record, record_key
 from replikv.store.bound.predictions import predict
-from replikv.store.bound.secrecy import IsSecret
+from replikv.store.bound.secrecy import IsSecret, always
 from replikv.store.bound.writes import revision_made_by
 from replikv.store.replicator import Replicator
 
@@ -59,6 +60,12 @@ GRACE_S: Final = 1.0
 
 AUTHORS_MAX: Final = 4096
 """The number of recent writes whose authors are remembered."""
+
+PREDICTED_RECORDS_MAX: Final = 16
+"""The maximum number of settings in a command whose records are predicted."""
+
+OPERATIONS_PER_RECORD: Final = 9
+"""An upper bound on the transaction operations that it takes to write a record."""
 
 BATCH_RECORDS_MAX: Final = 50
 BATCH_BYTES_MAX: Final = 64 * 1024
@@ -76,7 +83,7 @@ class Recorder:
         self._seen: dict[str, Seen] = {}
         # Maps each setting to its records that may be missing, by revision. There are at most RECORDS_MAX of each.
         self._pending: dict[str, dict[int, dict[str, Any]]] = {}
-        # Maps the revision of each recent write from this process to its origin and time.
+        # Maps the revision of each recent write from this process, if a record may need it, to its origin and time.
         self._authors: dict[int, Signature] = {}
         # The number of commands from this process that await their result, and that may have changed a setting.
         self._in_flight = 0
@@ -143,13 +150,14 @@ class Recorder:
                 seen = self._seen[key] = Seen(seen.revision, seen.state, data if seen.state else None, lease)
                 continue
             # A record that arrives along with its change leaves nothing to do, unless this process may have to sign it.
-            if (_is_signed if self._in_flight else _is_recorded)(keyspace, key, revision):
+            if is_done := (_is_signed if self._in_flight else _is_recorded)(keyspace, key, revision):
                 yield revision, None
-                seen = self._seen[key] = Seen(revision, None if data is None else DEFERRED, data, lease)
-                continue
+                if not history.may_omit(keyspace, key, revision):  # otherwise, the evidence of a secret may not last
+                    seen = self._seen[key] = Seen(revision, None if data is None else DEFERRED, data, lease)
+                    continue
             old, new, is_change = states_of(seen, data, lease, self._secrecy(key), is_created=version == 1)
             is_purged = any(not is_live(each) for each in keyspace.versions(record_key(key, revision), 1))
-            if is_change and not is_purged:
+            if is_change and not is_purged and not is_done:
                 via, undoes = "lease" if data is None and lease else None, history.undone_by(keyspace, key, revision)
                 yield revision, {"time": now, "via": via, "old": old, "new": new, "undoes": undoes}
             seen = self._seen[key] = Seen(revision, new, data)
@@ -193,18 +201,31 @@ class Recorder:
 
     # -- the writes of this process ------------------------------------------------------------------------------------
 
-    def propose(self, payload: bytes, writes: Values, origin: Attribution | None) -> Awaitable[bytes]:
-        """Like :meth:`attribute`, for a command that makes either these writes or none. It may take only one round."""
+    def propose(self, payload: bytes, writes: Values, keys: list[str], origin: Attribution | None) -> Awaitable[bytes]:
+        """Like :meth:`attribute`, for a command that makes either these writes or none. It may take only one round.
+
+        ``keys`` are the settings among the writes.
+        """
         replicator, keyspace = self._replicator, self._replicator.replica.keyspace
-        settings = {key: self._seen[key] for key in writes if key in self._seen}
-        # A missing record may yet say that the old value is a secret. Only one command can make the next revision.
-        if settings and self._pending.keys().isdisjoint(settings) and self._predicted != keyspace.revision + 1:
+        if self._can_predict(keys):
             signature = Signature(origin or this_process(), time.time())
-            bracket = predict(keyspace, payload, writes, settings, self._secrecy, signature)
+            bracket = predict(
+                keyspace, payload, writes, {key: self._seen[key] for key in keys}, self._secrecy, signature
+            )
             if bracket is not None and bracket.fits(payload, replicator.settings):
                 propose = partial(self._propose_bracketed, payload, bracket, keyspace.revision + 1)
-                return self.attribute(propose, payload, origin)
+                # Its other keys may be settings in another process, whose records will need this author too.
+                has_other_keys = payload[0] in (Operation.UPDATE, Operation.TRANSACT)
+                return self.attribute(propose, payload, signature.origin if has_other_keys else origin)
         return self.attribute(partial(replicator.propose, CommandKind.MAP, payload), payload, origin)
+
+    def _can_predict(self, keys: list[str]) -> bool:
+        replica = self._replicator.replica
+        most = min(PREDICTED_RECORDS_MAX, replica.cluster_settings.limits.operations // OPERATIONS_PER_RECORD)
+        if not 0 < len(keys) <= most or self._predicted == replica.keyspace.revision + 1:
+            return False
+        # A record that is still missing may say that the old value is a secret.
+        return all(key in self._seen and key not in self._pending for key in keys)
 
     async def _propose_bracketed(self, payload: bytes, bracket: Bracket, revision: int) -> bytes:
         replicator, self._predicted = self._replicator, revision
@@ -260,7 +281,9 @@ class Recorder:
     def _record(self, key: str, revision: int) -> dict[str, Any]:
         # Another process may have recorded a secret since the change was seen, but not for this process's own write.
         sides = ["old"] if revision in self._authors else ["old", "new"]
-        pending = history.without_secrets(self._pending[key][revision], self._secrecy(key), sides)
+        pending = history.without_secrets(self._pending[key][revision], is_secret := self._secrecy(key), sides)
+        if is_secret and history.replaces_secret(self._replicator.replica.keyspace, key, revision):
+            pending = history.without_secrets(pending, always, ["old"])
         return as_stored(pending, self._authors.get(revision))
 
     # -- writing -------------------------------------------------------------------------------------------------------
@@ -310,7 +333,9 @@ class Recorder:
                 batch.append((key, revisions[0]))
                 steps += step
                 size += step_bytes
-                if size >= BATCH_BYTES_MAX or len(batch) >= min(BATCH_RECORDS_MAX, operations_max // 8):
+                if size >= BATCH_BYTES_MAX or len(batch) >= min(
+                    BATCH_RECORDS_MAX, operations_max // OPERATIONS_PER_RECORD
+                ):
                     break
         if steps:
             result = await self._replicator.propose(CommandKind.MAP, encode_transact(RawTxn((), steps, ())))

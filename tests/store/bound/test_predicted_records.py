@@ -5,10 +5,11 @@ import dataclasses
 import importlib
 import itertools
 import random
+from typing import Any
 
 import pytest
 import trio
-from support.clusters import peer_of, running
+from support.clusters import id_of, peer_of, running
 from support.mixed_releases import mixed_cluster, release
 from support.polling import until
 from support.tiers import long, slow
@@ -104,7 +105,11 @@ async def test_a_predicted_record_equals_the_one_from_a_second_round(autojump_cl
             store, lease = cluster.store, await cluster.store.grant_lease(600)
             for _ in range(150):
                 key = draw.choice([*values])
-                chosen = {each: draw.choice(values[each]) for each in values if each == key or draw.random() < 0.3}
+                chosen = {
+                    each: draw.choice(values[each])
+                    for each in draw.sample([*values], 3)
+                    if each == key or draw.random() < 0.3
+                }
                 match draw.randrange(6):
                     case 0 | 1:
                         await store.update(chosen, lease=draw.choice([None, None, lease]))
@@ -131,6 +136,7 @@ SECOND_ROUND = {
     "increment": lambda store: store.increment("s/rate"),
     "delete_prefix": lambda store: store.delete_prefix("s/"),
     "transact": lambda store: store.transact(lambda tx: tx.put("s/rate", 3)),
+    "nan": lambda store: store.put("s/rate", float("nan")),
     "large value": lambda store: store.put("s/motd", "x" * predictions.BYTES_MAX),
     "two branches": lambda store: store.txn([Compare.version("x", "==", 0)], [Put("s/rate", 3)], [Put("s/rate", 3.0)]),
 }
@@ -171,11 +177,38 @@ async def test_a_partly_applied_entry_is_not_recorded_twice(autojump_clock, monk
 
 async def test_the_smallest_limits_leave_every_write_possible(autojump_clock):
     sizes = {"key_bytes_max": 100, "value_bytes_max": 1024, "command_bytes_max": 2200, "entry_bytes_max": 3300}
-    async with running(settings=Settings(operations_per_command_max=4, **sizes)) as peers:
+    async with running(settings=Settings(**sizes)) as peers:
         (cluster, _) = await peers.followers()
         cluster.bind("s/", Shop())
         for size in (1, 2, 1000, 999):
             assert await cluster.store.put("s/motd", "x" * size) in records_of(cluster, "s/motd")
+
+
+async def test_the_writer_signs_the_record_of_a_setting_that_only_another_process_has_bound(autojump_clock):
+    async with running() as peers:
+        for cluster in peers.all:
+            cluster.bind("s/", Shop())
+        peers["c"].bind("other/", Shop())
+        revision = await peers["b"].store.update({"s/rate": 1, "other/rate": 2})
+        await trio.sleep(10)
+        assert "process" == records_of(peers["a"], "other/rate")[revision]["via"]
+
+
+@pytest.mark.parametrize(("writes", "is_purged"), [(1, False), (2, True)])
+async def test_a_class_without_a_secret_does_not_record_the_one_that_it_replaces(autojump_clock, writes, is_purged):
+    """Either it has rejected that value, or it has seen the history that says so before that was deleted."""
+    plain = dataclasses.make_dataclass("Plain", [("token", int, 0)])
+    secret = dataclasses.make_dataclass("Secret", [("token", Any, dataclasses.field(default="", repr=False))])
+    async with running() as peers:
+        peers["a"].bind("s/", secret())
+        peers["b"].bind("s/", plain())
+        for number in range(writes):
+            await peers["a"].store.put("s/token", {"pin": f"hunter{number}"} if is_purged else "hunter")
+        if is_purged:
+            await peers["a"].store.delete_prefix(HISTORY_PREFIX)
+        await peers["b"].store.barrier()
+        revision = await peers["b"].store.put("s/token", 5)
+        assert history.SECRET == records_of(peers["b"], "s/token")[revision]["old"]
 
 
 async def test_a_removed_peer_does_not_wait_for_the_whole_timeout(autojump_clock):
@@ -186,7 +219,7 @@ async def test_a_removed_peer_does_not_wait_for_the_whole_timeout(autojump_clock
         await removed.store.put("s/rate", 1)
         runtime = peer_of(removed).supervisor.runtime
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(leader.remove_member, removed.status().node_id)
+            nursery.start_soon(leader.remove_member, id_of(removed))
             await runtime.removed.wait()
             with trio.fail_after(1), pytest.raises(ReplikvError, match="was removed from the cluster"):
                 await removed.store.put("s/rate", 2)
@@ -229,9 +262,7 @@ async def test_a_refused_write_does_not_claim_an_equal_one(autojump_clock, monke
             await leader.store.put("filler", b"x" * (100_000 + room - keyspace.state_bytes))
             assert room == keyspace.state_bytes
         await writer.store.barrier()
-        with peers.network.partitioned(
-            [writer.status().node_id], [each.status().node_id for each in peers.without(writer)]
-        ):
+        with peers.network.partitioned([id_of(writer)], map(id_of, peers.without(writer))):
             theirs = await leader.store.put("s/rate", 1)
         assert theirs - 1 == writer.store.revision
         with attributed(Attribution("refused", "cli")), contextlib.suppress(QuotaExceededError):
@@ -246,6 +277,26 @@ async def test_a_refused_write_does_not_claim_an_equal_one(autojump_clock, monke
             repr(record["new"]["value"]),
         )
         assert history.RECORDS_MAX == len(writer.store.keys(HISTORY_PREFIX))
+
+
+@pytest.mark.parametrize("operations_max", [4, 5, 9, 1000])
+async def test_the_guard_leaves_no_marker_and_spares_the_history_of_other_settings(autojump_clock, operations_max):
+    async with running(settings=Settings(operations_per_command_max=operations_max)) as peers:
+        leader = await peers.leader()
+        writer, other = peers.without(leader)
+        writer.bind("s/", Shop())
+        for number in range(history.RECORDS_MAX):
+            await writer.store.put("s/motd", str(number))
+        for rate, steps in enumerate([[], [Put("s/motd", "new")]], start=1):
+            await trio.sleep(10)
+            with peers.network.partitioned([id_of(writer)], [id_of(leader), id_of(other)]):
+                await leader.store.put("s/rate", rate)
+            assert not await writer.store.txn(
+                [Compare.version("s/rate", "==", rate - 1)], [Put("s/rate", rate), *steps]
+            )
+        await trio.sleep(10)
+        assert history.RECORDS_MAX == len(records_of(writer, "s/motd"))
+        assert history.RECORDS_MAX + 2 == len(writer.store.keys(HISTORY_PREFIX))
 
 
 async def race(directory, seed):
