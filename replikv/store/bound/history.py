@@ -33,7 +33,6 @@ __all__ = [
     "read_record",
     "record_key",
     "recorded_values",
-    "replaces_secret",
     "setting_of",
     "state_of",
     "undo_key",
@@ -152,17 +151,7 @@ def without_secrets(
 def was_secret(keyspace: Keyspace, key: str) -> bool:
     """Return whether any record in a setting's history omits the new value as a secret."""
     names = [name for name, record in _records_of(keyspace, key) if b"omitted" in value_of(record)]
-    return any(_has_new_secret(keyspace, name) for name in names)
-
-
-def replaces_secret(keyspace: Keyspace, key: str, revision: int) -> bool:
-    """Return whether the last record before a setting's change at a revision omits the new value as a secret."""
-    earlier = [entry for entry in entries_of(keyspace, key) if entry.position < revision]
-    return bool(earlier) and _has_new_secret(keyspace, earlier[-1].key)
-
-
-def _has_new_secret(keyspace: Keyspace, name: str) -> bool:
-    return (read_record(keyspace, name)["new"] or {}).get("omitted") == "secret"
+    return any((read_record(keyspace, name)["new"] or {}).get("omitted") == "secret" for name in names)
 
 
 def may_omit(keyspace: Keyspace, key: str, revision: int) -> bool:

@@ -30,7 +30,7 @@ from replikv.machine.keyspace import Keyspace
 from replikv.machine.ranges import KeyRange
 from replikv.machine.reserved_keys import HISTORY_PREFIX
 from replikv.machine.txn import Comparison, Delete, Put, RawTxn, Relation, Target, encode_transact
-from replikv.machine.values import encode_value
+from replikv.machine.values import encode_value, equal_values
 from replikv.peer.requests.brackets import Bracket
 from replikv.store.bound import history
 from replikv.store.bound.binding import Values
@@ -87,6 +87,8 @@ def _bracket(
         records.append(put_step(name, as_stored(change | {"together": changed_with(key, changes)}, signature)))
         deletions.append(evictions(history.entries_of(keyspace, key), history.Entry(revision, revision, name)) or [])
     key = next(iter(changes))
+    if (old := keyspace.get_value(key)) and (new := writes[key]) and equal_values(old, new):
+        return None  # another write that meets the condition might not be a change, and would displace no record
     condition = [
         Comparison(Target.MOD_REVISION, key, Relation.EQUAL, 0 if writes[key] is None else revision),
         Comparison(Target.UNCHANGED, _EVERY_KEY, Relation.EQUAL, revision),

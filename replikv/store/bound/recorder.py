@@ -49,7 +49,7 @@ from replikv.store.bound.composition import (
 )
 from replikv.store.bound.history import RECORDS_MAX, entries_of, read_record, record_key
 from replikv.store.bound.predictions import predict
-from replikv.store.bound.secrecy import IsSecret, always
+from replikv.store.bound.secrecy import IsSecret
 from replikv.store.bound.writes import revision_made_by
 from replikv.store.replicator import Replicator
 
@@ -77,7 +77,7 @@ _HISTORY: Final = KeyRange(prefix=HISTORY_PREFIX)
 class Recorder:
     """Records the changes to bound settings on one replica, for one run of the cluster."""
 
-    def __init__(self, replicator: Replicator, secrecy: Callable[[str], IsSecret | None]) -> None:
+    def __init__(self, replicator: Replicator, secrecy: Callable[..., IsSecret | None]) -> None:
         self._replicator = replicator
         self._secrecy = secrecy
         self._seen: dict[str, Seen] = {}
@@ -155,7 +155,8 @@ class Recorder:
                 if not history.may_omit(keyspace, key, revision):  # otherwise, the evidence of a secret may not last
                     seen = self._seen[key] = Seen(revision, None if data is None else DEFERRED, data, lease)
                     continue
-            old, new, is_change = states_of(seen, data, lease, self._secrecy(key), is_created=version == 1)
+            is_secret = self._secrecy(key, is_replaced=True)
+            old, new, is_change = states_of(seen, data, lease, is_secret, is_created=version == 1)
             is_purged = any(not is_live(each) for each in keyspace.versions(record_key(key, revision), 1))
             if is_change and not is_purged and not is_done:
                 via, undoes = "lease" if data is None and lease else None, history.undone_by(keyspace, key, revision)
@@ -281,9 +282,7 @@ class Recorder:
     def _record(self, key: str, revision: int) -> dict[str, Any]:
         # Another process may have recorded a secret since the change was seen, but not for this process's own write.
         sides = ["old"] if revision in self._authors else ["old", "new"]
-        pending = history.without_secrets(self._pending[key][revision], is_secret := self._secrecy(key), sides)
-        if is_secret and history.replaces_secret(self._replicator.replica.keyspace, key, revision):
-            pending = history.without_secrets(pending, always, ["old"])
+        pending = history.without_secrets(self._pending[key][revision], self._secrecy(key), sides)
         return as_stored(pending, self._authors.get(revision))
 
     # -- writing -------------------------------------------------------------------------------------------------------

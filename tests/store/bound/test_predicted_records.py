@@ -137,6 +137,7 @@ SECOND_ROUND = {
     "delete_prefix": lambda store: store.delete_prefix("s/"),
     "transact": lambda store: store.transact(lambda tx: tx.put("s/rate", 3)),
     "nan": lambda store: store.put("s/rate", float("nan")),
+    "only a ttl": lambda store: store.put("s/rate", 2, ttl_s=60),
     "large value": lambda store: store.put("s/motd", "x" * predictions.BYTES_MAX),
     "two branches": lambda store: store.txn([Compare.version("x", "==", 0)], [Put("s/rate", 3)], [Put("s/rate", 3.0)]),
 }
@@ -208,7 +209,17 @@ async def test_a_class_without_a_secret_does_not_record_the_one_that_it_replaces
             await peers["a"].store.delete_prefix(HISTORY_PREFIX)
         await peers["b"].store.barrier()
         revision = await peers["b"].store.put("s/token", 5)
-        assert history.SECRET == records_of(peers["b"], "s/token")[revision]["old"]
+        record = records_of(peers["b"], "s/token")[revision]
+        assert (history.SECRET, {"value": 5}) == (record["old"], record["new"])
+
+
+async def test_a_value_that_follows_an_omitted_one_can_be_restored_before_it_is_recorded(autojump_clock):
+    async with running() as peers:
+        peers["a"].bind("s/", Shop())
+        await peers["a"].store.put("s/motd", "db://user:password@host")
+        await peers["b"].store.put("s/motd", "db://first")
+        revision = await peers["a"].store.put("s/motd", "db://second")
+        assert {"value": "db://first"} == records_of(peers["a"], "s/motd")[revision]["old"]
 
 
 async def test_a_removed_peer_does_not_wait_for_the_whole_timeout(autojump_clock):
