@@ -199,24 +199,15 @@ class Bindings:
         subject = subject_of(key)
         return any(binding.hides(subject) for binding in self._index.above(subject))
 
-    def secrecy(self, key: str, *, is_replaced: bool = False) -> IsSecret | None:
-        """Implement :func:`secrecy_of` for this replica. Call this in the peer's event loop.
-
-        ``is_replaced`` says that the key has just changed, so that a class's rejection is about its previous value.
-        """
+    def secrecy(self, key: str) -> IsSecret | None:
+        """Implement :func:`secrecy_of` for this replica. Call this in the peer's event loop."""
         if not self._all or self._replicator is None:
             return None
-        keyspace = self._replicator.replica.keyspace
+        return secrecy_of(self._index, self._replicator.replica.keyspace, key, self._is_refused)
+
+    def _is_refused(self, key: str) -> bool:
         values = (self._owner or self)._effective_values  # only the owner keeps them up to date
-
-        def refused(name: str) -> bytes | None:
-            for effective in filter(None, map(values.get, self._index.with_field(name))):
-                if name in effective.refused:
-                    stored = effective.stored(name)
-                    return (stored and stored.data if is_replaced else keyspace.get_value(name)) or b""
-            return None
-
-        return secrecy_of(self._index, keyspace, key, refused)
+        return any(key in values[each].refused for each in self._index.with_field(key) if each in values)
 
     def masked(self, key: str, value: Any) -> Any:
         """Return the plain value of any key, with placeholders for the credentials of the bound settings."""

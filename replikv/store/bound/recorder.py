@@ -77,7 +77,7 @@ _HISTORY: Final = KeyRange(prefix=HISTORY_PREFIX)
 class Recorder:
     """Records the changes to bound settings on one replica, for one run of the cluster."""
 
-    def __init__(self, replicator: Replicator, secrecy: Callable[..., IsSecret | None]) -> None:
+    def __init__(self, replicator: Replicator, secrecy: Callable[[str], IsSecret | None]) -> None:
         self._replicator = replicator
         self._secrecy = secrecy
         self._seen: dict[str, Seen] = {}
@@ -155,8 +155,7 @@ class Recorder:
                 if not history.may_omit(keyspace, key, revision):  # otherwise, the evidence of a secret may not last
                     seen = self._seen[key] = Seen(revision, None if data is None else DEFERRED, data, lease)
                     continue
-            is_secret = self._secrecy(key, is_replaced=True)
-            old, new, is_change = states_of(seen, data, lease, is_secret, is_created=version == 1)
+            old, new, is_change = states_of(seen, data, lease, self._secrecy(key), is_created=version == 1)
             is_purged = any(not is_live(each) for each in keyspace.versions(record_key(key, revision), 1))
             if is_change and not is_purged and not is_done:
                 via, undoes = "lease" if data is None and lease else None, history.undone_by(keyspace, key, revision)

@@ -45,12 +45,10 @@ def always(_: Any) -> bool:
     return True
 
 
-def secrecy_of(
-    index: BindingIndex, keyspace: Keyspace, key: str, refused: Callable[[str], bytes | None]
-) -> IsSecret | None:
+def secrecy_of(index: BindingIndex, keyspace: Keyspace, key: str, is_refused: Callable[[str], bool]) -> IsSecret | None:
     """Return the test for a key's values, or None if none of them is a secret.
 
-    ``refused`` returns a key's value if a class rejects it, no bytes for a rejected deletion, and otherwise None.
+    ``is_refused`` says whether a class rejects the value that a key has now.
     """
     subject = subject_of(key)
     if not (bindings := index.above(subject)):
@@ -62,9 +60,9 @@ def secrecy_of(
     fields = [binding.fields[subject] for binding in bindings if subject in binding.fields]
     if subject != key:  # a copy has a form of its own, so its value cannot be examined
         may_be_secret = not fields or any(may_have_fields(one.field.annotation) for one in fields)
-        return always if may_be_secret or refused(subject) is not None else None
+        return always if may_be_secret or is_refused(subject) else None
     data = keyspace.get_value(key)
-    is_secret = partial(_is_foreign_secret, fields, recorded_values(keyspace, key), refused(key) or None)
+    is_secret = partial(_is_foreign_secret, fields, recorded_values(keyspace, key), data if is_refused(key) else None)
     with contextlib.suppress(EncodingError):
         if fields or (data is not None and not is_secret(decode_value(data))):
             return is_secret
@@ -74,7 +72,7 @@ def secrecy_of(
 def _is_foreign_secret(fields: list[BoundField], recorded: list[Any], refused: bytes | None, value: Any) -> bool:
     """Return whether the history omits a value for a reason that these fields do not account for.
 
-    ``refused`` is the key's value, if a class rejects it.
+    ``refused`` is the key's current value, if a class rejects it.
     """
     try:
         if value is None or any(same(value, each) for each in recorded):

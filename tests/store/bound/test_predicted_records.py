@@ -195,18 +195,17 @@ async def test_the_writer_signs_the_record_of_a_setting_that_only_another_proces
         assert "process" == records_of(peers["a"], "other/rate")[revision]["via"]
 
 
-@pytest.mark.parametrize(("writes", "is_purged"), [(1, False), (2, True)])
-async def test_a_class_without_a_secret_does_not_record_the_one_that_it_replaces(autojump_clock, writes, is_purged):
-    """Either it has rejected that value, or it has seen the history that says so before that was deleted."""
+async def test_a_secret_of_another_class_stays_omitted_after_its_history_is_deleted(autojump_clock):
+    """The process without the secret field has examined the change while the evidence existed."""
     plain = dataclasses.make_dataclass("Plain", [("token", int, 0)])
     secret = dataclasses.make_dataclass("Secret", [("token", Any, dataclasses.field(default="", repr=False))])
     async with running() as peers:
         peers["a"].bind("s/", secret())
         peers["b"].bind("s/", plain())
-        for number in range(writes):
-            await peers["a"].store.put("s/token", {"pin": f"hunter{number}"} if is_purged else "hunter")
-        if is_purged:
-            await peers["a"].store.delete_prefix(HISTORY_PREFIX)
+        for pin in "12":
+            await peers["a"].store.put("s/token", {"pin": pin})
+            await peers["b"].store.barrier()
+        await peers["a"].store.delete_prefix(HISTORY_PREFIX)
         await peers["b"].store.barrier()
         revision = await peers["b"].store.put("s/token", 5)
         record = records_of(peers["b"], "s/token")[revision]
