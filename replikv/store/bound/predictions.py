@@ -21,11 +21,13 @@ that this command made the predicted revision. That relies on three things:
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import operator
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from replikv.errors import EncodingError
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.ranges import KeyRange
 from replikv.machine.reserved_keys import HISTORY_PREFIX
@@ -87,8 +89,9 @@ def _bracket(
         records.append(put_step(name, as_stored(change | {"together": changed_with(key, changes)}, signature)))
         deletions.append(evictions(history.entries_of(keyspace, key), history.Entry(revision, revision, name)) or [])
     key = next(iter(changes))
-    if (old := keyspace.get_value(key)) and (new := writes[key]) and equal_values(old, new):
-        return None  # another write that meets the condition might not be a change, and would displace no record
+    with contextlib.suppress(EncodingError):  # the old value is unreadable
+        if (old := keyspace.get_value(key)) and (new := writes[key]) and equal_values(old, new):
+            return None  # another write that meets the condition might not be a change, and would displace no record
     condition = [
         Comparison(Target.MOD_REVISION, key, Relation.EQUAL, 0 if writes[key] is None else revision),
         Comparison(Target.UNCHANGED, _EVERY_KEY, Relation.EQUAL, revision),

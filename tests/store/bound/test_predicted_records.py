@@ -160,6 +160,13 @@ async def test_a_wrong_prediction_writes_nothing_and_the_second_round_follows(au
     assert "process" == records_of(follower)[revision]["via"]
 
 
+async def test_an_unreadable_value_can_be_replaced(autojump_clock, follower):
+    await peer_of(follower).propose(CommandKind.MAP, encode_put(b"s/rate", b"\xff", 0))
+    await trio.sleep(10)
+    revision = await follower.store.put("s/rate", 3)
+    assert history.UNKNOWN == records_of(follower)[revision]["old"]
+
+
 async def test_a_partly_applied_entry_is_not_recorded_twice(autojump_clock, monkeypatch):
     """The call can have its result before the rest of its entry is applied."""
     monkeypatch.setattr(Applier, "commands_per_clock_check", 1)
