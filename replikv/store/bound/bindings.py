@@ -279,7 +279,7 @@ class Bindings:
             self._unknown_keys.clear()
         keys = {change[0]: None for _, made in keyspace.changes_since(since) for change in made} if self._count else {}
         changed = dict.fromkeys(self._changed_by(keyspace, keys))
-        settings = [key for each in changed for key in each.paths if key in keys]
+        settings = self._index.fields_among(keys)
         added = self._all[self._count :]
         self._keyspace, self._revision, self._count = keyspace, keyspace.revision, self._count + len(added)
         for binding in added:

@@ -101,6 +101,10 @@ class Recorder:
         """Whether this process has made a write whose record it may have to add the author to."""
         return bool(self._authors)
 
+    @property
+    def _records_per_command(self) -> int:
+        return self._replicator.replica.cluster_settings.limits.operations // OPERATIONS_PER_RECORD
+
     # -- noticing changes ----------------------------------------------------------------------------------------------
 
     def observe(self, keys: Collection[str], since: int, *, is_reloaded: bool) -> None:
@@ -220,9 +224,8 @@ class Recorder:
         return self.attribute(partial(replicator.propose, CommandKind.MAP, payload), payload, origin)
 
     def _can_predict(self, keys: list[str]) -> bool:
-        replica = self._replicator.replica
-        most = min(PREDICTED_RECORDS_MAX, replica.cluster_settings.limits.operations // OPERATIONS_PER_RECORD)
-        if not 0 < len(keys) <= most or self._predicted == replica.keyspace.revision + 1:
+        most = min(PREDICTED_RECORDS_MAX, self._records_per_command)
+        if not 0 < len(keys) <= most or self._predicted == self._replicator.replica.keyspace.revision + 1:
             return False
         # A record that is still missing may say that the old value is a secret.
         return all(key in self._seen and key not in self._pending for key in keys)
@@ -323,7 +326,6 @@ class Recorder:
         batch: list[tuple[str, int]] = []
         steps: list[Step] = []
         size = 0
-        operations_max = self._replicator.replica.cluster_settings.limits.operations
         for key, records in self._pending.items():
             revisions = [each for each in records if (each in self._authors if own_only else each <= limit)]
             if revisions:
@@ -331,9 +333,7 @@ class Recorder:
                 batch.append((key, revisions[0]))
                 steps += step
                 size += step_bytes
-                if size >= BATCH_BYTES_MAX or len(batch) >= min(
-                    BATCH_RECORDS_MAX, operations_max // OPERATIONS_PER_RECORD
-                ):
+                if size >= BATCH_BYTES_MAX or len(batch) >= min(BATCH_RECORDS_MAX, self._records_per_command):
                     break
         if steps:
             result = await self._replicator.propose(CommandKind.MAP, encode_transact(RawTxn((), steps, ())))
