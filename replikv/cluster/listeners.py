@@ -10,8 +10,8 @@ from typing import Final, TypeAlias
 import trio
 
 from replikv.errors import ClusterClosedError
+from replikv.peer.replicator import Replicator
 from replikv.process.logs import get_logger
-from replikv.store.replicator import Replicator
 from replikv.store.store import Store
 
 __all__ = ["Listener", "Listeners"]

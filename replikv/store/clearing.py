@@ -15,8 +15,8 @@ import trio
 from replikv.machine.ranges import KeyRange
 from replikv.machine.reserved_keys import visible_parts
 from replikv.machine.txn import Comparison, Delete, RawTxn, Relation, Target, decode_transact_result, encode_transact
+from replikv.peer.replicator import Replicator
 from replikv.store.claim_keys import survives_clear
-from replikv.store.replicator import Replicator
 
 __all__ = ["clear"]
 

@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from replikv.errors import LeaseExistsError, OutcomeUnknownError, ReplikvError, UnavailableError
 from replikv.machine.commands import decode_grant_chosen_result
 from replikv.machine.envelope import CommandKind, ResultStatus
+from replikv.peer.replicator import Propose, Replicator
 from replikv.peer.requests.detached import DetachedProposal
 from replikv.store.arguments import unwrap
-from replikv.store.replicator import Propose, Replicator
 
 __all__ = ["choose_lease_id", "granted", "not_granted", "propose_behind"]
 

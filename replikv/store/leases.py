@@ -31,13 +31,13 @@ from replikv.errors import (
 )
 from replikv.machine.keyvalue import no_lease
 from replikv.peer.leases.checkpoints import FIRST_RENEWAL_S, SILENCE_S
+from replikv.peer.replicator import Replicator
 from replikv.peer.requests.detached import DetachedProposal
 from replikv.process.forked import forked_error
 from replikv.process.forks import ProcessLocal, register_at_fork
 from replikv.process.holders import Holder
 from replikv.process.stalls import current_stall_detector
 from replikv.store.grants import granted
-from replikv.store.replicator import Replicator
 
 __all__ = ["KEEP", "HeldLease", "Keep", "Lease", "LeaseStatus", "held_leases", "lease_id", "until_answered"]
 

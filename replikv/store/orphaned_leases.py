@@ -14,9 +14,9 @@ import trio
 
 from replikv.errors import ClusterClosedError
 from replikv.peer.leases.blocks import PEER_CHOSEN_IDS
+from replikv.peer.replicator import Replicator
 from replikv.process.logs import get_logger
 from replikv.store.leases import until_answered
-from replikv.store.replicator import Replicator
 from replikv.store.store import Store
 
 __all__ = ["revoke_orphaned_leases"]

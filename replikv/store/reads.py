@@ -14,13 +14,13 @@ from replikv.machine.reserved_keys import visible_parts
 from replikv.machine.value_cache import fill_cell, reserve_cell
 from replikv.machine.values import decode_value
 from replikv.peer.leases.blocks import PEER_CHOSEN_IDS
+from replikv.peer.replicator import Replicator
 from replikv.process.forks import ProcessLocal
 from replikv.store.arguments import RAISE, check_count, check_key, range_of
 from replikv.store.claim_keys import is_claim, survives_clear
 from replikv.store.entry import Entry, entry_of
 from replikv.store.hints import Hints
 from replikv.store.link import Link
-from replikv.store.replicator import Replicator
 from replikv.store.scans import Scan, count_all, count_slowly
 from replikv.store.seqlock import read_consistent, record_during_change, wait_for_writer
 from replikv.store.views import Items, Keys, Rows, Values

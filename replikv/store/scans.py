@@ -9,7 +9,7 @@ from replikv.machine.keyspace import SCAN_KEYS_MAX, SCAN_KEYS_MIN, Keyspace, Pin
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import Record, is_live
 from replikv.machine.reserved_keys import visible_parts
-from replikv.store.replicator import Replicator
+from replikv.peer.replicator import Replicator
 from replikv.store.seqlock import read_consistent
 
 __all__ = ["Scan", "count_all", "count_slowly"]

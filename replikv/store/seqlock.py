@@ -19,7 +19,7 @@ from typing import Final, TypeVar
 from replikv.errors import WrongThreadError
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import Record
-from replikv.store.replicator import Replicator
+from replikv.peer.replicator import Replicator
 
 __all__ = ["read_consistent", "record_during_change", "wait_for_writer"]
 

@@ -29,6 +29,7 @@ from replikv.machine.record import mod_revision_of, value_of
 from replikv.machine.reserved_keys import RESERVED_PREFIX, hides_reserved
 from replikv.machine.txn import TransactResult, decode_transact_result, encode_transact
 from replikv.machine.values import decode_value, encode_value
+from replikv.peer.replicator import Propose, Replicator
 from replikv.process.callers import repeatable
 from replikv.store.arguments import (
     RAISE,
@@ -51,7 +52,6 @@ from replikv.store.grants import choose_lease_id, propose_behind
 from replikv.store.leases import KEEP, HeldLease, Keep, Lease, LeaseStatus, lease_id
 from replikv.store.link import Link, Run
 from replikv.store.reads import LocalReads
-from replikv.store.replicator import Propose, Replicator
 from replikv.store.time_left import time_left_s
 from replikv.store.transact import Transaction, run_transaction
 from replikv.store.txn import Compare, Delete, Lowering, Operation, Put, Txn, TxnResult, convert_result, nothing_to_keep

@@ -12,7 +12,7 @@ import trio
 
 from replikv.errors import UnavailableError
 from replikv.machine.record import lease_of
-from replikv.store.replicator import Replicator
+from replikv.peer.replicator import Replicator
 
 __all__ = ["time_left_s"]
 

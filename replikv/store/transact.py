@@ -28,13 +28,13 @@ from replikv.machine.record import Record, lease_of, mod_revision_of, value_of
 from replikv.machine.reserved_keys import visible_parts
 from replikv.machine.txn import Comparison, RawTxn, Relation, Target, decode_transact_result, encode_transact
 from replikv.machine.values import decode_value
+from replikv.peer.replicator import Replicator
 from replikv.process.results import Raised, Result, Returned
 from replikv.store.arguments import check_count, check_key, range_of, refusal
 from replikv.store.contention import Contended, Turn
 from replikv.store.entry import Entry, entry_of
 from replikv.store.leases import KEEP, HeldLease, Keep
 from replikv.store.link import Link, Run
-from replikv.store.replicator import Replicator
 from replikv.store.txn import Lowering, nothing_to_keep
 from replikv.store.views import Items, Keys, Rows, Values
 

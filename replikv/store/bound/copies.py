@@ -25,8 +25,8 @@ from replikv.machine.envelope import CommandKind
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import mod_revision_of
 from replikv.machine.txn import Comparison, Delete, Put, RawTxn, Relation, Target, encode_transact
+from replikv.peer.replicator import Replicator
 from replikv.store.bound.effective import LAST_VALID_PREFIX, EffectiveValues
-from replikv.store.replicator import Replicator
 
 __all__ = ["LastValidCopies"]
 

@@ -32,6 +32,7 @@ from replikv.machine.ranges import KeyRange
 from replikv.machine.record import Record, is_live, mod_revision_of, unpack_record
 from replikv.machine.reserved_keys import HISTORY_PREFIX
 from replikv.machine.txn import Comparison, RawTxn, Relation, Step, Target, encode_transact
+from replikv.peer.replicator import Replicator
 from replikv.peer.requests.brackets import Bracket
 from replikv.process.logs import get_logger
 from replikv.store.bound import history
@@ -51,7 +52,6 @@ from replikv.store.bound.history import RECORDS_MAX, entries_of, read_record, re
 from replikv.store.bound.predictions import predict
 from replikv.store.bound.secrecy import IsSecret
 from replikv.store.bound.writes import revision_made_by
-from replikv.store.replicator import Replicator
 
 __all__ = ["Recorder"]
 

@@ -10,7 +10,7 @@ import trio
 from replikv.errors import ClusterClosedError, CompactedError, ConfigurationError, FutureRevisionError, UnavailableError
 from replikv.machine import keyspace as mvcc
 from replikv.machine.keyspace import Keyspace
-from replikv.store.replicator import Replicator
+from replikv.peer.replicator import Replicator
 from replikv.store.watches.index import WatchGroup, WatchIndex
 from replikv.store.watches.selection import Selection
 from replikv.store.watches.watch import Watch, WatchOptions
