@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+from replikv.introspection.annotations import alternatives
+from replikv.introspection.conversion import structured
+from replikv.introspection.fields import fields_of, is_secret, library_of
 from replikv.machine.json_values import to_json
-from replikv.store.bound.annotations import alternatives
-from replikv.store.bound.conversion import structured
-from replikv.store.bound.fields import fields_of, is_secret, library_of
 from replikv.store.bound.unknown_entries import unknown_entries
 
 if TYPE_CHECKING:

@@ -38,14 +38,14 @@ import trio
 
 from replikv.control.rendering import is_large, render
 from replikv.errors import ConfigurationError, EncodingError, LeaseExpiredError, SchemaError
+from replikv.introspection.conversion import structured
+from replikv.introspection.fields import MISSING, library_of
 from replikv.machine.json_values import from_json, to_json
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import lease_of, mod_revision_of
 from replikv.machine.values import decode_value
 from replikv.store.bound.bindings import Bindings
-from replikv.store.bound.conversion import structured
 from replikv.store.bound.effective import EffectiveValues
-from replikv.store.bound.fields import MISSING, library_of
 from replikv.store.bound.history import RECORDS_MAX, SECRET, entries_of, undo_key, with_values
 from replikv.store.bound.listing import describe_field, displayed, is_in_environment
 from replikv.store.bound.objects import same

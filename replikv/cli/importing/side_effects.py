@@ -9,9 +9,9 @@ from typing import Any, Final
 from replikv.cli.importing.bound_fields import BoundFields, parents_of
 from replikv.cli.importing.running import Difference, entries_of
 from replikv.control.client import ControlClient
+from replikv.introspection.conversion import structured
 from replikv.machine.json_values import from_json
 from replikv.machine.values import decode_value
-from replikv.store.bound.conversion import structured
 
 __all__ = ["changed_lifetimes", "ended_overrides", "examples", "overridden_entries", "rewound_counters"]
 

@@ -12,14 +12,9 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from replikv.errors import ConfigurationError, SchemaError
-from replikv.machine.ranges import KeyRange
-from replikv.store.bound.annotations import alternatives, is_unresolved, notes_of
-from replikv.store.bound.assignments import assigned_fields, literal_of
-from replikv.store.bound.attribution import current_attribution
-from replikv.store.bound.caches import guard_caches
-from replikv.store.bound.conversion import structured, unknown_fields
-from replikv.store.bound.credentials import NOT_SECRET, Credentials, is_credential
-from replikv.store.bound.fields import (
+from replikv.introspection.annotations import alternatives, is_unresolved, notes_of
+from replikv.introspection.conversion import structured, unknown_fields
+from replikv.introspection.fields import (
     MISSING,
     Field,
     InvalidValueError,
@@ -30,6 +25,11 @@ from replikv.store.bound.fields import (
     library_of,
     types_in,
 )
+from replikv.machine.ranges import KeyRange
+from replikv.store.bound.assignments import assigned_fields, literal_of
+from replikv.store.bound.attribution import current_attribution
+from replikv.store.bound.caches import guard_caches
+from replikv.store.bound.credentials import NOT_SECRET, Credentials, is_credential
 from replikv.store.bound.libraries import template_of
 from replikv.store.bound.literals import as_written
 from replikv.store.bound.misreadings import misreadings

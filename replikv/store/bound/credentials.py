@@ -18,8 +18,8 @@ import uuid
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final
 
-from replikv.store.bound.conversion import structured
-from replikv.store.bound.fields import MISSING, fields_of, library_of
+from replikv.introspection.conversion import structured
+from replikv.introspection.fields import MISSING, fields_of, library_of
 from replikv.store.bound.listing import DEPTH_MAX as DISPLAYED_DEPTH_MAX
 from replikv.store.bound.listing import displayed
 from replikv.store.bound.secrets import HIDDEN, texts_of, without_passwords

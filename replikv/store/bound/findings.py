@@ -11,12 +11,12 @@ import itertools
 from collections.abc import Iterator
 from typing import Any, Final, Literal, NamedTuple
 
+from replikv.introspection.conversion import convert, may_be_structured, structured
+from replikv.introspection.fields import MISSING, InvalidValueError
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.machine.values import decode_value
 from replikv.store.bound.binding import Refusal
-from replikv.store.bound.conversion import convert, may_be_structured, structured
 from replikv.store.bound.effective import EffectiveValues
-from replikv.store.bound.fields import MISSING, InvalidValueError
 from replikv.store.bound.index import BindingIndex
 from replikv.store.bound.objects import FIELDS_SET, attributes_of, copied, same
 from replikv.store.bound.stored import Stored

@@ -10,8 +10,8 @@ from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Any
 
-from replikv.store.bound.conversion import convert, first_accepted
-from replikv.store.bound.fields import MISSING, InvalidValueError, internal, library_of
+from replikv.introspection.conversion import convert, first_accepted
+from replikv.introspection.fields import MISSING, InvalidValueError, internal, library_of
 from replikv.store.bound.models import Model
 from replikv.store.bound.objects import attributes_of, same
 from replikv.store.bound.templates import Live, Template, Version

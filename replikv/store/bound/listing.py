@@ -13,8 +13,8 @@ import typing
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from replikv.store.bound.annotations import alternatives, is_unresolved, notes_of
-from replikv.store.bound.fields import MISSING, fields_of, library_of
+from replikv.introspection.annotations import alternatives, is_unresolved, notes_of
+from replikv.introspection.fields import MISSING, fields_of, library_of
 from replikv.store.bound.objects import lacks
 from replikv.store.bound.secrets import HIDDEN, without_passwords
 

@@ -9,9 +9,9 @@ import types
 import typing
 from typing import Any, Final
 
-from replikv.store.bound.annotations import alternatives
-from replikv.store.bound.conversion import entry_types
-from replikv.store.bound.fields import library_of
+from replikv.introspection.annotations import alternatives
+from replikv.introspection.conversion import entry_types
+from replikv.introspection.fields import library_of
 
 __all__ = ["as_written"]
 

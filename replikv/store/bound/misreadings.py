@@ -20,8 +20,8 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from replikv.store.bound.conversion import structured
-from replikv.store.bound.fields import ATOMS, TIME_FORMS, is_secret_class, library_of
+from replikv.introspection.conversion import structured
+from replikv.introspection.fields import ATOMS, TIME_FORMS, is_secret_class, library_of
 from replikv.store.bound.secrets import HIDDEN
 
 __all__ = ["misreadings"]

@@ -12,8 +12,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from typing import Any, Final
 
-from replikv.store.bound.conversion import convert, first_accepted
-from replikv.store.bound.fields import MISSING, Field, InvalidValueError, internal, library_of
+from replikv.introspection.conversion import convert, first_accepted
+from replikv.introspection.fields import MISSING, Field, InvalidValueError, internal, library_of
 from replikv.store.bound.objects import copied, copied_objects, lacks, same, update_in_place
 from replikv.store.bound.templates import Template, Version
 

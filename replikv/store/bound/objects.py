@@ -11,8 +11,8 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
+from replikv.introspection.fields import ATOMS, MISSING, library_of
 from replikv.store.bound.caches import UPDATES, cached_names
-from replikv.store.bound.fields import ATOMS, MISSING, library_of
 
 __all__ = [
     "FIELDS_SET",

@@ -18,12 +18,12 @@ from functools import partial
 from typing import Any, Final, TypeAlias
 
 from replikv.errors import EncodingError
+from replikv.introspection.fields import types_in
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.machine.values import decode_value
 from replikv.store.bound.binding import BoundField
 from replikv.store.bound.effective import LAST_VALID_PREFIX
-from replikv.store.bound.fields import types_in
 from replikv.store.bound.history import has_password, recorded_values, setting_of, was_secret
 from replikv.store.bound.index import BindingIndex
 from replikv.store.bound.objects import same

@@ -14,9 +14,9 @@ import urllib.parse
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+from replikv.introspection.conversion import interpretations, may_be_json
+from replikv.introspection.fields import ATOMS, fields_of, is_secret, library_of
 from replikv.process.logs import describe
-from replikv.store.bound.conversion import interpretations, may_be_json
-from replikv.store.bound.fields import ATOMS, fields_of, is_secret, library_of
 
 if TYPE_CHECKING:
     from replikv.store.bound.binding import Binding

@@ -15,8 +15,8 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Mapping
 from typing import Any, Final, TypeAlias, TypeVar
 
+from replikv.introspection.fields import MISSING
 from replikv.machine.values import decode_value
-from replikv.store.bound.fields import MISSING
 
 __all__ = ["Stored", "StoredValues"]
 

@@ -31,10 +31,10 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from replikv.errors import ConfigurationError
-from replikv.store.bound.annotations import alternatives
+from replikv.introspection.annotations import alternatives
+from replikv.introspection.conversion import convert, forbids_extras, structured, unknown_fields
+from replikv.introspection.fields import MISSING, Field, InvalidValueError, fields_of, library_of
 from replikv.store.bound.assignments import Expected, expected_of
-from replikv.store.bound.conversion import convert, forbids_extras, structured, unknown_fields
-from replikv.store.bound.fields import MISSING, Field, InvalidValueError, fields_of, library_of
 from replikv.store.bound.objects import FIELDS_SET, attributes_of, clone, copied, lacks, same, set_attribute
 from replikv.store.bound.tracing import Trace, assigned_by, checked_by, trace
 

@@ -14,9 +14,9 @@ import typing
 from collections.abc import Iterator
 from typing import Any, Literal, NamedTuple
 
-from replikv.store.bound.annotations import alternatives, evaluated
-from replikv.store.bound.conversion import entry_types, structured
-from replikv.store.bound.fields import MISSING, fields_of, hints_of, is_secret_class, library_of, types_in
+from replikv.introspection.annotations import alternatives, evaluated
+from replikv.introspection.conversion import entry_types, structured
+from replikv.introspection.fields import MISSING, fields_of, hints_of, is_secret_class, library_of, types_in
 
 __all__ = ["UnknownEntry", "may_have_fields", "unknown_entries"]
 

@@ -20,8 +20,9 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from replikv.errors import ConfigurationError, SchemaError, ValueTooLargeError
-from replikv.store.bound.annotations import resolved
-from replikv.store.bound.fields import is_secret_class
+from replikv.introspection.annotations import resolved
+from replikv.introspection.fields import is_secret_class
+from replikv.introspection.texts import NO_SECRETS, is_ip_pair, is_stored_as_text
 from replikv.store.bound.secrets import HIDDEN, error_text
 from replikv.store.equality import same_values
 from replikv.store.typed.models import ModelCodec, model_codec_of
@@ -47,7 +48,6 @@ from replikv.store.typed.shapes import (
     as_read,
     describe,
 )
-from replikv.store.typed.texts import NO_SECRETS, is_ip_pair, is_stored_as_text
 
 __all__ = ["VERSION_ENTRY", "Schema", "Upgrade"]
 

@@ -14,10 +14,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from replikv.errors import EncodingError, ValueTooLargeError
+from replikv.introspection.texts import from_text, to_text
 from replikv.machine.values import decode_value, encode_value
 from replikv.store.arguments import short_repr
 from replikv.store.bound.secrets import error_text, without_passwords
-from replikv.store.typed.texts import from_text, to_text
 
 __all__ = [
     "AnyShape",

@@ -20,8 +20,8 @@ import typing
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from replikv.store.bound.annotations import alternatives
-from replikv.store.bound.fields import TIME_FORMS, InvalidValueError, class_of, fields_of, hints_of, library_of
+from replikv.introspection.annotations import alternatives
+from replikv.introspection.fields import TIME_FORMS, InvalidValueError, class_of, fields_of, hints_of, library_of
 
 __all__ = [
     "convert",

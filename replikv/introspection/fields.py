@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from typing import Any, Final, Literal, NamedTuple
 
 from replikv.errors import ConfigurationError
-from replikv.store.bound.annotations import (
+from replikv.introspection.annotations import (
     alternatives,
     annotations_of,
     evaluated,

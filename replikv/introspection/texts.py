@@ -13,7 +13,7 @@ import re
 import zoneinfo
 from typing import Any, Final
 
-from replikv.store.bound.conversion import parse_text
+from replikv.introspection.conversion import parse_text
 
 __all__ = ["NO_SECRETS", "from_text", "is_ip_pair", "is_stored_as_text", "to_text"]
 
