@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Final
 
 from replikv.errors import ConfigurationError, ReplikvError, cli_message
+from replikv.masking import without_passwords
 from replikv.project.directory import holds_data, parse_path
-from replikv.store.bound.secrets import without_passwords
 
 __all__ = [
     "hiding_passwords",

@@ -19,10 +19,10 @@ from replikv.cli.run_members import read_members
 from replikv.cluster.cluster import Cluster
 from replikv.cluster.environment import with_zone_from_env
 from replikv.errors import ConfigurationError
+from replikv.masking import SHORT_CHARACTERS_MAX
 from replikv.process.signals import stop_on_signal
 from replikv.settings import Settings
 from replikv.storage.meta import META_NAME
-from replikv.store.bound.secrets import SHORT_CHARACTERS_MAX
 
 if TYPE_CHECKING:
     from replikv.etcd import EtcdGateway

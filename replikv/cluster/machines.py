@@ -11,9 +11,9 @@ import trio
 from replikv.errors import ConfigurationError
 from replikv.machine.base import StateMachine
 from replikv.machine.replica import Replica
+from replikv.masking import HIDDEN
 from replikv.process.forks import ForkGuard
 from replikv.process.logs import Deduplicator, get_logger
-from replikv.store.bound.secrets import HIDDEN
 
 __all__ = ["MachineErrors", "MachineKeeper", "copy_machine"]
 

@@ -41,7 +41,7 @@ from replikv.errors import ConfigurationError
 from replikv.jobs import state as job_state
 from replikv.jobs.state import FOREVER, NEVER, PREFIX, JobKeys, PastRun
 from replikv.jobs.status import SLICE_JOBS, JobStatus, job_names, job_statuses
-from replikv.store.bound.secrets import error_text
+from replikv.masking import error_text
 from replikv.store.store import Store
 from replikv.store.transact import Transaction
 

@@ -34,6 +34,7 @@ from replikv.control.settings import LiveSettings
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.jobs.status import collect_job_findings, collect_job_notices
 from replikv.machine.json_values import from_json, to_json
+from replikv.masking import HIDDEN
 from replikv.peer.monitoring.full_disks import full_voters
 from replikv.peer.snapshots.backup import capture_backup
 from replikv.peer.snapshots.slices import chunks_in_slices
@@ -43,7 +44,6 @@ from replikv.storage.backups import Backup
 from replikv.storage.filesystem import TEMPORARY_SUFFIX
 from replikv.storage.volumes import may_be_ephemeral
 from replikv.store.bound.secrecy import IsSecret, always
-from replikv.store.bound.secrets import HIDDEN
 from replikv.store.change import Change, Kind
 from replikv.store.entry import Entry
 from replikv.store.inspection import versions

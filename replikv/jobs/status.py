@@ -36,8 +36,8 @@ from replikv.jobs.state import (
     JobState,
     PastRun,
 )
+from replikv.masking import error_text
 from replikv.process.logs import get_logger
-from replikv.store.bound.secrets import error_text
 from replikv.store.store import Store
 
 __all__ = [

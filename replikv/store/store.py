@@ -29,6 +29,7 @@ from replikv.machine.record import mod_revision_of, value_of
 from replikv.machine.reserved_keys import RESERVED_PREFIX, hides_reserved
 from replikv.machine.txn import TransactResult, decode_transact_result, encode_transact
 from replikv.machine.values import decode_value, encode_value
+from replikv.masking import error_text
 from replikv.peer.replicator import Propose, Replicator
 from replikv.process.callers import repeatable
 from replikv.store.arguments import (
@@ -41,7 +42,6 @@ from replikv.store.arguments import (
     short_repr,
     unwrap,
 )
-from replikv.store.bound.secrets import error_text
 from replikv.store.change import Change, Kind
 from replikv.store.clearing import clear
 from replikv.store.encoding import Encoder

@@ -9,7 +9,7 @@ from starlette.responses import Response
 from replikv.control.edits import change_settings_keeping_ttl, put_keeping_ttl
 from replikv.control.lookalikes import ineffective_writes
 from replikv.errors import ConfigurationError
-from replikv.store.bound.secrets import HIDDEN
+from replikv.masking import HIDDEN
 from replikv.web.encoding import encode_record, json_response, parse_json
 from replikv.web.peers import Client, call_with
 

@@ -13,9 +13,9 @@ from structlog.testing import capture_logs
 from replikv import Cluster, SchemaError
 from replikv.control.jobs import describe_job
 from replikv.jobs.state import JobHistory, JobKeys, JobState
+from replikv.masking import ERROR_CHARACTERS_MAX, HIDDEN, error_text
 from replikv.opentelemetry import traced
 from replikv.recipes import Queue, Schedule
-from replikv.store.bound.secrets import ERROR_CHARACTERS_MAX, HIDDEN, error_text
 
 URL = "amqp://feed:tangerine@mq/"
 MASKED_URL = f"amqp://feed:{HIDDEN}@mq/"

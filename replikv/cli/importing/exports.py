@@ -7,7 +7,7 @@ from typing import Any
 
 from replikv.errors import EncodingError
 from replikv.machine.jsonlines import ExportReader
-from replikv.store.bound.secrets import redact, texts_of
+from replikv.masking import redact, texts_of
 
 __all__ = ["RedactingExportReader"]
 

@@ -26,6 +26,7 @@ from replikv.introspection.fields import (
     types_in,
 )
 from replikv.machine.ranges import KeyRange
+from replikv.masking import HIDDEN, error_text, holds_secret, quotes, redact, texts_of
 from replikv.store.bound.assignments import assigned_fields, literal_of
 from replikv.store.bound.attribution import current_attribution
 from replikv.store.bound.caches import guard_caches
@@ -35,7 +36,6 @@ from replikv.store.bound.literals import as_written
 from replikv.store.bound.misreadings import misreadings
 from replikv.store.bound.objects import attributes_of, same, update_in_place
 from replikv.store.bound.quotations import credential_texts, declared_texts
-from replikv.store.bound.secrets import HIDDEN, error_text, holds_secret, quotes, redact, texts_of
 from replikv.store.bound.stored import Stored, StoredValues
 from replikv.store.bound.templates import Version
 

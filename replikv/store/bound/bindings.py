@@ -20,6 +20,7 @@ from replikv.machine.commands import Operation
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.machine.txn import RawTxn
+from replikv.masking import error_text, redact, redactor
 from replikv.peer.replicator import Propose, Replicator
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import LoopThread
@@ -32,7 +33,6 @@ from replikv.store.bound.history import setting_of, with_values
 from replikv.store.bound.index import BindingIndex
 from replikv.store.bound.recorder import Recorder
 from replikv.store.bound.secrecy import IsSecret, always, secrecy_of, subject_of
-from replikv.store.bound.secrets import error_text, redact, redactor
 from replikv.store.bound.writes import branches_of, writes_of
 
 __all__ = ["Bindings"]

@@ -20,9 +20,9 @@ from typing import Any, Final
 
 from replikv.introspection.conversion import structured
 from replikv.introspection.fields import MISSING, fields_of, library_of
+from replikv.masking import HIDDEN, texts_of, without_passwords
 from replikv.store.bound.listing import DEPTH_MAX as DISPLAYED_DEPTH_MAX
 from replikv.store.bound.listing import displayed
-from replikv.store.bound.secrets import HIDDEN, texts_of, without_passwords
 
 __all__ = ["NOT_SECRET", "Credentials", "is_credential"]
 

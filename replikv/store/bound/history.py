@@ -18,7 +18,7 @@ from replikv.machine.ranges import KeyRange
 from replikv.machine.record import Record, is_live, mod_revision_of, value_of
 from replikv.machine.reserved_keys import HISTORY_PREFIX
 from replikv.machine.values import decode_value
-from replikv.store.bound.secrets import texts_of, without_passwords
+from replikv.masking import texts_of, without_passwords
 
 __all__ = [
     "FORMAT",

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from replikv.introspection.annotations import alternatives, is_unresolved, notes_of
 from replikv.introspection.fields import MISSING, fields_of, library_of
+from replikv.masking import HIDDEN, without_passwords
 from replikv.store.bound.objects import lacks
-from replikv.store.bound.secrets import HIDDEN, without_passwords
 
 if TYPE_CHECKING:
     from replikv.store.bound.binding import Binding, BoundField

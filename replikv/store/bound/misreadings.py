@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from replikv.introspection.conversion import structured
 from replikv.introspection.fields import ATOMS, TIME_FORMS, is_secret_class, library_of
-from replikv.store.bound.secrets import HIDDEN
+from replikv.masking import HIDDEN
 
 __all__ = ["misreadings"]
 

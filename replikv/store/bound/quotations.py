@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator
 from typing import Any, Final
 
-from replikv.store.bound.secrets import FRAGMENT_CHARACTERS_MIN, HIDDEN, SHORT_CHARACTERS_MAX, holds_secret, parts_of
+from replikv.masking import FRAGMENT_CHARACTERS_MIN, HIDDEN, SHORT_CHARACTERS_MAX, holds_secret, parts_of
 
 __all__ = ["credential_texts", "declared_texts"]
 

@@ -28,7 +28,7 @@ from replikv.errors import ConfigurationError, EncodingError, ValueTooLargeError
 from replikv.introspection.fields import fields_of, is_secret_class, library_of, types_in
 from replikv.introspection.texts import NO_SECRETS, from_text, is_stored_as_text, to_text
 from replikv.machine.values import decode_value, encode_value
-from replikv.store.bound.secrets import error_text
+from replikv.masking import error_text
 from replikv.store.equality import same_values
 from replikv.store.typed.shapes import MismatchError, as_read, check_recurs, describe
 

@@ -23,7 +23,7 @@ from replikv.errors import ConfigurationError, SchemaError, ValueTooLargeError
 from replikv.introspection.annotations import resolved
 from replikv.introspection.fields import is_secret_class
 from replikv.introspection.texts import NO_SECRETS, is_ip_pair, is_stored_as_text
-from replikv.store.bound.secrets import HIDDEN, error_text
+from replikv.masking import HIDDEN, error_text
 from replikv.store.equality import same_values
 from replikv.store.typed.models import ModelCodec, model_codec_of
 from replikv.store.typed.shapes import (

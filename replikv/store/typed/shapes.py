@@ -16,8 +16,8 @@ from typing import Any, Final, NamedTuple
 from replikv.errors import EncodingError, ValueTooLargeError
 from replikv.introspection.texts import from_text, to_text
 from replikv.machine.values import decode_value, encode_value
+from replikv.masking import error_text, without_passwords
 from replikv.store.arguments import short_repr
-from replikv.store.bound.secrets import error_text, without_passwords
 
 __all__ = [
     "AnyShape",

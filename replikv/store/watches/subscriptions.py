@@ -22,11 +22,11 @@ import trio
 from replikv.errors import ClusterClosedError, CompactedError, FutureRevisionError, LaggedError
 from replikv.machine import keyspace as mvcc
 from replikv.machine.record import is_live
+from replikv.masking import error_text
 from replikv.peer.replicator import Replicator
 from replikv.process.exception_groups import is_cancellation
 from replikv.process.forks import ProcessLocal, fork_count
 from replikv.process.logs import describe, get_logger
-from replikv.store.bound.secrets import error_text
 from replikv.store.change import Change
 from replikv.store.entry import entry_of
 from replikv.store.watches.gaps import Baseline, differences

@@ -17,7 +17,7 @@ from support.tiers import slow
 from replikv import Cluster, SchemaError, Settings, ValueTooLargeError
 from replikv.control.operations import Operations
 from replikv.machine.values import encode_value
-from replikv.store.bound.secrets import HIDDEN
+from replikv.masking import HIDDEN
 
 Table = dict[str, dict[str, int | str]]
 

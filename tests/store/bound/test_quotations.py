@@ -12,8 +12,8 @@ from structlog.testing import capture_logs
 
 from replikv import Cluster
 from replikv.control.operations import Operations
+from replikv.masking import HIDDEN, error_text
 from replikv.recipes import Schedule
-from replikv.store.bound.secrets import HIDDEN, error_text
 
 KEY = "Zq81xLw0Zq81xLw0"
 DSN = "postgresql://reporting_user:Zq81xLw0@db.internal.example:5432/app"

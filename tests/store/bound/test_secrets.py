@@ -14,7 +14,7 @@ from typing_extensions import TypeAliasType, TypedDict
 
 from replikv import Cluster, SchemaError
 from replikv.control.operations import Operations
-from replikv.store.bound.secrets import without_passwords
+from replikv.masking import without_passwords
 
 T = TypeVar("T")
 Hidden = TypeAliasType("Hidden", Secret[T], type_params=(T,))
