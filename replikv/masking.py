@@ -19,7 +19,7 @@ from replikv.introspection.fields import ATOMS, fields_of, is_secret, library_of
 from replikv.process.logs import describe
 
 if TYPE_CHECKING:
-    from replikv.store.bound.binding import Binding
+    from replikv.live_settings.binding import Binding
 
 __all__ = [
     "HIDDEN",

@@ -32,6 +32,7 @@ from replikv.errors import (
     WrongClusterError,
     WrongThreadError,
 )
+from replikv.live_settings.credentials import NOT_SECRET
 from replikv.machine.base import StateMachine
 from replikv.peer.monitoring.metrics import Histogram, Metrics
 from replikv.peer.monitoring.status import Member, Progress, Status
@@ -39,7 +40,6 @@ from replikv.peer.requests.outcomes import Outcome
 from replikv.process.signals import stop_on_signal
 from replikv.settings import Settings
 from replikv.storage.backups import Backup
-from replikv.store.bound.credentials import NOT_SECRET
 from replikv.store.change import Change
 from replikv.store.contenders import Claim, Contenders
 from replikv.store.entry import ABSENT, Entry

@@ -16,9 +16,9 @@ from replikv.cluster.effective_changes import EffectiveChanges, Target
 from replikv.cluster.listeners import Listeners
 from replikv.errors import ClusterClosedError, ConfigurationError
 from replikv.jobs.host import JobHost
+from replikv.live_settings.binding import Binding
 from replikv.process.exception_groups import is_cancellation, sole_error
 from replikv.process.logs import Logger, get_logger
-from replikv.store.bound.binding import Binding
 from replikv.store.change import Change
 from replikv.store.store import Store
 from replikv.store.watches.subscriptions import CallTimer, log_exit, name_of

@@ -17,9 +17,9 @@ from typing import Any, Final
 import trio
 
 from replikv.errors import CompactedError
+from replikv.live_settings.binding import Binding
+from replikv.live_settings.index import BindingIndex
 from replikv.machine.reserved_keys import RESERVED_PREFIX
-from replikv.store.bound.binding import Binding
-from replikv.store.bound.index import BindingIndex
 from replikv.store.change import Change
 from replikv.store.store import Store
 from replikv.store.watches.subscriptions import Subscription

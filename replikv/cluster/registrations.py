@@ -12,9 +12,9 @@ from replikv.cluster.listeners import Listeners
 from replikv.cluster.unstarted import UnstartedWarning
 from replikv.jobs.host import JobHost
 from replikv.jobs.idle import IdleJobs
+from replikv.live_settings.bindings import Bindings
 from replikv.process.holders import HolderWatchdog
 from replikv.settings import Settings
-from replikv.store.bound.bindings import Bindings
 
 __all__ = ["Registrations"]
 

@@ -13,8 +13,8 @@ import trio
 from replikv.control.client import ANSWER_TIMEOUT_S, NoPeerError
 from replikv.control.operations import Operations, call
 from replikv.errors import ClusterClosedError, ReplikvError
+from replikv.live_settings.attribution import Attribution, attributed
 from replikv.process.logs import get_logger
-from replikv.store.bound.attribution import Attribution, attributed
 
 if TYPE_CHECKING:
     from replikv.cluster.cluster import Cluster

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 from replikv.introspection.annotations import alternatives
 from replikv.introspection.conversion import structured
 from replikv.introspection.fields import fields_of, is_secret, library_of
+from replikv.live_settings.unknown_entries import unknown_entries
 from replikv.machine.json_values import to_json
-from replikv.store.bound.unknown_entries import unknown_entries
 
 if TYPE_CHECKING:
-    from replikv.store.bound.binding import Binding
+    from replikv.live_settings.binding import Binding
 
 __all__ = ["find_secrets"]
 

@@ -33,6 +33,7 @@ from replikv.control.services import drain_service, list_services
 from replikv.control.settings import LiveSettings
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.jobs.status import collect_job_findings, collect_job_notices
+from replikv.live_settings.secrecy import IsSecret, always
 from replikv.machine.json_values import from_json, to_json
 from replikv.masking import HIDDEN
 from replikv.peer.monitoring.full_disks import full_voters
@@ -43,7 +44,6 @@ from replikv.services.drains import EndpointKeys
 from replikv.storage.backups import Backup
 from replikv.storage.filesystem import TEMPORARY_SUFFIX
 from replikv.storage.volumes import may_be_ephemeral
-from replikv.store.bound.secrecy import IsSecret, always
 from replikv.store.change import Change, Kind
 from replikv.store.entry import Entry
 from replikv.store.inspection import versions

@@ -8,8 +8,8 @@ from typing import Any, Final, TypeVar
 import trio
 
 from replikv.introspection.fields import library_of
+from replikv.live_settings.objects import attributes_of
 from replikv.process.threads import run_in_thread
-from replikv.store.bound.objects import attributes_of
 
 __all__ = ["is_large", "render"]
 

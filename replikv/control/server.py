@@ -20,11 +20,11 @@ from replikv.control.listener import Handshakes, listen
 from replikv.control.operations import Operations, call
 from replikv.control.protocol import LINE_BYTES_MAX, VERSION
 from replikv.errors import ConfigurationError, ReplikvError, cli_message
+from replikv.live_settings.attribution import Attribution, attributed
 from replikv.process.forks import register_at_fork
 from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
 from replikv.storage.filesystem import FULL_ERRNOS
-from replikv.store.bound.attribution import Attribution, attributed
 from replikv.transport.connection import close_inherited
 from replikv.transport.sending import NoSigpipeStream
 

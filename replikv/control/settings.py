@@ -40,22 +40,22 @@ from replikv.control.rendering import is_large, render
 from replikv.errors import ConfigurationError, EncodingError, LeaseExpiredError, SchemaError
 from replikv.introspection.conversion import structured
 from replikv.introspection.fields import MISSING, library_of
+from replikv.live_settings.bindings import Bindings
+from replikv.live_settings.effective import EffectiveValues
+from replikv.live_settings.history import RECORDS_MAX, SECRET, entries_of, undo_key, with_values
+from replikv.live_settings.listing import describe_field, displayed, is_in_environment
+from replikv.live_settings.objects import same
+from replikv.live_settings.secrecy import always
 from replikv.machine.json_values import from_json, to_json
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import lease_of, mod_revision_of
 from replikv.machine.values import decode_value
 from replikv.masking import HIDDEN
-from replikv.store.bound.bindings import Bindings
-from replikv.store.bound.effective import EffectiveValues
-from replikv.store.bound.history import RECORDS_MAX, SECRET, entries_of, undo_key, with_values
-from replikv.store.bound.listing import describe_field, displayed, is_in_environment
-from replikv.store.bound.objects import same
-from replikv.store.bound.secrecy import always
 from replikv.store.store import Store
 from replikv.store.txn import Compare, Delete, Put
 
 if TYPE_CHECKING:
-    from replikv.store.bound.binding import Binding
+    from replikv.live_settings.binding import Binding
 
 __all__ = ["LiveSettings"]
 

@@ -47,8 +47,8 @@ from replikv.etcd.rpc import KeyValue, MemberListRequest, ResponseHeader, Status
 from replikv.etcd.time_slices import TimeSlice
 from replikv.etcd.users import Users
 from replikv.etcd.values import ValueCodec
+from replikv.live_settings.attribution import AUTHOR_CHARACTERS_MAX, Attribution, attributed
 from replikv.machine.reserved_keys import RESERVED_PREFIX
-from replikv.store.bound.attribution import AUTHOR_CHARACTERS_MAX, Attribution, attributed
 
 __all__ = [
     "COMPACTED",

@@ -24,7 +24,7 @@ RESERVED_END: Final = "_replikv0"
 """The first string that sorts after all internal keys."""
 
 HISTORY_PREFIX: Final = RESERVED_PREFIX + "history/"
-"""The prefix of the history of settings (see ``store/bound/history.py``)."""
+"""The prefix of the history of settings (see ``live_settings/history.py``)."""
 
 DRAINS_PREFIX: Final = RESERVED_PREFIX + "drained/"
 """The prefix of the records of drained endpoints (see ``services/drains.py``)."""

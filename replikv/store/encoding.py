@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from typing import Any
 
 from replikv.errors import EncodingError, SchemaError, ValueTooLargeError
+from replikv.live_settings.forms import check_round_trip, converted, stored_equivalent
 from replikv.machine.txn import RawTxn
 from replikv.machine.values import encode_value
 from replikv.store.arguments import check_key
-from replikv.store.bound.forms import check_round_trip, converted, stored_equivalent
 from replikv.store.link import Link
 
 __all__ = ["Encoder"]

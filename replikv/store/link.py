@@ -16,11 +16,11 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from replikv.errors import ClusterClosedError
+from replikv.live_settings.bindings import Bindings
 from replikv.machine.value_cache import Cell
 from replikv.peer.replicator import Propose, Replicator
 from replikv.process.loop_thread import in_trio
 from replikv.settings import Settings
-from replikv.store.bound.bindings import Bindings
 from replikv.store.contention import RetryQueues
 from replikv.store.watches.hub import WatchHub
 

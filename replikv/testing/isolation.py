@@ -12,7 +12,7 @@ from replikv.cluster.instances import instances, observers
 from replikv.cluster.lifecycle import Lifecycle
 from replikv.cluster.states import Mode
 from replikv.errors import ConfigurationError, ReplikvError
-from replikv.store.bound.objects import clone, update_in_place
+from replikv.live_settings.objects import clone, update_in_place
 
 __all__ = ["isolated"]
 

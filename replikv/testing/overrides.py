@@ -8,8 +8,8 @@ from typing import Any, Generic, TypeVar, cast
 from replikv.cluster.cluster import Cluster
 from replikv.cluster.instances import instances
 from replikv.introspection.fields import library_of
-from replikv.store.bound.binding import Binding
-from replikv.store.bound.bindings import Bindings
+from replikv.live_settings.binding import Binding
+from replikv.live_settings.bindings import Bindings
 
 __all__ = ["override"]
 

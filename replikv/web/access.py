@@ -9,7 +9,7 @@ from typing import Final
 from starlette.datastructures import Headers
 
 from replikv.errors import ConfigurationError
-from replikv.store.bound.attribution import AUTHOR_CHARACTERS_MAX
+from replikv.live_settings.attribution import AUTHOR_CHARACTERS_MAX
 
 __all__ = ["Access", "DeniedError", "Policy", "Visitor", "is_from_page"]
 

@@ -16,9 +16,9 @@ from replikv.cluster.cluster import Cluster
 from replikv.cluster.instances import CHECK_VARIABLE, early_observers, isolate_for_check
 from replikv.errors import ConfigurationError
 from replikv.introspection.fields import InvalidValueError
+from replikv.live_settings.credentials import is_credential
+from replikv.live_settings.quotations import credential_texts
 from replikv.masking import error_text, redact
-from replikv.store.bound.credentials import is_credential
-from replikv.store.bound.quotations import credential_texts
 
 __all__ = ["import_application"]
 

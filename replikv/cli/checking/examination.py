@@ -16,7 +16,7 @@ from replikv.cli.importing.files import FORMATS, ReadOptions, open_file
 from replikv.cluster.cluster import Cluster
 from replikv.control.client import ControlClient
 from replikv.errors import ConfigurationError, EncodingError
-from replikv.store.bound.binding import Binding
+from replikv.live_settings.binding import Binding
 
 __all__ = ["Result", "examine_file", "examine_peer"]
 

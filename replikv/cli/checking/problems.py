@@ -8,13 +8,13 @@ from typing import Any, Final, NamedTuple
 
 from replikv.cli.checking.sources import Source
 from replikv.cluster.registrations import Registrations
+from replikv.live_settings.attribution import Attribution, attributed
+from replikv.live_settings.binding import Binding
+from replikv.live_settings.effective import EffectiveValues
+from replikv.live_settings.findings import value_findings
+from replikv.live_settings.history import was_secret
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.masking import redact
-from replikv.store.bound.attribution import Attribution, attributed
-from replikv.store.bound.binding import Binding
-from replikv.store.bound.effective import EffectiveValues
-from replikv.store.bound.findings import value_findings
-from replikv.store.bound.history import was_secret
 
 __all__ = ["Problem", "checked_keys", "problems_of"]
 

@@ -16,6 +16,7 @@ from replikv.cli.restore import leased_keys_note
 from replikv.control.client import ControlClient
 from replikv.control.lookalikes import ineffective_writes
 from replikv.errors import ConfigurationError, EncodingError
+from replikv.live_settings.bindings import Bindings
 from replikv.machine.json_values import from_json, to_json
 from replikv.machine.jsonlines import ExportReader
 from replikv.machine.keyspace import Keyspace
@@ -24,7 +25,6 @@ from replikv.machine.ranges import KeyRange
 from replikv.machine.replica import Replica
 from replikv.machine.reserved_keys import HISTORY_PREFIX
 from replikv.machine.values import encode_value
-from replikv.store.bound.bindings import Bindings
 
 __all__ = ["Source", "from_file", "from_peer"]
 

@@ -21,12 +21,12 @@ from replikv.control.client import ControlClient
 from replikv.control.protocol import LINE_BYTES_MAX
 from replikv.errors import ConfigurationError, EncodingError, SchemaError, UpgradeRequiredError, ValueTooLargeError
 from replikv.introspection.conversion import structured
+from replikv.live_settings.credentials import Credentials
+from replikv.live_settings.history import setting_of
 from replikv.machine.json_values import from_json, to_json
 from replikv.machine.reserved_keys import HISTORY_PREFIX, RESERVED_PREFIX
 from replikv.machine.txn import Comparison, Delete, Put, RawTxn, Relation, Target, encode_transact
 from replikv.machine.values import decode_value
-from replikv.store.bound.credentials import Credentials
-from replikv.store.bound.history import setting_of
 
 __all__ = ["Pruning", "check_prefix", "check_replacement"]
 

@@ -23,12 +23,12 @@ from replikv.errors import (
     SchemaError,
     ValueTooLargeError,
 )
+from replikv.live_settings.credentials import Credentials
+from replikv.live_settings.effective import LAST_VALID_PREFIX
 from replikv.machine.commands import ITEM, UPDATE
 from replikv.machine.json_values import from_json, to_json
 from replikv.machine.reserved_keys import HISTORY_PREFIX, LIMITS_PREFIX, RESERVED_PREFIX
 from replikv.machine.values import decode_value, encode_value
-from replikv.store.bound.credentials import Credentials
-from replikv.store.bound.effective import LAST_VALID_PREFIX
 
 __all__ = [
     "REQUEST_BYTES",

@@ -19,15 +19,15 @@ from typing import Any, Final, TypeAlias
 
 from replikv.errors import EncodingError
 from replikv.introspection.fields import types_in
+from replikv.live_settings.binding import BoundField
+from replikv.live_settings.effective import LAST_VALID_PREFIX
+from replikv.live_settings.history import has_password, recorded_values, setting_of, was_secret
+from replikv.live_settings.index import BindingIndex
+from replikv.live_settings.objects import same
+from replikv.live_settings.unknown_entries import may_have_fields, unknown_entries
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.machine.values import decode_value
-from replikv.store.bound.binding import BoundField
-from replikv.store.bound.effective import LAST_VALID_PREFIX
-from replikv.store.bound.history import has_password, recorded_values, setting_of, was_secret
-from replikv.store.bound.index import BindingIndex
-from replikv.store.bound.objects import same
-from replikv.store.bound.unknown_entries import may_have_fields, unknown_entries
 
 __all__ = ["IsSecret", "always", "secrecy_of", "subject_of"]
 

@@ -17,10 +17,10 @@ from replikv import ABSENT, Cluster, DeleteRange, Put, ReplikvError, Settings, b
 from replikv.cli import main
 from replikv.control.client import ControlClient, socket_of
 from replikv.control.operations import Operations
+from replikv.live_settings import predictions
+from replikv.live_settings.attribution import Attribution, attributed
+from replikv.live_settings.history import RECORDS_MAX, VALUE_BYTES_MAX
 from replikv.machine.reserved_keys import HISTORY_PREFIX
-from replikv.store.bound import predictions
-from replikv.store.bound.attribution import Attribution, attributed
-from replikv.store.bound.history import RECORDS_MAX, VALUE_BYTES_MAX
 
 
 @dataclasses.dataclass

@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from replikv.store.bound.objects import FIELDS_SET, attributes_of, clone, copied, set_attribute
+from replikv.live_settings.objects import FIELDS_SET, attributes_of, clone, copied, set_attribute
 
 __all__ = ["Trace", "assigned_by", "checked_by", "trace"]
 

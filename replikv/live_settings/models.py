@@ -14,8 +14,8 @@ from typing import Any, Final
 
 from replikv.introspection.conversion import convert, first_accepted
 from replikv.introspection.fields import MISSING, Field, InvalidValueError, internal, library_of
-from replikv.store.bound.objects import copied, copied_objects, lacks, same, update_in_place
-from replikv.store.bound.templates import Template, Version
+from replikv.live_settings.objects import copied, copied_objects, lacks, same, update_in_place
+from replikv.live_settings.templates import Template, Version
 
 __all__ = ["Model"]
 

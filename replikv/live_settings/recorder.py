@@ -25,6 +25,23 @@ from typing import Any, Final
 import trio
 
 from replikv.errors import OutcomeUnknownError, ReplikvError, UnavailableError
+from replikv.live_settings import history
+from replikv.live_settings.attribution import Attribution, this_process
+from replikv.live_settings.binding import Values
+from replikv.live_settings.composition import (
+    DEFERRED,
+    Seen,
+    Signature,
+    as_stored,
+    changed_with,
+    evictions,
+    put_step,
+    states_of,
+)
+from replikv.live_settings.history import RECORDS_MAX, entries_of, read_record, record_key
+from replikv.live_settings.predictions import predict
+from replikv.live_settings.secrecy import IsSecret
+from replikv.live_settings.writes import revision_made_by
 from replikv.machine.commands import Operation
 from replikv.machine.envelope import CommandKind
 from replikv.machine.keyspace import Keyspace
@@ -35,23 +52,6 @@ from replikv.machine.txn import Comparison, RawTxn, Relation, Step, Target, enco
 from replikv.peer.replicator import Replicator
 from replikv.peer.requests.brackets import Bracket
 from replikv.process.logs import get_logger
-from replikv.store.bound import history
-from replikv.store.bound.attribution import Attribution, this_process
-from replikv.store.bound.binding import Values
-from replikv.store.bound.composition import (
-    DEFERRED,
-    Seen,
-    Signature,
-    as_stored,
-    changed_with,
-    evictions,
-    put_step,
-    states_of,
-)
-from replikv.store.bound.history import RECORDS_MAX, entries_of, read_record, record_key
-from replikv.store.bound.predictions import predict
-from replikv.store.bound.secrecy import IsSecret
-from replikv.store.bound.writes import revision_made_by
 
 __all__ = ["Recorder"]
 

@@ -28,17 +28,17 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from replikv.errors import EncodingError
+from replikv.live_settings import history
+from replikv.live_settings.binding import Values
+from replikv.live_settings.composition import Seen, Signature, as_stored, changed_with, evictions, put_step, states_of
+from replikv.live_settings.secrecy import IsSecret, always
+from replikv.live_settings.writes import leased_keys
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.ranges import KeyRange
 from replikv.machine.reserved_keys import HISTORY_PREFIX
 from replikv.machine.txn import Comparison, Delete, Put, RawTxn, Relation, Target, encode_transact
 from replikv.machine.values import encode_value, equal_values
 from replikv.peer.requests.brackets import Bracket
-from replikv.store.bound import history
-from replikv.store.bound.binding import Values
-from replikv.store.bound.composition import Seen, Signature, as_stored, changed_with, evictions, put_step, states_of
-from replikv.store.bound.secrecy import IsSecret, always
-from replikv.store.bound.writes import leased_keys
 
 __all__ = ["predict"]
 

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 from replikv.introspection.fields import ATOMS, MISSING, library_of
-from replikv.store.bound.caches import UPDATES, cached_names
+from replikv.live_settings.caches import UPDATES, cached_names
 
 __all__ = [
     "FIELDS_SET",

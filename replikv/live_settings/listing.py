@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from replikv.introspection.annotations import alternatives, is_unresolved, notes_of
 from replikv.introspection.fields import MISSING, fields_of, library_of
+from replikv.live_settings.objects import lacks
 from replikv.masking import HIDDEN, without_passwords
-from replikv.store.bound.objects import lacks
 
 if TYPE_CHECKING:
-    from replikv.store.bound.binding import Binding, BoundField
+    from replikv.live_settings.binding import Binding, BoundField
 
 __all__ = ["describe_field", "displayed", "is_in_environment"]
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Collection, Iterator
 
+from replikv.live_settings.binding import Values
 from replikv.machine import commands, txn
 from replikv.machine.commands import Operation
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.ranges import KeyRange
 from replikv.machine.values import decode_value, encode_value
-from replikv.store.bound.binding import Values
 
 __all__ = ["branches_of", "leased_keys", "revision_made_by", "writes_of"]
 

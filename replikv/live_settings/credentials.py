@@ -1,6 +1,6 @@
 """Recognizes credentials by their names, and masks them for display.
 
-Unlike a declared secret (see ``secrets.py``), a credential is hidden only from displays and messages. The history
+Unlike a declared secret (see ``masking.py``), a credential is hidden only from displays and messages. The history
 records it, so that a change can be undone, and ``replikv get`` prints it.
 """
 
@@ -20,9 +20,9 @@ from typing import Any, Final
 
 from replikv.introspection.conversion import structured
 from replikv.introspection.fields import MISSING, fields_of, library_of
+from replikv.live_settings.listing import DEPTH_MAX as DISPLAYED_DEPTH_MAX
+from replikv.live_settings.listing import displayed
 from replikv.masking import HIDDEN, texts_of, without_passwords
-from replikv.store.bound.listing import DEPTH_MAX as DISPLAYED_DEPTH_MAX
-from replikv.store.bound.listing import displayed
 
 __all__ = ["NOT_SECRET", "Credentials", "is_credential"]
 

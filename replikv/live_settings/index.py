@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
+from replikv.live_settings.binding import Binding
 from replikv.machine.ranges import KeyRange
-from replikv.store.bound.binding import Binding
 
 __all__ = ["BindingIndex"]
 

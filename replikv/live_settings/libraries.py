@@ -12,9 +12,9 @@ from typing import Any
 
 from replikv.introspection.conversion import convert, first_accepted
 from replikv.introspection.fields import MISSING, InvalidValueError, internal, library_of
-from replikv.store.bound.models import Model
-from replikv.store.bound.objects import attributes_of, same
-from replikv.store.bound.templates import Live, Template, Version
+from replikv.live_settings.models import Model
+from replikv.live_settings.objects import attributes_of, same
+from replikv.live_settings.templates import Live, Template, Version
 
 __all__ = ["template_of"]
 

@@ -13,14 +13,14 @@ from typing import Any, Final, Literal, NamedTuple
 
 from replikv.introspection.conversion import convert, may_be_structured, structured
 from replikv.introspection.fields import MISSING, InvalidValueError
+from replikv.live_settings.binding import Refusal
+from replikv.live_settings.effective import EffectiveValues
+from replikv.live_settings.index import BindingIndex
+from replikv.live_settings.objects import FIELDS_SET, attributes_of, copied, same
+from replikv.live_settings.stored import Stored
+from replikv.live_settings.unknown_entries import UnknownEntry, unknown_entries
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.machine.values import decode_value
-from replikv.store.bound.binding import Refusal
-from replikv.store.bound.effective import EffectiveValues
-from replikv.store.bound.index import BindingIndex
-from replikv.store.bound.objects import FIELDS_SET, attributes_of, copied, same
-from replikv.store.bound.stored import Stored
-from replikv.store.bound.unknown_entries import UnknownEntry, unknown_entries
 
 __all__ = ["Finding", "unknown_key", "value_findings"]
 

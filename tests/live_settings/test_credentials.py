@@ -15,8 +15,8 @@ from pydantic import BaseModel, Field, SecretStr
 
 from replikv import NOT_SECRET, Cluster, SchemaError
 from replikv.control.operations import Operations
+from replikv.live_settings.credentials import _CREDENTIAL, _STEM
 from replikv.masking import HIDDEN
-from replikv.store.bound.credentials import _CREDENTIAL, _STEM
 
 
 class Mail(BaseModel):

@@ -9,7 +9,7 @@ from support.clusters import running
 from support.mixed_releases import mixed_cluster, release
 
 from replikv import Cluster, Settings
-from replikv.store.bound.effective import LAST_VALID_PREFIX, VERSIONS_MAX
+from replikv.live_settings.effective import LAST_VALID_PREFIX, VERSIONS_MAX
 
 
 @dataclasses.dataclass

@@ -9,13 +9,13 @@ from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
 from replikv.errors import EncodingError
+from replikv.live_settings import history
+from replikv.live_settings.attribution import Attribution
+from replikv.live_settings.history import RECORDS_MAX, UNKNOWN, Entry
+from replikv.live_settings.objects import same
+from replikv.live_settings.secrecy import IsSecret, always
 from replikv.machine.txn import Delete, Put
 from replikv.machine.values import decode_value, encode_value
-from replikv.store.bound import history
-from replikv.store.bound.attribution import Attribution
-from replikv.store.bound.history import RECORDS_MAX, UNKNOWN, Entry
-from replikv.store.bound.objects import same
-from replikv.store.bound.secrecy import IsSecret, always
 
 __all__ = ["DEFERRED", "Seen", "Signature", "as_stored", "changed_with", "evictions", "put_step", "states_of"]
 

@@ -17,7 +17,7 @@ from collections.abc import Container, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from replikv.introspection.fields import MISSING, fields_of, library_of
-from replikv.store.bound.objects import COPY_DEPTH_MAX, attributes_of
+from replikv.live_settings.objects import COPY_DEPTH_MAX, attributes_of
 
 __all__ = ["Expected", "assigned_fields", "expected_of", "literal_of"]
 

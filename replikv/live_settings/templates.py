@@ -34,9 +34,9 @@ from replikv.errors import ConfigurationError
 from replikv.introspection.annotations import alternatives
 from replikv.introspection.conversion import convert, forbids_extras, structured, unknown_fields
 from replikv.introspection.fields import MISSING, Field, InvalidValueError, fields_of, library_of
-from replikv.store.bound.assignments import Expected, expected_of
-from replikv.store.bound.objects import FIELDS_SET, attributes_of, clone, copied, lacks, same, set_attribute
-from replikv.store.bound.tracing import Trace, assigned_by, checked_by, trace
+from replikv.live_settings.assignments import Expected, expected_of
+from replikv.live_settings.objects import FIELDS_SET, attributes_of, clone, copied, lacks, same, set_attribute
+from replikv.live_settings.tracing import Trace, assigned_by, checked_by, trace
 
 __all__ = ["Live", "Template", "Version"]
 

@@ -8,13 +8,13 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from replikv.errors import EncodingError, SchemaError
+from replikv.live_settings.binding import Binding, Refusal, Values
+from replikv.live_settings.objects import same
+from replikv.live_settings.stored import Stored, StoredValues
+from replikv.live_settings.templates import Version
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import Record, is_live, mod_revision_of, unpack_record, value_of
 from replikv.machine.values import encode_value
-from replikv.store.bound.binding import Binding, Refusal, Values
-from replikv.store.bound.objects import same
-from replikv.store.bound.stored import Stored, StoredValues
-from replikv.store.bound.templates import Version
 
 __all__ = ["LAST_VALID_PREFIX", "EffectiveValues"]
 

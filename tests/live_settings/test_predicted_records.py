@@ -17,13 +17,13 @@ from support.tiers import long, slow
 import replikv
 from replikv import KEEP, Cluster, Compare, Put, QuotaExceededError, ReplikvError, Settings
 from replikv.control.operations import Operations
+from replikv.live_settings import history, predictions
+from replikv.live_settings.attribution import Attribution, attributed
 from replikv.machine.commands import encode_put
 from replikv.machine.envelope import CommandKind
 from replikv.machine.reserved_keys import HISTORY_PREFIX
 from replikv.peer.applier import Applier
 from replikv.peer.requests.brackets import Bracket
-from replikv.store.bound import history, predictions
-from replikv.store.bound.attribution import Attribution, attributed
 
 WITH_SECOND_ROUND = "992b0f6"
 
@@ -331,7 +331,8 @@ async def race(directory, seed):
 
     async def write(name, value):
         package, store, author = packages[name], hosts[name].store, f"{name} {next(numbers)}"
-        module = importlib.import_module(f"{package.__name__}.store.bound.attribution")
+        layer = "live_settings" if package is replikv else "store.bound"
+        module = importlib.import_module(f"{package.__name__}.{layer}.attribution")
         timeout_s, kind = draw.choice([0.003, 30, 30, 30]), draw.choice(["put", "edit", "edit", "expired lease"])
         await trio.sleep(draw.uniform(0, 0.004))
         origin = module.Attribution(author, "cli")

@@ -27,13 +27,13 @@ from typing import Any, Final, Literal, NamedTuple
 from replikv.errors import EncodingError, SchemaError, ValueTooLargeError
 from replikv.introspection.fields import ATOMS, MISSING, fields_of, is_secret_class, library_of
 from replikv.introspection.texts import is_stored_as_text, to_text
+from replikv.live_settings.binding import Binding, Refusal, Values
+from replikv.live_settings.effective import EffectiveValues
+from replikv.live_settings.objects import lacks
+from replikv.live_settings.stored import Stored, StoredValues
+from replikv.live_settings.templates import Version
 from replikv.machine.values import DEPTH_MAX, encode_value, too_large
 from replikv.masking import HIDDEN
-from replikv.store.bound.binding import Binding, Refusal, Values
-from replikv.store.bound.effective import EffectiveValues
-from replikv.store.bound.objects import lacks
-from replikv.store.bound.stored import Stored, StoredValues
-from replikv.store.bound.templates import Version
 
 __all__ = ["Converted", "check_round_trip", "converted", "stored_equivalent"]
 

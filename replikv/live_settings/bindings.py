@@ -16,6 +16,16 @@ from typing import Any, Final
 import trio
 
 from replikv.errors import ClusterClosedError, ConfigurationError, SchemaError
+from replikv.live_settings.attribution import current_attribution
+from replikv.live_settings.binding import Binding, Values
+from replikv.live_settings.copies import LastValidCopies
+from replikv.live_settings.effective import LAST_VALID_PREFIX, EffectiveValues
+from replikv.live_settings.findings import Finding, unknown_key, value_findings
+from replikv.live_settings.history import setting_of, with_values
+from replikv.live_settings.index import BindingIndex
+from replikv.live_settings.recorder import Recorder
+from replikv.live_settings.secrecy import IsSecret, always, secrecy_of, subject_of
+from replikv.live_settings.writes import branches_of, writes_of
 from replikv.machine.commands import Operation
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.reserved_keys import RESERVED_PREFIX
@@ -24,16 +34,6 @@ from replikv.masking import error_text, redact, redactor
 from replikv.peer.replicator import Propose, Replicator
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import LoopThread
-from replikv.store.bound.attribution import current_attribution
-from replikv.store.bound.binding import Binding, Values
-from replikv.store.bound.copies import LastValidCopies
-from replikv.store.bound.effective import LAST_VALID_PREFIX, EffectiveValues
-from replikv.store.bound.findings import Finding, unknown_key, value_findings
-from replikv.store.bound.history import setting_of, with_values
-from replikv.store.bound.index import BindingIndex
-from replikv.store.bound.recorder import Recorder
-from replikv.store.bound.secrecy import IsSecret, always, secrecy_of, subject_of
-from replikv.store.bound.writes import branches_of, writes_of
 
 __all__ = ["Bindings"]
 

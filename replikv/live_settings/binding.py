@@ -25,19 +25,19 @@ from replikv.introspection.fields import (
     library_of,
     types_in,
 )
+from replikv.live_settings.assignments import assigned_fields, literal_of
+from replikv.live_settings.attribution import current_attribution
+from replikv.live_settings.caches import guard_caches
+from replikv.live_settings.credentials import NOT_SECRET, Credentials, is_credential
+from replikv.live_settings.libraries import template_of
+from replikv.live_settings.literals import as_written
+from replikv.live_settings.misreadings import misreadings
+from replikv.live_settings.objects import attributes_of, same, update_in_place
+from replikv.live_settings.quotations import credential_texts, declared_texts
+from replikv.live_settings.stored import Stored, StoredValues
+from replikv.live_settings.templates import Version
 from replikv.machine.ranges import KeyRange
 from replikv.masking import HIDDEN, error_text, holds_secret, quotes, redact, texts_of
-from replikv.store.bound.assignments import assigned_fields, literal_of
-from replikv.store.bound.attribution import current_attribution
-from replikv.store.bound.caches import guard_caches
-from replikv.store.bound.credentials import NOT_SECRET, Credentials, is_credential
-from replikv.store.bound.libraries import template_of
-from replikv.store.bound.literals import as_written
-from replikv.store.bound.misreadings import misreadings
-from replikv.store.bound.objects import attributes_of, same, update_in_place
-from replikv.store.bound.quotations import credential_texts, declared_texts
-from replikv.store.bound.stored import Stored, StoredValues
-from replikv.store.bound.templates import Version
 
 __all__ = ["Binding", "BoundField", "Refusal", "Values"]
 
