@@ -20,8 +20,8 @@ from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.machine.values import decode_value
 from replikv.store.arguments import check_count, check_text
 from replikv.store.claim_keys import is_named_after
-from replikv.store.inspection import newest_changes, records
 from replikv.store.leadership import PREFIX as LEADING
+from replikv.store.lowlevel.records import newest_changes, records
 from replikv.store.store import Store
 
 __all__ = ["describe_record", "holders", "node_of", "recent_changes", "search"]

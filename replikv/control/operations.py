@@ -46,9 +46,9 @@ from replikv.storage.filesystem import TEMPORARY_SUFFIX
 from replikv.storage.volumes import may_be_ephemeral
 from replikv.store.change import Change, Kind
 from replikv.store.entry import Entry
-from replikv.store.inspection import versions
 from replikv.store.leadership import candidates
 from replikv.store.leases import KEEP, Keep
+from replikv.store.lowlevel.records import versions
 from replikv.store.txn import Compare, Delete, Put
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from support.clusters import running
 from replikv import KEEP, Cluster
 from replikv.control.inspection import describe_record, holders
 from replikv.recipes import Barrier, Election, Lock, ReadWriteLock, Semaphore, ServiceRegistry
-from replikv.store.inspection import newest_changes
+from replikv.store.lowlevel.records import newest_changes
 
 VALUES = ["back at 5", "17:30", "see https://example.org/status", "", b"token", {"until": 5}, 7, None]
 
