@@ -17,6 +17,8 @@ from replikv import Compare, ConfigurationError, Delete, QuotaExceededError, Rep
 from replikv.blocking.bounded import BoundedAccess
 from replikv.machine.leases import TTL_MS_MAX
 from replikv.machine.reserved_keys import LIMITS_PREFIX
+from replikv.store.lowlevel.runs import settings_of
+from replikv.store.lowlevel.writes import operations_max, ttl_min_s
 
 try:
     from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
@@ -187,7 +189,7 @@ class ReplikvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         store = self._access.store(deadline)
         self._access.call(deadline, store.barrier)
         names, deleted = store.keys(PREFIX), 0
-        while batch := [Delete(name) for name in itertools.islice(names, min(256, store._operations_max()))]:
+        while batch := [Delete(name) for name in itertools.islice(names, min(256, operations_max(store)))]:
             deleted += sum(self._access.call(deadline, store.txn, (), batch).results)
             deadline = self._deadline()
         return deleted
@@ -319,7 +321,7 @@ class _Window:
             may_join = newest_us >= self.end_us(groups, began_us) or conflicts >= CONFLICTS_MAX
             if may_join and has_room and cost > 0:
                 # If the key has just been deleted, this creates one without any room.
-                after = _State.unpack(await store.increment(self.name, cost, ttl_s=store._ttl_min_s()))
+                after = _State.unpack(await store.increment(self.name, cost, ttl_s=ttl_min_s(store)))
                 if (excess := after.joined - after.room) <= 0:
                     return self.limit + excess
                 if excess < cost:
@@ -343,7 +345,7 @@ class _Window:
 
     async def _replace(self, store: Store, revision: int, groups: _Groups, now_us: int) -> bool:
         """Write the groups unless the key has changed, and return whether they were written."""
-        ttl_s = min(max(groups) - now_us, 2 * self.length_us) / SECOND_US + store._ttl_min_s()
+        ttl_s = min(max(groups) - now_us, 2 * self.length_us) / SECOND_US + ttl_min_s(store)
         is_permanent = ttl_s > TTL_MS_MAX / 1000
         if is_permanent and not revision:
             await self._sweep(store, now_us)
@@ -363,7 +365,7 @@ class _Window:
         if expired := [name for name in names if not states[name].live(now_us)]:
             unchanged = [Compare.mod_revision(name, "==", states[name].revision) for name in expired]
             await store.txn(unchanged, map(Delete, expired))
-        if store.count(PREFIX) >= (quota := store._settings.leases_max):
+        if store.count(PREFIX) >= (quota := settings_of(store).leases_max):
             raise QuotaExceededError(
                 f"the cluster has reached its limit of {quota:,} rate limit windows; use shorter windows or fewer"
                 " distinct keys, or raise Settings.leases_max on every peer"

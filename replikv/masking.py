@@ -1,4 +1,4 @@
-"""Finds the values of secret settings in a text, such as an error message.
+"""Masks secret settings and the passwords in URLs in a text, such as an error message.
 
 Whatever stores, shows or logs the text of an application's exception passes it through :func:`error_text`.
 """
@@ -12,14 +12,11 @@ import re
 import traceback
 import urllib.parse
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 from replikv.introspection.conversion import interpretations, may_be_json
 from replikv.introspection.fields import ATOMS, fields_of, is_secret, library_of
 from replikv.process.logs import describe
-
-if TYPE_CHECKING:
-    from replikv.live_settings.binding import Binding
 
 __all__ = [
     "HIDDEN",
@@ -63,7 +60,14 @@ _TOKEN: Final = re.compile(r"[A-Za-z0-9_.~+/=-]*")
 _KeyTest: TypeAlias = Callable[[Any, Any], bool] | None
 
 
-def error_text(error: BaseException | str, bindings: Iterable[Binding] = ()) -> str:
+class HasSecrets(Protocol):
+    """A bound settings object."""
+
+    def searched_in_errors(self) -> set[str]:
+        """Return the texts that an error must not quote."""
+
+
+def error_text(error: BaseException | str, bindings: Iterable[HasSecrets] = ()) -> str:
     """Return an error as text that is safe to store, show or log. Thread-safe.
 
     The passwords in URLs and the secrets and credentials of the bindings are replaced with the placeholder. An

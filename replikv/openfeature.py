@@ -18,6 +18,7 @@ from replikv import ClusterClosedError, CompactedError, ConfigurationError, Repl
 from replikv.process.logs import get_logger
 from replikv.process.servers import uwsgi
 from replikv.process.threads import run_in_thread
+from replikv.store.lowlevel.runs import pinned
 
 try:
     from openfeature import api
@@ -155,7 +156,7 @@ class ReplikvProvider(AbstractProvider):
         if self._lifecycle.starts_on_first_use and not self._failed_to_start:
             return None
         try:
-            _ = self._prefix in self._trio_cluster.store._pinned()
+            _ = self._prefix in pinned(self._trio_cluster.store)
         except ClusterClosedError as exc:
             return str(exc)
         return "the cluster has stopped" if self._lifecycle.runner.store is self._closing_store else None

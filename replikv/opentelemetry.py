@@ -16,6 +16,9 @@ import traceback
 from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeVar
 
+from replikv.store.lowlevel.runs import masked_error
+from replikv.store.lowlevel.watches import underlying_store
+
 try:
     from opentelemetry.trace import Span, SpanKind, StatusCode, Tracer, get_tracer
 except ImportError as exc:
@@ -90,7 +93,7 @@ def _traced(method: Callable[..., Any], name: str, tracer: Tracer) -> Callable[.
 def _record_failure(span: Span, error: BaseException, store: Any) -> None:
     """Record an exception as OpenTelemetry does by default, but without the secrets of the store's cluster."""
     trio_store = getattr(store, "_wrapped", store)
-    redact = getattr(trio_store, "_store", trio_store)._error_text  # a typed map wraps a plain store
+    redact = functools.partial(masked_error, underlying_store(trio_store))
     message, stacktrace = redact(str(error)), redact("".join(traceback.format_exception(error)))
     span.record_exception(error, {"exception.message": message, "exception.stacktrace": stacktrace})
     span.set_status(StatusCode.ERROR, f"{type(error).__name__}: {message}")

@@ -10,6 +10,7 @@ from replikv import Cluster, Histogram, Metrics, ReplikvError
 from replikv.cluster.workers.reports import PeerReport, host_reports, local_report
 from replikv.jobs import state as job_state
 from replikv.jobs.status import JobStatus, job_statuses
+from replikv.store.lowlevel.runs import pinned
 
 try:
     from prometheus_client.core import (
@@ -204,7 +205,7 @@ class ClusterCollector(Collector):
             return []
         now = job_state.time_of_day()
         try:
-            return [sample for job in job_statuses(cluster.store._pinned()) for sample in _samples_of(job, now)]
+            return [sample for job in job_statuses(pinned(cluster.store)) for sample in _samples_of(job, now)]
         except ReplikvError:  # the cluster closed during the scrape
             return []
 

@@ -20,6 +20,7 @@ from replikv.bridge.entries import BlockEntry, OpenBlocks
 from replikv.bridge.wrappers import BaseWrapper
 from replikv.errors import ConfigurationError, OutcomeUnknownError, UnavailableError
 from replikv.process.loop_thread import asyncio_task
+from replikv.store.lowlevel.watches import calling_through
 
 if TYPE_CHECKING:
     from replikv import etcd, recipes  # noqa: F401  # named in the quoted base classes below
@@ -65,7 +66,7 @@ class Wrapper(BaseWrapper[Caller, WrappedT]):
     def _converting(self, typed: replikv.TypedStore[V]) -> replikv.TypedStore[V]:
         """Return a view of a typed map that converts values in this task, and sends only plain data to the peer."""
         self._caller.check().peer_loop.check_running()
-        return typed._through(self._call)
+        return calling_through(typed, self._call)
 
     @overload
     def _block(self, manager: Callable[[], AbstractAsyncContextManager[V]]) -> AbstractAsyncContextManager[V]: ...

@@ -22,6 +22,7 @@ from replikv.cluster.states import State
 from replikv.errors import OutcomeUnknownError, UnavailableError
 from replikv.process.logs import get_logger
 from replikv.process.servers import uwsgi
+from replikv.store.lowlevel.runs import pinned
 
 __all__ = ["BoundedAccess"]
 
@@ -67,7 +68,7 @@ class BoundedAccess:
             if time.monotonic() >= deadline:
                 raise UnavailableError("the cluster is still starting; try again, and check for a quorum if this lasts")
             time.sleep(STARTUP_POLL_S)
-        return Store(cluster._caller, cluster._wrapped.store._pinned())._for_read()
+        return Store(cluster._caller, pinned(cluster._wrapped.store))._for_read()
 
     def fresh_store(self, deadline: float) -> replikv.Store:
         """Like :meth:`store`, but unless the replica is following a leader, wait until it has caught up."""

@@ -10,6 +10,8 @@ from replikv.blocking.base import Wrapper
 from replikv.store.arguments import check_mapping
 from replikv.store.hints import Hints
 from replikv.store.leases import HeldLease, Keep
+from replikv.store.lowlevel.records import survives_clear
+from replikv.store.lowlevel.watches import calling_through, underlying_store
 from replikv.store.typed.typed import TypedStore
 
 __all__ = ["Map"]
@@ -108,7 +110,7 @@ class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]
         """
         missing = object()
         for key in reversed(cast("Any", self)):
-            if cast("Any", self._wrapped)._survives_clear(key):
+            if survives_clear(underlying_store(cast("Any", self._wrapped)), key):
                 continue
             value = self.pop(key, missing)
             if value is not missing:  # otherwise another caller deleted it first
@@ -142,7 +144,7 @@ class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]
             return self._call(left_s, function, *args, **kwargs)
 
         try:
-            method(typed._through(call)).send(None)
+            method(calling_through(typed, call)).send(None)
         except StopIteration as stop:
             return cast("T", stop.value)
         raise AssertionError("a typed map's method must await nothing but its calls to the store")

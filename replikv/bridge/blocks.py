@@ -22,6 +22,7 @@ from replikv.peer.requests.outcomes import Outcome
 from replikv.process.callers import current_user, may_wait, repeatable, without_waiting
 from replikv.process.holders import Holder
 from replikv.store.leases import Lease, held_leases
+from replikv.store.lowlevel.leases import expiry_of, holder_of, until_lost_s
 
 __all__ = ["Block", "BodyEnd", "in_context", "run_as"]
 
@@ -130,12 +131,12 @@ class Block:
         self.peer_loop.yield_gil()
         remaining_s = math.inf
         for lease in self._leases:
-            remaining_s = min(remaining_s, lease._left_s())
+            remaining_s = min(remaining_s, until_lost_s(lease))
         return remaining_s
 
     def expiry(self) -> ReplikvError | None:
         """If one of the context manager's leases has expired, return its error, and otherwise None. Thread-safe."""
-        return next((lease._reason() for lease in self._leases if not lease._left_s() and lease._overdue), None)
+        return next((error for lease in self._leases if (error := expiry_of(lease)) is not None), None)
 
     def leave(self, end: BodyEnd = BodyEnd.DONE, error: BaseException | None = None) -> None:
         """Report that the body has exited. Thread-safe.
@@ -228,7 +229,7 @@ class Block:
                 async with self._manager() as self._value:
                     entering.close()
                     self._leases = tuple(held_leases().get(trio.lowlevel.current_task(), ()))
-                    self.holder = self._leases[-1]._holder if self._leases else None
+                    self.holder = holder_of(self._leases[-1]) if self._leases else None
                     self._started.set()
                     await self._run_body()
         except trio.Cancelled:  # the process is exiting

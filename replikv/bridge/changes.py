@@ -12,6 +12,7 @@ import trio
 from replikv.errors import SchemaError
 from replikv.process.callers import check_may_wait
 from replikv.store.change import Change
+from replikv.store.lowlevel.watches import narrowed
 from replikv.store.typed.typed import TypedWatch
 from replikv.store.watches.watch import Watch
 
@@ -73,7 +74,7 @@ def take_change(watch: Watch[Any]) -> Change:
 def _try_narrow(watch: Watch[Any], change: Change) -> Change:
     if isinstance(watch, TypedWatch):
         with contextlib.suppress(SchemaError):
-            typed = watch._narrow(change)
+            typed = narrowed(watch, change)
             if typed.previous is not None or change.previous is None:
                 return typed
     return change

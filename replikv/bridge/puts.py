@@ -12,6 +12,8 @@ from replikv.machine.commands import encode_put
 from replikv.peer.peer import Peer
 from replikv.peer.requests.proposals import Proposal
 from replikv.store.arguments import refusal
+from replikv.store.lowlevel.runs import replicator_of
+from replikv.store.lowlevel.writes import encoded_key, encoded_value
 from replikv.store.store import MAP, Store
 
 if TYPE_CHECKING:
@@ -56,8 +58,8 @@ def begin_put(call: Call, end: Callable[[Call, Any, BaseException | None], None]
     store: Store
     store, key, value = call.args
     try:
-        payload = encode_put(store._key(key), store._value(key, value), 0)
-        put = cast("Peer", store._replicator).propose_as(_Put, MAP, payload, call)
+        payload = encode_put(encoded_key(store, key), encoded_value(store, key, value), 0)
+        put = cast("Peer", replicator_of(store)).propose_as(_Put, MAP, payload, call)
     except Exception:  # nothing was proposed, and the fallback task will raise the same error
         return False
     if put is not None:

@@ -19,6 +19,7 @@ from replikv.cluster.lifecycle import Lifecycle
 from replikv.cluster.states import Use
 from replikv.errors import AddressError, DataDirInUseError
 from replikv.process.logs import get_logger
+from replikv.store.lowlevel.watches import report_failure
 from replikv.store.watches.hub import WatchHub
 
 __all__ = ["Entry", "SharedRun", "in_failure_report", "shut_down_all"]
@@ -128,9 +129,7 @@ class SharedRun:
 
 async def _tell_subscriptions(hub: WatchHub, failure: Exception, delivered: trio.Event) -> None:
     in_failure_report.set(True)
-    async with trio.open_nursery() as nursery:
-        for subscription in hub.subscriptions.copy():
-            nursery.start_soon(subscription._report_failure, failure)
+    await report_failure(hub, failure)
     hub.subscriptions.clear()
     delivered.set()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Generic, TypeVar, cast
 
 import trio
@@ -12,6 +13,7 @@ from replikv.bridge.changes import Inbox, take_change
 from replikv.bridge.wrappers import BaseCaller, BaseWrapper
 from replikv.errors import SchemaError
 from replikv.store.change import Change
+from replikv.store.lowlevel.watches import close_watch, narrowed
 from replikv.store.typed.typed import TypedChange, TypedWatch
 from replikv.store.watches.watch import Watch, closed_error
 
@@ -41,7 +43,7 @@ class BaseWatch(BaseWrapper[CallerT, Watch[C_co]], Generic[CallerT, C_co]):
         self._caller.check()
         if self._finalize is None:
             # ``__del__`` would run even for a closed watch, and swallow exceptions raised by signal handlers.
-            self._finalize = weakref.finalize(self, self._peer_loop.call_soon, self._wrapped._close)
+            self._finalize = weakref.finalize(self, self._peer_loop.call_soon, partial(close_watch, self._wrapped))
             # At program exit, closing the watch would raise an exception in a daemon thread that is waiting for it.
             self._finalize.atexit = False
 
@@ -56,7 +58,7 @@ class BaseWatch(BaseWrapper[CallerT, Watch[C_co]], Generic[CallerT, C_co]):
         if not isinstance(self._wrapped, TypedWatch) or isinstance(change, TypedChange):
             return cast("C_co", change)
         try:
-            return cast("C_co", self._wrapped._narrow(change))
+            return cast("C_co", narrowed(self._wrapped, change))
         except (KeyboardInterrupt, SystemExit):  # a signal that interrupts a slow validator must not lose the change
             self._changes.items.appendleft(change)
             raise
@@ -74,7 +76,7 @@ class BaseWatch(BaseWrapper[CallerT, Watch[C_co]], Generic[CallerT, C_co]):
     def close(self) -> None:
         """Close the watch, so that iterating over it raises ClosedResourceError. Idempotent and thread-safe."""
         self._is_closed = True
-        self._peer_loop.call_soon(self._wrapped._close)
+        self._peer_loop.call_soon(partial(close_watch, self._wrapped))
         self._changes.items.clear()
         if self._finalize is not None:
             self._finalize.detach()

@@ -14,7 +14,7 @@ from replikv.cluster.runner import Runner
 from replikv.cluster.states import Use
 from replikv.process.forked import exit_child
 from replikv.process.forks import ProcessLocal
-from replikv.store.store import Store
+from replikv.store.lowlevel.runs import linked_store
 
 __all__ = ["ClusterBase"]
 
@@ -25,7 +25,7 @@ class ClusterBase(ProcessLocal):
     def __init__(self, runner: Runner) -> None:
         self._runner = runner
         self._lifecycle = Lifecycle(runner)
-        self._store = Store._linked(runner.link)
+        self._store = linked_store(runner.link)
         # Each task's open ``async with`` blocks, innermost last.
         self._blocks: dict[trio.lowlevel.Task, list[contextlib.AsyncExitStack]] = {}
 

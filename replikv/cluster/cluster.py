@@ -40,6 +40,7 @@ from replikv.settings import Settings
 from replikv.storage.backups import Backup
 from replikv.storage.locations import BackupLocation
 from replikv.store.leadership import Leadership, LeadershipRound, lead
+from replikv.store.lowlevel.runs import pinned
 from replikv.store.store import Store
 from replikv.transport.base import Transport
 
@@ -464,7 +465,7 @@ class Cluster(ClusterBase):
         harmless = self._runner.notices() if notices else []
         if self._runner.peer is not None:
             with contextlib.suppress(ClusterClosedError):
-                store = self.store._pinned()
+                store = pinned(self.store)
                 findings += job_findings(store, is_current=self._runner.is_current)
                 harmless += job_notices(store) if notices else []
         # A holder that did not stop usually follows from another problem, such as a job's timeout, so it comes later.
@@ -598,7 +599,7 @@ class Cluster(ClusterBase):
             ConfigurationError: An argument is invalid.
             ClusterClosedError: The cluster is not running.
         """
-        return lead(self.store._pinned(), name, self._open_peer().node_id, ttl_s)
+        return lead(pinned(self.store), name, self._open_peer().node_id, ttl_s)
 
     async def lead(
         self,

@@ -12,6 +12,7 @@ import trio
 from replikv.errors import ClusterClosedError
 from replikv.peer.replicator import Replicator
 from replikv.process.logs import get_logger
+from replikv.store.lowlevel.watches import hung_callbacks
 from replikv.store.store import Store
 
 __all__ = ["Listener", "Listeners"]
@@ -79,8 +80,7 @@ class Listeners:
 
     def notices(self) -> list[str]:
         """Return a message for each of the first few subscriptions whose callback has hung. Thread-safe."""
-        subscriptions = {} if (current := self._current) is None else current[1]._hub.subscriptions.copy()
-        return [notice for each in subscriptions if (notice := each._notice())][:NOTICES_MAX]
+        return [] if (current := self._current) is None else hung_callbacks(current[1])[:NOTICES_MAX]
 
     def forget_run(self) -> None:
         """Release the peer, which has stopped and cancelled the listeners."""

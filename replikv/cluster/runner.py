@@ -59,6 +59,7 @@ from replikv.process.threads import run_in_thread
 from replikv.project.directory import LOCAL_NODE_DIR, STATE_DIR
 from replikv.storage.ownership import data_directory
 from replikv.store.link import Link, Run
+from replikv.store.lowlevel.runs import linked_store
 from replikv.store.orphaned_leases import revoke_orphaned_leases
 from replikv.store.store import Store
 from replikv.store.watches.hub import WatchHub
@@ -376,7 +377,7 @@ class Runner:
                 self.hub = WatchHub(peer, runs_callbacks=self.runs_callbacks)
                 bindings = self.registrations.bindings
                 run = Run(peer, self.hub, bindings.attach(peer), bindings)
-                self.store = Store._linked(Link.pinned_to(run))
+                self.store = linked_store(Link.pinned_to(run))
                 self.link.attach(run)
                 if peer.orphaned_leases:
                     revoke = partial(revoke_orphaned_leases, self.store, peer, peer.confirm_orphaned_leases)

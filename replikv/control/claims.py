@@ -25,6 +25,9 @@ from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.store.claim_keys import named_lease
 from replikv.store.contenders import Claim, Contenders
 from replikv.store.leases import INTERVAL_MAX_S, Lease
+from replikv.store.lowlevel.leases import abandon, last_renewal
+from replikv.store.lowlevel.lines import check_claim, renew_claim
+from replikv.store.lowlevel.runs import replicator_of
 from replikv.store.store import Store
 
 __all__ = ["Caller", "ClientClaim"]
@@ -65,9 +68,9 @@ class ClientClaim:
                         )
                     await contenders.wait_turn(claim)
                     if resumable:
-                        await self._store._replicator.disown_lease(claim.lease.id)
+                        await replicator_of(self._store).disown_lease(claim.lease.id)
                         await self._report(claim)  # if this is cancelled, nothing was sent, and the lease is revoked
-                        claim.lease._abandon()
+                        abandon(claim.lease)
                         break
                     held = True
                     await self._send({"token": claim.token, "key": claim.key})
@@ -78,7 +81,7 @@ class ClientClaim:
                 if held or not wait:
                     raise
                 # The cluster was unreachable, so our queue position is lost. Rejoin at the back of the queue.
-        await self._keep(claim.key, claim.token, claim.lease.id, claim.lease._sent, tied=True)
+        await self._keep(claim.key, claim.token, claim.lease.id, last_renewal(claim.lease).sent, tied=True)
 
     async def resume(self, key: Any, token: Any, *, tied: bool) -> None:
         """Hold a resumable claim that was acquired in an earlier call, until this call is cancelled."""
@@ -91,21 +94,21 @@ class ClientClaim:
     async def _keep(self, key: str, token: int, lease_id: int, renewed_at: float, *, tied: bool) -> None:
         """Renew a claim's lease and report each renewal. With ``tied``, a disconnect releases the claim."""
         store, caller = self._store, self._caller
-        replicator = store._replicator
+        replicator = replicator_of(store)
         ttl_s = replicator.replica.map.leases.table.get(lease_id, 0) / 1000
         # This lease's block is never entered, so it has no deadline here. The client enforces the deadline.
         lease = Lease(replicator, store.revoke_lease, lease_id, ttl_s, renewed_at)
         claim, contenders = Claim(key, token, lease), Contenders(store, key, ttl_s)
-        contenders._check(claim)  # never renew or revoke another holder's lease
+        check_claim(contenders, claim)  # never renew or revoke another holder's lease
         try:
             async with contenders.guard(claim):
                 while True:
                     new_leader = replicator.lease_holders.new_leader
                     with contextlib.suppress(UnavailableError):
-                        await lease._renew()
-                        await contenders._attach_again(claim)  # if it was overwritten while no peer was watching
+                        await renew_claim(contenders, claim)  # its key may have been overwritten in between
                         await self._report(claim)
-                        with trio.move_on_at(lease._sent + min(lease._span_s / RENEWALS, INTERVAL_MAX_S)):
+                        renewal = last_renewal(lease)
+                        with trio.move_on_at(renewal.sent + min(renewal.span_s / RENEWALS, INTERVAL_MAX_S)):
                             await new_leader.wait()
         finally:
             if caller.has_cancelled or (tied and caller.has_disconnected):
@@ -116,7 +119,8 @@ class ClientClaim:
                     raise ReplikvError("the cluster did not confirm the release; the lock will expire instead")
 
     async def _report(self, claim: Claim) -> None:
-        await self._send({"token": claim.token, "key": claim.key, "until_s": claim.lease._expires - self._began})
+        until_s = last_renewal(claim.lease).expires - self._began
+        await self._send({"token": claim.token, "key": claim.key, "until_s": until_s})
 
     def _describe_holder(self, owner: Any, lease: int | None) -> str:
         if owner not in (None, ""):  # an etcd client's lock has an empty value

@@ -21,7 +21,8 @@ from replikv.machine.values import decode_value
 from replikv.store.arguments import check_count, check_text
 from replikv.store.claim_keys import is_named_after
 from replikv.store.leadership import PREFIX as LEADING
-from replikv.store.lowlevel.records import newest_changes, records
+from replikv.store.lowlevel.records import is_claim, newest_changes, records
+from replikv.store.lowlevel.runs import replicator_of
 from replikv.store.store import Store
 
 __all__ = ["describe_record", "holders", "node_of", "recent_changes", "search"]
@@ -103,7 +104,7 @@ def node_of(store: Store, lease: int) -> str | None:
 
     Return None if this replica got the lease from a snapshot, or if that process's session has been evicted.
     """
-    replica = store._replicator.replica
+    replica = replicator_of(store).replica
     session = replica.sessions.table.get(replica.map.leases.requested_by.get(lease, 0))
     return session.node_id.decode(errors="replace") if session else None
 
@@ -119,7 +120,7 @@ async def holders(store: Store) -> list[dict[str, Any]]:
         for key, record in _contenders(store, prefix):
             name, _, contender = key.removeprefix(prefix).rpartition("/")
             value, created, _, _, lease = unpack_record(record)
-            if name and value is not None and store._is_claim(key):
+            if name and value is not None and is_claim(store, key):
                 owner = to_json(decode_value(value)) if len(value) <= INLINE_VALUE_BYTES else None
                 described = {"token": created, "owner": owner, "node": node_of(store, lease)}
                 queues.setdefault(name, []).append((created, contender, described))

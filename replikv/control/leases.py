@@ -9,6 +9,7 @@ import trio
 
 from replikv.control.protocol import LEASES_MAX
 from replikv.errors import ConfigurationError, ReplikvError
+from replikv.store.lowlevel.runs import replicator_of
 from replikv.store.store import Store
 
 __all__ = ["describe_leases"]
@@ -24,7 +25,7 @@ async def describe_leases(store: Store, ids: Any) -> list[dict[str, Any]]:
     """Implement the ``leases`` call."""
     if type(ids) is not list or len(ids) > LEASES_MAX or not all(type(one) is int and 0 < one < 2**64 for one in ids):
         raise ConfigurationError(f"ids must be a list of at most {LEASES_MAX} lease IDs")
-    replicator = store._replicator
+    replicator = replicator_of(store)
     remaining_s: dict[int, float] = {}
 
     async def query(lease: int) -> None:

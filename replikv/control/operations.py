@@ -49,6 +49,8 @@ from replikv.store.entry import Entry
 from replikv.store.leadership import candidates
 from replikv.store.leases import KEEP, Keep
 from replikv.store.lowlevel.records import versions
+from replikv.store.lowlevel.runs import pinned, settings_of
+from replikv.store.lowlevel.writes import encoded_value, operations_max
 from replikv.store.txn import Compare, Delete, Put
 
 if TYPE_CHECKING:
@@ -258,7 +260,7 @@ class Operations:
         Each description has the ``id`` and ``remaining_s``, which is 0 if the lease is gone and null if the leader did
         not answer. ``key_lease`` is true if the lease is known to come from a write with a TTL, so no holder renews it.
         """
-        return await describe_leases(self._cluster.store._pinned(), ids)
+        return await describe_leases(pinned(self._cluster.store), ids)
 
     # -- bound settings ------------------------------------------------------------------------------------------------
 
@@ -286,7 +288,9 @@ class Operations:
         store, gone = self._cluster.store, set(map(str, deleted or ()))
         if gone:
             await store.barrier()
-        writes = {key: None if key in gone else store._value(key, from_json(value)) for key, value in values.items()}
+        writes = {
+            key: None if key in gone else encoded_value(store, key, from_json(value)) for key, value in values.items()
+        }
         self._bindings.check(writes, deletions=True)
 
     async def as_written(self, values: dict[str, Any], literals: dict[str, Any]) -> dict[str, Any]:
@@ -336,7 +340,7 @@ class Operations:
         return await self._settings().undo(keys, {} if revisions is None else revisions, keep_ttl=keep_ttl)
 
     def _settings(self) -> LiveSettings:
-        return LiveSettings(self._cluster.store._pinned(), self._bindings)
+        return LiveSettings(pinned(self._cluster.store), self._bindings)
 
     def _masked(self, found: dict[str, Any], is_secret: IsSecret | None) -> dict[str, Any]:
         """If this entry or change has a secret, redact its values and its size. Thread-safe."""
@@ -393,7 +397,7 @@ class Operations:
         def shown(entry: Entry) -> Any:
             return self._all_for_display([_entry(entry) | {"key": prefix + entry.key}])[0]["value"]
 
-        await list_services(self._cluster.store._pinned(), prefix, self._send, shown)
+        await list_services(pinned(self._cluster.store), prefix, self._send, shown)
 
     async def drain_service(
         self, service: str, address: str, ttl_s: float | None = None, prefix: str = ""
@@ -461,7 +465,7 @@ class Operations:
         await claim.resume(key, token, tied=tied)
 
     async def _client_claim(self, *, resumable: bool) -> ClientClaim:
-        claim = ClientClaim(self._cluster.store._pinned(), self._send, self._caller)
+        claim = ClientClaim(pinned(self._cluster.store), self._send, self._caller)
         if resumable:
             await self._send({"workers": self._lifecycle.runner._worker is not None})
         return claim
@@ -487,12 +491,12 @@ class Operations:
     async def limits(self) -> dict[str, int]:
         """Return the size limits for keys, values and updates."""
         store = self._cluster.store
-        settings = store._settings
+        settings = settings_of(store)
         return {
             "key_bytes_max": settings.key_bytes_max,
             "value_bytes_max": settings.value_bytes_max,
             "command_bytes_max": settings.command_bytes_max,
-            "operations_per_command_max": store._operations_max(),
+            "operations_per_command_max": operations_max(store),
         }
 
     async def doctor(self, jobs: bool = True) -> Sequence[str]:

@@ -51,6 +51,8 @@ from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import lease_of, mod_revision_of
 from replikv.machine.values import decode_value
 from replikv.masking import HIDDEN
+from replikv.store.lowlevel.records import keyspace_of
+from replikv.store.lowlevel.writes import encoded_value
 from replikv.store.store import Store
 from replikv.store.txn import Compare, Delete, Put
 
@@ -90,7 +92,7 @@ class LiveSettings:
 
     @property
     def _keyspace(self) -> Keyspace:
-        return self._store._keyspace()
+        return keyspace_of(self._store)
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
@@ -370,7 +372,7 @@ class LiveSettings:
         writes: dict[str, bytes | None] = {}
         for key, value in values.items():
             try:
-                writes[key] = data = None if value is MISSING else self._store._value(key, value)
+                writes[key] = data = None if value is MISSING else encoded_value(self._store, key, value)
             except EncodingError as exc:
                 errors[key] = "this value cannot be stored" if self._bindings.hides(key) else str(exc)
             else:

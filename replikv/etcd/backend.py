@@ -49,6 +49,7 @@ from replikv.etcd.users import Users
 from replikv.etcd.values import ValueCodec
 from replikv.live_settings.attribution import AUTHOR_CHARACTERS_MAX, Attribution, attributed
 from replikv.machine.reserved_keys import RESERVED_PREFIX
+from replikv.store.lowlevel.runs import pinned
 
 __all__ = [
     "COMPACTED",
@@ -140,7 +141,7 @@ class Backend:
         self.nursery = nursery
         """The nursery for tasks that are shared between calls."""
         self.users = users
-        self.store = cluster.store._pinned().scoped(prefix)
+        self.store = pinned(cluster.store).scoped(prefix)
         self.prefix = prefix
         self._hidden = hidden_prefixes(prefix)
         self._visible = KeySet(prefix, self.visible_ranges(KeyRange("", None, is_single=False)))

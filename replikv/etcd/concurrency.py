@@ -41,6 +41,8 @@ from replikv.etcd.rpc import (
     UnlockRequest,
     UnlockResponse,
 )
+from replikv.store.lowlevel.lines import line_of
+from replikv.store.lowlevel.records import is_claim, is_key_lease
 
 __all__ = ["ElectionService", "LockService"]
 
@@ -171,11 +173,11 @@ class _WaitQueue:
     def _counts(self, key: str) -> bool:
         """Return whether a key is a contender. A client may name its key as it likes, but always grants it a lease."""
         lease = self._store.entry(key).lease
-        return (lease is not None and not self._store._is_key_lease(lease)) or self._store._is_claim(key)
+        return (lease is not None and not is_key_lease(self._store, lease)) or is_claim(self._store, key)
 
     def first(self) -> Entry | None:
         """Return the contender at the front of the queue, according to the local replica."""
-        with self._contenders._line() as line:
+        with line_of(self._contenders) as line:
             key = line.first(lambda key: self._counts(key) and not self._backend.hides(key))
         return None if key is None else self._store.entry(key)
 
@@ -191,7 +193,7 @@ class _WaitQueue:
         joined = await self._store.txn([Compare.create_revision(key, "==", 0)], [*puts, Get(key)], [Get(key)])
         entry: Entry = joined.results[-1]
         try:
-            with self._contenders._line() as line:
+            with line_of(self._contenders) as line:
                 while ahead := line.nearest(entry.create_revision, 1, self._counts):
                     await self._contenders.wait_gone([*ahead, key])
                     if key not in self._store or self._store.entry(key).create_revision != entry.create_revision:

@@ -25,6 +25,8 @@ from replikv.etcd.rpc import (
 )
 from replikv.machine import commands
 from replikv.peer.cluster_settings import NEEDS_COMMANDS
+from replikv.store.lowlevel.runs import replicator_of
+from replikv.store.lowlevel.writes import run_command
 
 __all__ = ["LeaseService"]
 
@@ -90,7 +92,7 @@ class LeaseService:
             )
         with peer.announcements.announcing(NEEDS_COMMANDS):
             await peer.wait_commands(NEGATIVE_IDS_VERSION)
-        result = await self._store._run(commands.encode_grant_chosen(decode_lease(lease), ttl_s * 1000))
+        result = await run_command(self._store, commands.encode_grant_chosen(decode_lease(lease), ttl_s * 1000))
         if not commands.decode_grant_chosen_result(result):
             raise LeaseExistsError(f"lease {lease} already exists")
         return lease
@@ -124,7 +126,7 @@ class LeaseService:
 
     async def _time_to_live(self, request: LeaseTimeToLiveRequest, context: Context) -> EncodedChunks:
         backend, lease = self._backend, decode_lease(request.id)
-        _, ttl_ms, left_ms = await self._store._replicator.query_lease(lease, renew=False) if lease else (0, 0, 0)
+        _, ttl_ms, left_ms = await replicator_of(self._store).query_lease(lease, renew=False) if lease else (0, 0, 0)
         names: list[str] = []
         if ttl_ms and request.keys:
             await self._store.barrier()

@@ -19,6 +19,7 @@ from replikv.etcd.keys import prefix_range
 from replikv.etcd.lease_keys import KeySet
 from replikv.etcd.sizes import check_size
 from replikv.etcd.users import Prefixes, User, Users
+from replikv.store.lowlevel.runs import pinned
 
 __all__ = ["Permissions"]
 
@@ -35,7 +36,7 @@ class Permissions:
     """Authorizes the requests of a gateway's users."""
 
     def __init__(self, cluster: Cluster, prefix: str, users: Users) -> None:
-        self._store = cluster.store._pinned()
+        self._store = pinned(cluster.store)
         self._peer = cluster._open_peer()
         self._prefix = prefix
         self._users = users

@@ -17,6 +17,7 @@ from replikv.etcd.limits import Account
 from replikv.etcd.rpc import RangeRequest, RangeResponse, SortOrder, SortTarget
 from replikv.machine.record import RECORD_HEADER, Record
 from replikv.store.entry import entry_of
+from replikv.store.lowlevel.records import scan_range
 
 __all__ = ["Scan", "count_entries", "encode_range", "encode_records", "entries_of", "is_key_ordered", "read_records"]
 
@@ -66,7 +67,7 @@ def read_records(
     """
 
     def scan_store(part: KeyRange, reverse: bool) -> Iterator[tuple[str, Record]]:
-        return backend.store._scan("", part.start, part.stop, reverse, None, _revision_of(request)).items()
+        return scan_range(backend.store, part.start, part.stop, reverse=reverse, revision=_revision_of(request)).items()
 
     limit = request.limit if is_key_ordered(request) and request.limit > 0 else None
     reverse = is_key_ordered(request) and request.sort_order == SortOrder.DESCEND

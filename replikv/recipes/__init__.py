@@ -1,7 +1,7 @@
 """Recipes: locks, elections, queues and other coordination tools built on the replicated map.
 
-They use replikv's public API, so you can copy one as the starting point for your own. Jobs and the service registry
-also share internal keys with the CLI.
+They use replikv's public API, and the internal ``store/lowlevel/`` for speed and to outlive a restart of the cluster.
+To build your own, start from ``Contenders``.
 """
 
 from replikv.recipes.barrier import Barrier, Passage

@@ -15,6 +15,9 @@ from replikv import Claim, Contenders, Store
 from replikv.process.callers import check_may_wait, current_user, holder_and_enclosing, may_wait
 from replikv.process.unentered import must_enter_untested
 from replikv.recipes.arguments import check_seconds
+from replikv.store.lowlevel.leases import holding
+from replikv.store.lowlevel.lines import any_contenders, counting, line_of, wait_behind
+from replikv.store.lowlevel.records import scope_of
 
 __all__ = ["Acquirable", "Holders"]
 
@@ -92,18 +95,18 @@ class Holders:
         with self.non_reentrant():
             if nowait:
                 await self._store.barrier()
-                _check_free(contenders._any(limit, behind))  # fail early if possible, to avoid the cost of a lease
+                _check_free(any_contenders(contenders, limit, behind))  # failing early avoids the cost of a lease
             elif not may_wait():
                 await self._store.barrier()
-                if contenders._any(limit, behind):
+                if any_contenders(contenders, limit, behind):
                     check_may_wait()
             async with contenders.join(value, kind=kind) as claim:
                 if nowait:
-                    with contenders._line(behind) as line:
-                        _check_free(line.nearest(claim.token, limit, contenders._counts))
-                await contenders._wait_behind(claim, limit, behind)
-                name = f"the holder of {self._store._prefix + contenders.prefix.rstrip('/')!r}"
-                with claim.lease._holding(name, claim.key, is_permanent=self._is_permanent):
+                    with line_of(contenders, behind) as line:
+                        _check_free(line.nearest(claim.token, limit, counting(contenders)))
+                await wait_behind(contenders, claim, limit, behind)
+                name = f"the holder of {scope_of(self._store) + contenders.prefix.rstrip('/')!r}"
+                with holding(claim.lease, name, claim.key, is_permanent=self._is_permanent):
                     yield claim
 
 

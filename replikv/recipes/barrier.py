@@ -12,6 +12,8 @@ from replikv.recipes.acquiring import Holders
 from replikv.recipes.arguments import check_count
 from replikv.recipes.changes import wait_changed
 from replikv.recipes.names import recipe_prefix
+from replikv.store.lowlevel.leases import acquiring
+from replikv.store.lowlevel.lines import counting, line_of
 
 __all__ = ["Barrier", "Passage"]
 
@@ -109,12 +111,12 @@ class Barrier:
             async with self._contenders.join() as claim:
                 passage = await self._pass(claim)
                 yield passage
-            contenders = self._contenders
+            contenders, counts = self._contenders, counting(self._contenders)
 
             def is_inside(key: str) -> bool:
-                return contenders._counts(key) and _is_inside(self._store.entry(key), claim, passage)
+                return counts(key) and _is_inside(self._store.entry(key), claim, passage)
 
-            with contenders._line() as line:
+            with line_of(contenders) as line:
                 await line.wait(
                     claim.token,
                     None if claim.key in self._store else ("leaving", passage.generation),  # see _is_inside
@@ -124,11 +126,12 @@ class Barrier:
 
     async def _pass(self, claim: Claim) -> Passage:
         store, contenders, parties = self._store, self._contenders, self._parties
+        counts = counting(contenders)
 
         def is_waiting(key: str) -> bool:
-            return contenders._counts(key) and store.entry(key).value is None
+            return counts(key) and store.entry(key).value is None
 
-        with claim.lease._acquiring(), contenders._line() as line:
+        with acquiring(claim.lease), line_of(contenders) as line:
             # First let earlier generations pass. From then on, the number of parties ahead can only decrease.
             await line.wait(
                 claim.token,

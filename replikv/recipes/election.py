@@ -14,6 +14,9 @@ from replikv.process.callers import check_may_wait, repeatable
 from replikv.process.unentered import must_enter_if_tested
 from replikv.recipes.acquiring import Holders
 from replikv.recipes.names import recipe_prefix
+from replikv.store.lowlevel.leases import start_cleanup_timeout
+from replikv.store.lowlevel.lines import counting, line_of
+from replikv.store.lowlevel.runs import pinned
 
 __all__ = ["Elected", "Election", "Leader", "Leaders"]
 
@@ -69,7 +72,7 @@ class Elected:
         """
         self._store.check_thread()
         self._scope.cancel()
-        self.claim.lease._start_cleanup_timeout()
+        start_cleanup_timeout(self.claim.lease)
         if not self._ended.is_set():
             check_may_wait()
         await self._ended.wait()
@@ -94,11 +97,11 @@ class Leaders:
 
     async def __anext__(self) -> Leader | None:
         """Return the current leader on the first call, and wait for the next change on later calls."""
-        self._store = self._store._pinned()  # like a watch, the iteration ends with the run in which it began
+        self._store = pinned(self._store)  # like a watch, the iteration ends with the run in which it began
         self._store.check_thread()
         await trio.lowlevel.checkpoint()
         while True:
-            with contextlib.suppress(CompactedError), self._contenders._line():  # kept for leader_of to reuse
+            with contextlib.suppress(CompactedError), line_of(self._contenders):  # kept for leader_of to reuse
                 async with self._store.watch(self._contenders.prefix, previous=False) as changes:
                     while (leader := leader_of(self._store, self._contenders)) == self._last_yielded and self._begun:
                         await anext(changes)
@@ -145,7 +148,7 @@ class Election:
         try:
             async with self._holders.hold(value) as claim:
                 with trio.CancelScope() as scope:
-                    elected = Elected(self._store._pinned(), claim, scope)
+                    elected = Elected(pinned(self._store), claim, scope)
                     yield elected
         finally:
             if elected is not None:
@@ -170,8 +173,8 @@ class Election:
 
 def leader_of(store: Store, contenders: Contenders) -> Leader | None:
     """Return the leader according to the local replica: the first candidate in the queue, or None if there is none."""
-    with contenders._line() as line:
-        key = line.first(contenders._counts)
+    with line_of(contenders) as line:
+        key = line.first(counting(contenders))
     if key is None:
         return None
     entry = store.entry(key)

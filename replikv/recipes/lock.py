@@ -7,6 +7,7 @@ from typing import Any
 from replikv import Store
 from replikv.recipes.acquiring import Acquirable
 from replikv.recipes.names import recipe_prefix
+from replikv.store.lowlevel.lines import any_contenders, counting, line_of
 
 __all__ = ["Lock"]
 
@@ -58,7 +59,7 @@ class Lock(Acquirable):
 
     def locked(self) -> bool:
         """Return whether the lock is held, according to the local replica. The answer can change at any moment."""
-        return bool(self._holders.contenders._any(1))
+        return bool(any_contenders(self._holders.contenders, 1))
 
     async def wait_released(self) -> None:
         """Wait until the current holder and all current waiters have released the lock, without acquiring it.
@@ -68,6 +69,6 @@ class Lock(Acquirable):
         """
         await self._store.barrier()
         contenders, token = self._holders.contenders, self._store.revision + 1
-        with contenders._line() as line:
-            while ahead := line.nearest(token, 1, contenders._counts):
+        with line_of(contenders) as line:
+            while ahead := line.nearest(token, 1, counting(contenders)):
                 await contenders.wait_gone(ahead)

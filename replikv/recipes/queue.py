@@ -61,6 +61,7 @@ from replikv import (
     Txn,
     ValueTooLargeError,
 )
+from replikv.masking import error_text
 from replikv.process.callers import current_user, may_wait
 from replikv.process.logs import get_logger
 from replikv.process.unentered import must_enter_untested
@@ -71,6 +72,8 @@ from replikv.recipes.queue_backoff import delay_retry
 from replikv.recipes.queue_items import PADDING, FreeItems
 from replikv.recipes.queue_line import WaitingLine
 from replikv.recipes.queue_numbers import ItemNumbers
+from replikv.store.lowlevel.leases import acquiring
+from replikv.store.lowlevel.runs import masked_error, run_local
 
 __all__ = ["DeadItem", "Delivery", "Queue", "QueueStatistics"]
 
@@ -288,10 +291,11 @@ class Queue:
         self._line = WaitingLine(store, self._prefix, self._free)
         # Consumers use a copy of this queue that is pinned to the current run. Their deliveries, and the state below,
         # therefore never carry over to a later run or a forked child.
-        self._pinned: Callable[[], Queue] = store._run_local(
+        self._pinned: Callable[[], Queue] = run_local(
+            store,
             lambda pinned: Queue(
                 pinned, name, visibility_s=visibility_s, max_deliveries=max_deliveries, retry_after_s=retry_after_s
-            )
+            ),
         )
         # Only the task that holds this lock watches for new items. This process's other tasks wait for the lock.
         self._watch_lock = trio.StrictFIFOLock()
@@ -491,7 +495,7 @@ class Queue:
             leave: list[Operation] = []
             if wait and may_wait() and self._free.count() - len(self._reserved) <= self._line.length():
                 try:
-                    with lease._acquiring():
+                    with acquiring(lease):
                         leave.append(await self._line.wait_turn(lease))
                 finally:
                     self._wake()
@@ -516,7 +520,7 @@ class Queue:
         Return None if other processes claimed the candidates first, or the item was dead-lettered instead. ``leave``
         removes the consumer from the line, whatever the outcome.
         """
-        with lease._acquiring():
+        with acquiring(lease):
             dead = await self._unused_number(self._dead, number)
         if number not in self._free:
             return None  # another process has claimed or acknowledged it since the reservation
@@ -526,7 +530,7 @@ class Queue:
         for plan in reversed(plans[:-1]):
             command = Txn(plan.txn.compares, plan.txn.then, [command])
         try:
-            with lease._acquiring(undo=lambda: self._give_back(plans)):
+            with acquiring(lease, undo=lambda: self._give_back(plans)):
                 result = await self._store.txn(command.compares, [*command.then, *leave], [*command.otherwise, *leave])
         except (ValueTooLargeError, QuotaExceededError) as exc:
             if len(plans) > 1:
@@ -538,7 +542,7 @@ class Queue:
                     f"{exc}. Until then, queue {self.name!r} cannot be drained, because taking an item adds two keys"
                 ) from None
             if leave:
-                with lease._acquiring():
+                with acquiring(lease):
                     await self._store.txn((), leave)
             return await self._attempt(number, lease)
         for plan in plans:
@@ -548,7 +552,7 @@ class Queue:
                     self._log_dead_letter(plan.number, plan.deliveries, None)
                     return None
                 if self._items + plan.number not in self._store:  # deleted right after the claim
-                    with lease._acquiring():
+                    with acquiring(lease):
                         await self._give_back([plan])
                     return None
                 return Claim(self._claims + plan.number, result.revision, lease), plan
@@ -602,7 +606,7 @@ class Queue:
         with claim.lease.cleanup(), contextlib.suppress(ReplikvError, KeyError):
             self._claimants.entry_of(claim)
             if self._max_deliveries is not None and failures >= self._max_deliveries:
-                reason = None if error is None else self._store._error_text(repr(error))[:ERROR_CHARACTERS_MAX]
+                reason = None if error is None else masked_error(self._store, repr(error))[:ERROR_CHARACTERS_MAX]
                 dead = await self._unused_number(self._dead, number)
                 txn = self._dead_letter([delivery.fence], number, dead, count, reason)
                 if await self._store.txn(txn.compares, [Delete(claim.key), *txn.then]):
@@ -685,7 +689,7 @@ class Queue:
             number = key[len(self._dead) :]
             failures = self._store.local.get(self._failures + number, {})
             if isinstance(error := failures.get("error"), str):  # an earlier release may have stored a password
-                error = self._store._error_text(error, is_stored=True)
+                error = error_text(error)
             found.append(DeadItem(int(number), item, failures.get("deliveries"), error))
         return found
 

@@ -11,6 +11,8 @@ from typing import Final
 
 from replikv import Claim, LeaseExpiredError, Put, QuotaExceededError, Store
 from replikv.recipes.queue_items import PADDING
+from replikv.store.lowlevel.leases import abandon
+from replikv.store.lowlevel.writes import ttl_min_s
 
 __all__ = ["delay_retry"]
 
@@ -27,7 +29,7 @@ async def delay_retry(store: Store, claim: Claim, deliveries: int, delay_s: floa
     Invariant: a full quota changes the delay but never skips it. An outage that fails enough items to fill the quota
     would otherwise use up their deliveries within seconds.
     """
-    delay_s = min(max(delay_s, store._ttl_min_s()), DELAY_MAX_S)
+    delay_s = min(max(delay_s, ttl_min_s(store)), DELAY_MAX_S)
     revision = store.entry(claim.key).mod_revision
 
     async def attach(lease: int) -> None:
@@ -43,7 +45,7 @@ async def delay_retry(store: Store, claim: Claim, deliveries: int, delay_s: floa
     with contextlib.suppress(QuotaExceededError):  # keys with a TTL have a quota of their own
         await store.replace(claim.key, deliveries, revision=revision, ttl_s=delay_s)
         return
-    claim.lease._abandon()  # the last resort, because the next consumer may need this lease's place in the quota
+    abandon(claim.lease)  # the last resort, because the next consumer may need this lease's place in the quota
     await attach(claim.lease.id)
 
 

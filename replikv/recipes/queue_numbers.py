@@ -22,6 +22,7 @@ from replikv import (
 )
 from replikv.process.logs import get_logger
 from replikv.recipes.queue_items import PADDING, span_of
+from replikv.store.lowlevel.writes import operations_max
 
 __all__ = ["ItemNumbers"]
 
@@ -92,7 +93,7 @@ class ItemNumbers:
     async def _create(self, numbers: range, items: list[Any]) -> bool:
         """Store the items, or return False if one of the numbers is in use."""
         values = {f"{self._items}{number:020}": item for number, item in zip(numbers, items, strict=True)}
-        if len(values) + GUARD_OPERATIONS <= self._store._operations_max():
+        if len(values) + GUARD_OPERATIONS <= operations_max(self._store):
             unused = [
                 Compare.version(None, "==", 0, **span_of(prefix, numbers)) for prefix in (self._items, self._dead)
             ]

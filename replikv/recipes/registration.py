@@ -30,6 +30,9 @@ from replikv.process import servers
 from replikv.process.logs import get_logger
 from replikv.recipes.changes import wait_changed
 from replikv.services.drains import EndpointKeys
+from replikv.store.lowlevel.leases import acquiring
+from replikv.store.lowlevel.runs import showing_notice
+from replikv.store.lowlevel.writes import check_put
 
 __all__ = ["Registration"]
 
@@ -84,7 +87,7 @@ class Registration:
         self._store.check_thread()
         async with self._writing:
             if not self._lease:
-                self._store._check_put(self._key, metadata := dict(metadata), self._ttl_s)
+                check_put(self._store, self._key, metadata := dict(metadata), self._ttl_s)
                 self.metadata = metadata
                 return
             before, self.metadata = self.metadata, dict(metadata)
@@ -115,14 +118,14 @@ class Registration:
         With ``wait``, the task starts once the first attempt has succeeded, and raises that attempt's error.
         """
         if not wait:
-            self._store._check_put(self._key, self.metadata, self._ttl_s)
+            check_put(self._store, self._key, self.metadata, self._ttl_s)
             task_status.started()
         with self._listing:
             while True:
                 try:
                     async with self._store.lease(self._ttl_s) as lease:
                         if not self._lease:
-                            with lease._acquiring():
+                            with acquiring(lease):
                                 await self._put_key(lease)
                         if wait:
                             wait = False
@@ -208,6 +211,6 @@ class Registration:
             f" ends, if it has one, or you run: replikv services resume {shlex.join(words)}"
         )
         self._log.warning("service drained", service=self.service, address=self.address, reason=reason)
-        with self._store._showing_notice(reason):
+        with showing_notice(self._store, reason):
             while keys.is_drained:
                 await wait_changed(self._store, keys.record, since=self._store.revision)

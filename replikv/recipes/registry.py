@@ -19,6 +19,8 @@ from replikv.recipes.names import check_store, recipe_prefix
 from replikv.recipes.registration import Registration
 from replikv.services.drains import EndpointKeys
 from replikv.services.endpoints import is_endpoint
+from replikv.store.lowlevel.records import choose_key
+from replikv.store.lowlevel.runs import pinned, run_local
 
 __all__ = ["Balancer", "Endpoint", "EndpointWatch", "NoEndpointError", "Registration", "ServiceRegistry"]
 
@@ -247,7 +249,7 @@ class EndpointWatch:
 
     async def __anext__(self) -> list[Endpoint]:
         """Return the current endpoints on the first call, and wait for the next change on later calls."""
-        self._store = self._store._pinned()  # like a watch, the iteration ends with the run in which it began
+        self._store = pinned(self._store)  # like a watch, the iteration ends with the run in which it began
         self._store.check_thread()
         if self._last_yielded is None:
             await trio.lowlevel.checkpoint()
@@ -317,7 +319,7 @@ class Balancer:
         self._service = service
         self._prefix = recipe_prefix(self._store, "services", service)
         self._retry_after_s = retry_after_s
-        self._rotation = store._run_local(_Rotation)
+        self._rotation = run_local(store, _Rotation)
 
     def pick(self) -> Endpoint:
         """Return the next endpoint. Raise NoEndpointError if the service has none.
@@ -364,7 +366,7 @@ class Balancer:
             if not self._random_start:
                 start = "\0"
             elif is_plain and where is None:
-                start = self._store._choose_key(prefix, secrets.randbelow).removeprefix(prefix)
+                start = choose_key(self._store, prefix, secrets.randbelow).removeprefix(prefix)
             else:
                 start = secrets.choice([endpoint.address for endpoint in eligible("")] or [""])
         yield from eligible(start)

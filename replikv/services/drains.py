@@ -18,6 +18,9 @@ from replikv.errors import ConfigurationError, OutcomeUnknownError, ValueTooLarg
 from replikv.machine.reserved_keys import DRAINS_PREFIX
 from replikv.store.entry import Entry
 from replikv.store.grants import not_granted
+from replikv.store.lowlevel.records import scope_of
+from replikv.store.lowlevel.runs import pinned, replicator_of
+from replikv.store.lowlevel.writes import check_ttl, encoded_key
 from replikv.store.store import Store
 from replikv.store.transact import Transaction
 from replikv.store.txn import Compare
@@ -49,14 +52,14 @@ class EndpointKeys:
             )
         # str.__str__ returns the value of a string enum member.
         self.service, self.address = str.__str__(service), str.__str__(address)
-        self.root = Store._linked(store._pinned()._link)
-        self.scope = store._prefix
+        self.root = pinned(store, unscoped=True)
+        self.scope = scope_of(store)
         self.endpoint = f"{self.scope}services/{self.service}/{self.address}"
         self.record = PREFIX + self.endpoint
         self.undrained: list[Compare] = []
         """The conditions for creating the endpoint's key."""
         with contextlib.suppress(ValueTooLargeError):  # a record that cannot be stored cannot exist
-            self.root._key(self.record)
+            encoded_key(self.root, self.record)
             self.undrained.append(Compare.version(self.record, "==", 0))
 
     @property
@@ -68,8 +71,8 @@ class EndpointKeys:
         """Implement :meth:`ServiceRegistry.drain`."""
         root, lease = self.root, None
         if ttl_s is not None:
-            root._ttl_ms(ttl_s)
-        root._key(self.record)
+            check_ttl(root, ttl_s)
+        encoded_key(root, self.record)
         while True:  # repeats only if the record changes meanwhile
             await root.barrier()
             self._check_registered(root)
@@ -104,7 +107,7 @@ class EndpointKeys:
         """
         if (entry := _entry(source, self.endpoint)) is None:
             return
-        leases = self.root._replicator.replica.map.leases
+        leases = replicator_of(self.root).replica.map.leases
         if entry.lease is None or entry.lease in leases.numbers or entry.lease in leases.key_leases:
             raise ConfigurationError(
                 f"{self.endpoint!r:.200} cannot be drained: register() did not list it, so nothing would list it again"

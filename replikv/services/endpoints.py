@@ -6,6 +6,7 @@ import re
 from typing import Any, Final
 
 from replikv.store.entry import Entry
+from replikv.store.lowlevel.records import may_be_ttl
 from replikv.store.store import Store
 
 __all__ = ["is_endpoint"]
@@ -33,7 +34,7 @@ def is_endpoint(store: Store, entry: Entry) -> bool:
         return False
     is_leased = entry.lease is not None and isinstance(value, dict | str | bytes)
     return (
-        (is_leased and (not store._may_be_ttl(entry.lease or 0) or _has_address(address[0]) or _has_address(value)))
+        (is_leased and (not may_be_ttl(store, entry.lease or 0) or _has_address(address[0]) or _has_address(value)))
         or re.search(r":\d+(/|$)|://", address[0]) is not None
         or (isinstance(value, dict) and (not value or "Addr" in value))
         or (isinstance(value, str) and '"Addr"' in value)

@@ -3,9 +3,11 @@
 Stores, scopes, typed maps and recipes belong to a Cluster, and outlive its runs. That rests on three rules:
 
 1. They reach the peer only through the cluster's :class:`Link`, and keep nothing that came from a run.
-2. A recipe that needs local state, such as a mutex, keeps it in the :class:`Run` (see ``Store._run_local``).
+2. A recipe that needs local state, such as a mutex, keeps it in the :class:`Run` (see ``run_local``).
 3. Anything that is *held*, such as a lease or a delivery, uses a store that is pinned to the run that granted it (see
-   ``Store._pinned``). It therefore cannot act through a later run, or through that of a forked child.
+   ``pinned``). It therefore cannot act through a later run, or through that of a forked child.
+
+Both functions are in ``lowlevel/runs.py``.
 """
 
 from __future__ import annotations

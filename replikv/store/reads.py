@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, ValuesView
+from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from typing import Any
 
 from replikv.errors import ClusterClosedError
@@ -13,11 +13,9 @@ from replikv.machine.record import Record, value_of
 from replikv.machine.reserved_keys import visible_parts
 from replikv.machine.value_cache import fill_cell, reserve_cell
 from replikv.machine.values import decode_value
-from replikv.peer.leases.blocks import PEER_CHOSEN_IDS
 from replikv.peer.replicator import Replicator
 from replikv.process.forks import ProcessLocal
 from replikv.store.arguments import RAISE, check_count, check_key, range_of
-from replikv.store.claim_keys import is_claim, survives_clear
 from replikv.store.entry import Entry, entry_of
 from replikv.store.hints import Hints
 from replikv.store.link import Link
@@ -266,38 +264,6 @@ class LocalReads(Hints, ProcessLocal):
                 f"{exc}. A subscription needs a running cluster; to register a callback at import time, use"
                 " @cluster.on_change(key) instead"
             ) from None
-
-    def _choose_key(self, prefix: str, choose: Callable[[int], int]) -> str:
-        """Return the key under a prefix whose index is ``choose(count)``, or the prefix if there is none. O(log n)."""
-        keys = KeyRange(prefix=self._prefix + prefix)
-
-        def read(keyspace: Keyspace) -> str:
-            count = keyspace.count(keys)
-            return keyspace.key_at(keys, choose(count))[len(self._prefix) :] if count else prefix
-
-        return read_consistent(self._replicator, read, lambda _: prefix)
-
-    def _survives_clear(self, key: str) -> bool:
-        return survives_clear(self._replicator.replica, self._prefix + key)
-
-    def _is_key_lease(self, lease: int) -> bool:
-        """Return whether a write with ``ttl_s`` created this lease, at command version 5 or later. Thread-safe.
-
-        A lease that has ended since the caller read its key counts too, because its kind is no longer known.
-        """
-        leases = self._replicator.replica.map.leases
-        return lease in leases.key_leases or lease not in leases.table
-
-    def _may_be_ttl(self, lease: int) -> bool:
-        """Like :meth:`_is_key_lease`, but include TTLs from before version 5, which look like lazy leases with one key.
-
-        A key on the lazy lease of a lock or leadership shares it with the claim.
-        """
-        attachments = self._replicator.replica.keyspace.attachments
-        return (lease in PEER_CHOSEN_IDS and attachments.count(lease) <= 1) or self._is_key_lease(lease)
-
-    def _is_claim(self, key: str) -> bool:
-        return is_claim(self._replicator.replica, self._prefix + key)
 
     def _keyspace(self) -> Keyspace:
         replicator = (self._link.run or self._link.resolve()).replicator

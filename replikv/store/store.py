@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import struct
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, TypeVar, TypeVarTuple
 
@@ -118,40 +118,8 @@ class Store(LocalReads):
         self._key_bytes_max = self._settings.key_bytes_max
         self._value_bytes_max = self._settings.value_bytes_max
 
-    def _pinned(self) -> Store:
-        """Return the same view, tied to the latest run. Raises ClusterClosedError instead of starting the cluster."""
-        return Store._linked(Link.pinned_to(self._link.latest()), self._prefix)
-
-    def _error_text(self, error: BaseException | str, *, is_stored: bool = False) -> str:
-        """Return an error as text without the cluster's secrets. Thread-safe.
-
-        An error that ``is_stored`` is only checked for passwords in URLs, which is fast enough for a long listing.
-        """
-        return error_text(error, () if is_stored else self._link.bindings or ())
-
-    def _run_local(self, create: Callable[[Store], T]) -> Callable[[], T]:
-        """Return a function that returns one object per run, which ``create`` makes from a pinned store.
-
-        The run keeps the object for as long as the function is alive, so the object must not refer to the function.
-        """
-        key = partial(create)  # unique, even if several callers pass the same class
-
-        def get() -> T:
-            state = self._link.latest().local_state
-            value: T = state[key] if key in state else state.setdefault(key, create(self._pinned()))
-            return value
-
-        return get
-
-    @contextlib.contextmanager
-    def _showing_notice(self, text: str) -> Iterator[None]:
-        """Show a notice in this process's ``doctor()`` for the duration of a ``with`` block."""
-        notices = self._link.latest().notices
-        notices.append(text)
-        try:
-            yield
-        finally:
-            notices.remove(text)
+    def _error_text(self, error: BaseException | str) -> str:
+        return error_text(error, self._link.bindings or ())
 
     @property
     def _hub(self) -> WatchHub:
@@ -783,7 +751,7 @@ class Store(LocalReads):
         """
         self.check_thread()
         ttl_ms, sent, replicator = self._ttl_ms(ttl_s), trio.current_time(), self._replicator
-        revoke = self._pinned().revoke_lease
+        revoke = Store._linked(Link.pinned_to(self._link.latest()), self._prefix).revoke_lease
         if lazy and (chosen := choose_lease_id(replicator)):
             await trio.lowlevel.checkpoint_if_cancelled()
             grant = partial(replicator.propose_detached, MAP, commands.encode_grant_chosen(chosen, ttl_ms))
@@ -950,13 +918,6 @@ class Store(LocalReads):
             data = encoder.setting(key, value, exc)
         encoder.check([(self._prefix + key, data)])
         return data
-
-    def _check_put(self, key: str, value: Any, ttl_s: float) -> None:
-        """Raise the errors of a put with a TTL that need no round trip."""
-        self._replicator.check_open()
-        self._ttl_ms(ttl_s)
-        self._key(key)
-        self._value(key, value)
 
     def _operations_max(self) -> int:
         """Return the cluster-wide limit on changes per command, which may differ from this peer's settings."""

@@ -157,10 +157,10 @@ def test_only_layers_above_the_cluster_import_the_top_level_package() -> None:
             assert layer_of[module.split("/")[0].removesuffix(".py")] > layer_of["cluster"], module
 
 
+@pytest.mark.completeness
 @pytest.mark.parametrize("module", [module for module in MODULES if module.startswith("recipes/")])
 def test_recipes_import_only_public_names(module: str) -> None:
-    """Recipes import only public names of ``replikv`` and other recipes, except for a few utilities that know
-    nothing of peers. So applications can write their own."""
+    """They may also import each other, ``store/lowlevel/``, and a few utilities that are unaware of peers."""
     own = {name for name in imports_of(module) if name.split(".")[0] == "replikv"}
     own -= {
         "replikv.process.logs",
@@ -175,7 +175,8 @@ def test_recipes_import_only_public_names(module: str) -> None:
         "replikv.process.servers.uwsgi",
         "replikv.process.servers.uwsgi.stop_signals_unblocked",
     }
-    own = {name for name in own if not name.startswith(("replikv.process.callers", "replikv.process.unentered"))}
+    modules = "replikv.masking", "replikv.process.callers", "replikv.process.unentered", "replikv.store.lowlevel."
+    own = {name for name in own if not name.startswith(modules)}
     if module in ("recipes/registry.py", "recipes/registration.py"):  # their keys are shared with the CLI
         own = {name for name in own if not name.startswith(("replikv.services.", "replikv.process.servers"))}
         own -= {"replikv.process"}

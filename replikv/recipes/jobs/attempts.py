@@ -21,6 +21,7 @@ from replikv.recipes.jobs.spans import RunSpan
 from replikv.recipes.jobs.threads import call_in_new_thread, drop_broken_connections
 from replikv.recipes.jobs.validity import Validity, cancelled_by_clock
 from replikv.recipes.runs import Run
+from replikv.store.lowlevel.leases import holder_of, start_cleanup_timeout
 
 __all__ = ["Attempt", "Awaiter", "describe_error"]
 
@@ -132,7 +133,7 @@ class Attempt:
         """Set ``run.lost`` and cancel an async function. If the function has not started yet, it never will."""
         self.validity.end()
         self._scope.cancel()
-        self.validity.lease._start_cleanup_timeout()
+        start_cleanup_timeout(self.validity.lease)
 
     async def wait_until_timeout(self) -> None:
         """Wait until the function has finished or timed out.
@@ -201,7 +202,7 @@ class Attempt:
 
     def _release_holder(self) -> None:
         """Call this after each change to :attr:`is_active`, in the thread that made the change."""
-        if not self.is_active and (holder := self.validity.lease._holder) is not None:
+        if not self.is_active and (holder := holder_of(self.validity.lease)) is not None:
             holder.end()
 
     # -- where the function runs ---------------------------------------------------------------------------------------

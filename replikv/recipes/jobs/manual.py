@@ -23,6 +23,8 @@ from replikv.recipes.jobs.live import LiveSchedule
 from replikv.recipes.jobs.spans import RunSpan
 from replikv.recipes.jobs.validity import Validity, cancelled_by_clock
 from replikv.recipes.runs import Run
+from replikv.store.lowlevel.leases import acquiring
+from replikv.store.lowlevel.runs import pinned
 
 __all__ = ["claim_run", "finish_by_clock", "traced", "unfenced_run"]
 
@@ -65,9 +67,9 @@ async def claim_run(job: Job, cluster: Cluster, ttl_s: float) -> AsyncGenerator[
 
     If the job's timeout expires, the block is cancelled and raises TimeoutError.
     """
-    store, error = cluster.store._pinned(), None
+    store, error = pinned(cluster.store), None
     async with store.lease(ttl_s, lazy=True) as lease:
-        with lease._acquiring():
+        with acquiring(lease):
             attempt, run = await _claim(job, cluster, lease)
         try:
             async with trio.open_nursery() as nursery:

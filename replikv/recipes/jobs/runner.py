@@ -23,6 +23,7 @@ from replikv.recipes.jobs.candidates import Candidates, Rank
 from replikv.recipes.jobs.job import Job
 from replikv.recipes.jobs.live import LiveSchedule
 from replikv.recipes.runs import Run
+from replikv.store.lowlevel.leases import abandon
 
 __all__ = ["RETRY_S", "JobRunner", "Process", "Step"]
 
@@ -301,7 +302,7 @@ class JobRunner:
         """Try to record the outcome of a run that was interrupted, and return whether that was its final outcome."""
         lease = attempt.validity.lease
         if is_active := attempt.is_active:
-            lease._abandon()  # so that the next run cannot start until the lease has expired
+            abandon(lease)  # so that the next run cannot start until the lease has expired
         with lease.cleanup(), contextlib.suppress(ReplikvError):
             self._log_outcome(await records.record_outcome(self._store, attempt, release=not is_active))
             return not is_active

@@ -21,6 +21,7 @@ from replikv.recipes.jobs.job import Job
 from replikv.recipes.jobs.manual import claim_run
 from replikv.recipes.jobs.runner import Process
 from replikv.recipes.runs import Run
+from replikv.store.lowlevel.runs import pinned
 
 __all__ = ["Scheduler"]
 
@@ -92,7 +93,7 @@ class Scheduler:
     def is_open(self) -> bool:
         """Whether the cluster is running in this process. Thread-safe."""
         try:
-            len(self._cluster.store._pinned())
+            len(pinned(self._cluster.store))
         except ClusterClosedError:
             return False
         return True

@@ -23,6 +23,7 @@ from replikv.process.callers import running_loop
 from replikv.process.expiring import ExpiringEvent
 from replikv.recipes.jobs.job import Job
 from replikv.recipes.runs import Run
+from replikv.store.lowlevel.leases import holder_of, new_holder
 
 __all__ = ["FENCE_S", "Validity", "cancelled_by_clock"]
 
@@ -63,8 +64,8 @@ class Validity:
             if self.until_lost_s():
                 self.began = self.now()
                 self.deadline = self.began + job.timeout_s
-                self.lease._new_holder(
-                    f"job {job.name!r}", job.keys.running, is_permanent=job.is_permanent and is_cancellable
+                new_holder(
+                    self.lease, f"job {job.name!r}", job.keys.running, is_permanent=job.is_permanent and is_cancellable
                 )
         return self.began is not None
 
@@ -83,7 +84,7 @@ class Validity:
         if not self._is_cancelled:
             self._is_cancelled = True
             task.cancel()
-            if (holder := self.lease._holder) is not None:
+            if (holder := holder_of(self.lease)) is not None:
                 holder.keep_cancelling(task)
 
     def _until_lost_s(self) -> float:

@@ -1,22 +1,40 @@
-"""Lets the control socket inspect the map's records without decoding their values, which may be large.
+"""Reads the local replica's records without decoding their values, which may be large, and classifies keys and leases.
 
-All of these functions run in the cluster's event loop.
+These functions run in the cluster's event loop, unless they are marked as thread-safe.
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from replikv.errors import CompactedError
+from replikv.machine.keyspace import Keyspace
+from replikv.machine.ranges import KeyRange
 from replikv.machine.record import Record
 from replikv.machine.reserved_keys import visible_parts
+from replikv.peer.leases.blocks import PEER_CHOSEN_IDS
+from replikv.store import claim_keys
 from replikv.store.arguments import check_count, check_text, range_of
 from replikv.store.scans import Scan
+from replikv.store.seqlock import read_consistent
 from replikv.store.store import Store
 
-__all__ = ["newest_changes", "records", "versions"]
+
+def scope_of(store: Store) -> str:
+    """Return the prefix that a scope adds to its keys. Thread-safe."""
+    return store._prefix
+
+
+def keyspace_of(store: Store) -> Keyspace:
+    """Return the whole map's records, or raise ClusterClosedError. Installing a snapshot replaces this object."""
+    return store._keyspace()
+
+
+def scan_range(store: Store, start: str | None, stop: str | None, *, reverse: bool, revision: int | None) -> Scan:
+    """Start a scan of a range in a scope. The keys that it yields include the scope's prefix."""
+    return store._scan("", start, stop, reverse, None, revision)
 
 
 def records(
@@ -41,3 +59,42 @@ def newest_changes(store: Store, limit: int) -> Iterator[tuple[str, Record]]:
     revisions = (next(keyspace.changes_since(before))[1] for before in reversed(range(keyspace.revision)))
     with contextlib.suppress(CompactedError):
         yield from itertools.islice((change[:2] for changes in revisions for change in reversed(changes)), limit)
+
+
+def choose_key(store: Store, prefix: str, choose: Callable[[int], int]) -> str:
+    """Return the key under a prefix whose index is ``choose(count)``, or the prefix if there is none. Thread-safe."""
+    keys = KeyRange(prefix=store._prefix + prefix)
+
+    def read(keyspace: Keyspace) -> str:
+        count = keyspace.count(keys)
+        return keyspace.key_at(keys, choose(count))[len(store._prefix) :] if count else prefix
+
+    return read_consistent(store._replicator, read, lambda _: prefix)
+
+
+def is_claim(store: Store, key: str) -> bool:
+    """Return whether a key is named after a lease that still exists. Thread-safe."""
+    return claim_keys.is_claim(store._replicator.replica, store._prefix + key)
+
+
+def survives_clear(store: Store, key: str) -> bool:
+    """Return whether clearing the map spares a key, as it does those of locks. Thread-safe."""
+    return claim_keys.survives_clear(store._replicator.replica, store._prefix + key)
+
+
+def is_key_lease(store: Store, lease: int) -> bool:
+    """Return whether a write with ``ttl_s`` created this lease, at command version 5 or later. Thread-safe.
+
+    A lease that has ended since the caller read its key counts too, because its kind is no longer known.
+    """
+    leases = store._replicator.replica.map.leases
+    return lease in leases.key_leases or lease not in leases.table
+
+
+def may_be_ttl(store: Store, lease: int) -> bool:
+    """Like :func:`is_key_lease`, but include TTLs from before version 5, which look like lazy leases with one key.
+
+    A key on the lazy lease of a lock or leadership shares it with the claim.
+    """
+    attachments = store._replicator.replica.keyspace.attachments
+    return (lease in PEER_CHOSEN_IDS and attachments.count(lease) <= 1) or is_key_lease(store, lease)

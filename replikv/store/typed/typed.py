@@ -63,7 +63,7 @@ class TypedChange(Change, Generic[T]):
     previous_entry: TypedEntry[T] | None = dataclasses.field(default=None, repr=False, compare=False)
 
 
-class _StoreCall(Protocol):
+class StoreCall(Protocol):
     """Calls an async method of the untyped store in the peer's event loop."""
 
     def __call__(self, method: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> Awaitable[T]: ...
@@ -131,19 +131,11 @@ class TypedStore(LocalReads, Generic[T]):
 
     __slots__ = ("_call", "_schema", "_store")
 
-    def __init__(self, store: Store, schema: Schema[T], call: _StoreCall = operator.call) -> None:
+    def __init__(self, store: Store, schema: Schema[T], call: StoreCall = operator.call) -> None:
         super().__init__(store._link, store._prefix)
         self._store = store
         self._schema = schema
         self._call = call
-
-    def _through(self, call: _StoreCall) -> TypedStore[T]:
-        """Return a view whose methods run in the application's own thread, and reach the peer through ``call``.
-
-        Converting a value runs the application's validators, which may be slow or need their caller's context. A method
-        that converts values therefore awaits nothing but ``_call``, and is in ``CONVERTING`` in tools/generate_apis.py.
-        """
-        return TypedStore(self._store, self._schema, call)
 
     def __repr__(self) -> str:
         return f"<TypedStore {self._prefix!r} of {self._schema.record_class.__qualname__}>"
