@@ -7,13 +7,14 @@ import contextlib
 import importlib
 import inspect
 import re
+import sys
 
 from monitoring.log_events import PACKAGE, logged_events
 
 from replikv import Cluster
 from replikv.prometheus import ClusterCollector
+from support.public_modules import CITED, PUBLIC, public_names_of
 
-MODULES = [f"replikv{api}{part}" for api in ("", ".aio", ".blocking") for part in ("", ".recipes", ".etcd")]
 PROTOCOLS = re.compile(r"__(a?(enter|exit|iter|next)|(get|set|del)item|contains|len|reversed)__")
 
 
@@ -25,9 +26,19 @@ def with_parameters(name, value):
                 yield f"{name}({parameter.name}=)"
 
 
+def importable(names):
+    """Yield the modules that can be imported. A release lacks the newer ones, and some need an extra."""
+    for name in names:
+        try:
+            yield importlib.import_module(name)
+        except ImportError as error:
+            sys.stderr.write(f"NOTE {name} in {PACKAGE} is not listed: {error}\n")
+
+
 def public_names():
-    for module in map(importlib.import_module, MODULES):
-        for export in module.__all__:
+    yield from (module.__name__ for module in importable(CITED))
+    for module in importable(PUBLIC):
+        for export in [name for name in public_names_of(module) if hasattr(module, name)]:
             name, value = f"{module.__name__}.{export}", getattr(module, export)
             if not inspect.isclass(value):
                 yield from with_parameters(name, value)

@@ -1,44 +1,15 @@
-"""The pages of the API reference, as autodoc directives. They list every name in the public packages' ``__all__``."""
+"""The pages of the API reference, as autodoc directives. tools/public_modules.toml lists their modules."""
 
 from __future__ import annotations
 
 import importlib
 import inspect
+import tomllib
 from collections.abc import Iterable, Iterator
+from pathlib import Path
 
-APIS = {"asyncio": "replikv.aio", "threads": "replikv.blocking", "trio": "replikv"}
-
-INTEGRATIONS = [
-    "replikv.web",
-    "replikv.web.django",
-    "replikv.prometheus",
-    "replikv.opentelemetry",
-    "replikv.openfeature",
-    "replikv.limits",
-    "replikv.control.client",
-    "replikv.offline.locations",
-    "replikv.offline.recover",
-    "replikv.offline.restore",
-]
-
-TESTING = [
-    "replikv.testing",
-    "replikv.testing.peers",
-    "replikv.testing.thread_peers",
-    "replikv.testing.machine_suite",
-    "replikv.testing.transport_suite",
-    "replikv.testing.proxy",
-    "replikv.testing.simulated_disk",
-    "replikv.testing.traces",
-    "replikv.testing.linearizability",
-    "replikv.testing.watch_validation",
-]
-
-ONLY = {
-    "replikv.offline.recover": {"recover", "Recovery", "Recovered", "Survivor"},
-    "replikv.offline.restore": {"restore", "check_backup", "export_map", "import_map", "ExportedLines", "Restored"},
-}
-"""The public names of the modules that also export names for replikv's own use."""
+PUBLIC = tomllib.loads((Path(__file__).parents[1] / "public_modules.toml").read_text("utf-8"))
+APIS, INTEGRATIONS, TESTING = PUBLIC["apis"], PUBLIC["integrations"], PUBLIC["testing"]
 
 FIRST = ["Cluster", "Store", "Schedule", "Lock", "Settings"]
 """The names that readers look for most. They come first on their page, and the rest are sorted."""
@@ -52,7 +23,7 @@ def heading(title: str, line: str) -> str:
 def exported(module: str) -> dict[str, object]:
     """Return a module's public objects by name."""
     imported = importlib.import_module(module)
-    public = ONLY.get(module, imported.__all__)
+    public = PUBLIC["only"].get(module, imported.__all__)
     names = sorted(public, key=lambda name: (FIRST.index(name) if name in FIRST else len(FIRST), name))
     return {name: getattr(imported, name) for name in names}
 
@@ -99,7 +70,7 @@ def pages() -> Iterator[tuple[str, str]]:
     """Yield the name and the text of each page."""
     for api, package in APIS.items():
         text = heading(f"{api} API", "=")
-        for module in ("", ".recipes", ".etcd"):
+        for module in PUBLIC["api_modules"]:
             own = [name for name in exported(package + module) if not is_shared(module, name)]
             text += section(package + module, own)
         yield api, text
