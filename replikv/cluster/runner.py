@@ -30,13 +30,7 @@ from replikv.cluster.workers.connectivity import ConnectivityCheck
 from replikv.cluster.workers.local import acquire_local_slot
 from replikv.cluster.workers.reports import worker_socket
 from replikv.cluster.workers.reserve import acquire_with_reserve
-from replikv.cluster.workers.slots import (
-    HostedPeer,
-    WorkerSlots,
-    acquire_slot,
-    is_taken_over,
-)
-from replikv.cluster.workers.sockets import remove_host_socket
+from replikv.cluster.workers.slots import WorkerSlots, acquire_slot, is_taken_over
 from replikv.cluster.workers.waiting import start_worker
 from replikv.control.protocol import control_path, startup_path
 from replikv.control.server import serve_control
@@ -49,10 +43,10 @@ from replikv.errors import (
 from replikv.jobs.status import log_stuck_jobs
 from replikv.machine.base import StateMachine
 from replikv.peer.bootstrap.enrollment import NoClusterError
+from replikv.peer.membership.readiness import HostPeer
 from replikv.peer.peer import Peer
 from replikv.process.exception_groups import sole_error
 from replikv.process.logs import get_logger
-from replikv.process.servers.frameworks import is_command
 from replikv.process.servers.gunicorn import worker_owner
 from replikv.process.stalls import current_stall_detector
 from replikv.process.threads import run_in_thread
@@ -63,7 +57,6 @@ from replikv.store.lowlevel.runs import linked_store
 from replikv.store.orphaned_leases import revoke_orphaned_leases
 from replikv.store.store import Store
 from replikv.store.watches.hub import WatchHub
-from replikv.transport.addresses import parse_address
 from replikv.transport.memory import MemoryTransport
 
 if TYPE_CHECKING:
@@ -170,13 +163,17 @@ class Runner:
         of_recipes = [] if run is None else list(dict.fromkeys(run.notices.copy()))
         return self.registrations.notices() + of_recipes + ([] if peer is None else peer.monitor.notices())
 
-    def _for_workers(self, config: ClusterConfig, template: StateMachine | None) -> tuple[WorkerSlots, Lifecycle]:
+    def _for_workers(self, config: ClusterConfig, template: StateMachine | None) -> WorkerSlots:
         """Create the worker slots and the host's peer. This is done each time the cluster starts."""
-        slots = WorkerSlots(config, self.data_dir, waits=self._mode is not Mode.CONNECTION)
-        host = self._new_host(variants.for_host(replace(config, machine=template), self.data_dir), self)
-        host.runner.startup.must_exist = self._mode is Mode.CONNECTION
-        host.runner.startup.seen_by_worker = slots.host_peer
-        return slots, host
+
+        def new_host(seen: HostPeer) -> Lifecycle:
+            host = self._new_host(variants.for_host(replace(config, machine=template), self.data_dir), self)
+            host.runner.startup.must_exist = is_connection
+            host.runner.startup.seen_by_worker = seen
+            return host
+
+        is_connection = self._mode is Mode.CONNECTION
+        return WorkerSlots(config, self.data_dir, new_host, lambda: self.created_peer, is_connection=is_connection)
 
     def prepare(self, mode: Mode, connect_timeout_s: float, *, is_application: bool, is_heir: bool) -> None:
         """Prepare the next run. Raises ConfigurationError."""
@@ -298,41 +295,18 @@ class Runner:
                 )
             if (host_socket := control_path(data_dir, self._settings.control_socket)) is not None:
                 self.socket = worker_socket(data_dir, slot)
-            slots, self.host = self._for_workers(config, self._machines.template())
+            slots = self._for_workers(config, self._machines.template())
+            self.host = slots.host
             self.host_snapshots = HostSnapshots(self.host, host_socket, self._settings)
             if ConnectivityCheck.supports(config):
-                host = self.host
-                self._connectivity = ConnectivityCheck(config, data_dir, slot, lambda: host.is_running)
-            run_host, when_released = partial(self._run_host, config), self.host.runner.when_released
-            machine = config.machine
-            version = 0 if machine is None or self._mode is Mode.CONNECTION or is_command() else machine.version
-            hosted = HostedPeer(run_host, self.host.open_peer, self._wait_disconnected, when_released, version)
-            async with slots.work(slot, hosted) as startup:
+                self._connectivity = ConnectivityCheck(config, data_dir, slot, lambda: slots.host.is_running)
+            async with slots.work(slot) as startup:
                 try:
                     await self._open_and_run(startup, task_status)
                 except AddressError as exc:
                     if exc.errno == errno.EADDRINUSE:
                         self._first_slot = slot + 1
                     raise
-
-    async def _run_host(self, config: ClusterConfig) -> None:
-        assert self.host is not None
-        if config.single_host and config.address:
-            port = parse_address(config.address).port
-            await run_in_thread(remove_host_socket, self.data_dir, port, self._settings.control_socket)
-        await self.host.run(trio.TASK_STATUS_IGNORED)
-
-    def when_released(self, callback: Callable[[], None]) -> None:
-        """Implement :attr:`HostedPeer.when_released`."""
-        runtime = None if self.stopped_peer is None else self.stopped_peer.supervisor.current
-        if runtime is not None and runtime.driver.persister.abandoned:
-            runtime.driver.persister.storage_unused.add_done_callback(lambda _: callback())
-        else:
-            callback()
-
-    async def _wait_disconnected(self, node_id: str) -> None:
-        if self.created_peer is not None:
-            await self.created_peer.wait_disconnected(node_id)
 
     async def _open_and_run(self, startup: Startup, task_status: trio.TaskStatus[None]) -> None:
         storage = await startup.open_storage()

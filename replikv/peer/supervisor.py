@@ -149,9 +149,7 @@ class Supervisor:
         self.current: Runtime | None = None if storage.identity is None else self._new_runtime()
         """The current runtime, or None until the storage has an identity."""
         self._runtimes_started = 1
-        if (host := config.host) is not None:
-            host.is_needed = lambda: self.access.is_open
-        self.loader = None if host is None else ReferenceLoader(self.replica, system.filesystem(), host)
+        self.loader = None if config.host is None else ReferenceLoader(self.replica, system.filesystem(), config.host)
         """In a worker process, the loader for snapshots in the data directory of the host's peer."""
         self._enrollment = Enrollment(config, transport, self._attributes, self._random, self.loader)
         self.health: HealthTracker | None = None

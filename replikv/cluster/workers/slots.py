@@ -33,10 +33,9 @@ import contextlib
 import fnmatch
 import itertools
 import os
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from dataclasses import dataclass
+from collections.abc import AsyncGenerator, Callable
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 
@@ -44,29 +43,27 @@ from replikv.cluster.config import ClusterConfig, host_and_port
 from replikv.cluster.startup import Startup
 from replikv.cluster.variants import for_learner
 from replikv.cluster.workers.removal import RemovalNote
+from replikv.cluster.workers.sockets import remove_host_socket
 from replikv.errors import ClusterClosedError, ConfigurationError, RemovedError, ReplikvError
 from replikv.peer.membership.readiness import STARTING_TIMEOUTS, HostPeer
 from replikv.peer.peer import Peer
 from replikv.peer.system import SYSTEM
 from replikv.process.exception_groups import leaves, sole_error
 from replikv.process.logs import get_logger
+from replikv.process.servers.frameworks import is_command
 from replikv.process.servers.masters import master_id
 from replikv.process.threads import run_in_thread
 from replikv.raft.membership import ChangeKind, MemberChange
 from replikv.storage.exclusion import peer_answers, try_exclusive_lock
 from replikv.storage.filesystem import File
 from replikv.storage.lease_notes import LeaseNotes
-from replikv.transport.addresses import Address
+from replikv.transport.addresses import Address, parse_address
 from replikv.transport.tls_files import TlsFileError
 
-__all__ = [
-    "HostedPeer",
-    "WorkerSlots",
-    "acquire_slot",
-    "all_slots_free",
-    "is_taken_over",
-    "open_lock",
-]
+if TYPE_CHECKING:
+    from replikv.cluster.lifecycle import Lifecycle
+
+__all__ = ["WorkerSlots", "acquire_slot", "all_slots_free", "is_taken_over", "open_lock"]
 
 TAKEOVER_S: Final = 0.05
 """How often a worker that is disconnected from the host's peer tries to take over running that peer."""
@@ -92,27 +89,22 @@ same host has a port in that range.
 """
 
 
-@dataclass(frozen=True, slots=True)
-class HostedPeer:
-    """The callbacks that a worker uses to run and monitor the host's peer."""
-
-    run: Callable[[], Awaitable[None]]
-    """Run the host's peer in this process until cancelled."""
-    open_peer: Callable[[], Peer]
-    """Return the host's peer. Raises ClusterClosedError unless it is running in this process."""
-    wait_disconnected: Callable[[str], Awaitable[None]]
-    """Wait until the worker's own peer has no connection to the given node."""
-    when_released: Callable[[Callable[[], None]], None] = lambda callback: callback()
-    """Call a function, in any thread, once the stopped peer no longer writes to the data directory."""
-    wanted_version: int = 0
-    """The state machine version whose upgrade this process speeds up, or 0. A command speeds up none."""
-
-
 class WorkerSlots:
-    """The worker slots of one host. Raises ConfigurationError if the host's configuration is incomplete."""
+    """The worker slots of one host. Raises ConfigurationError if the host's configuration is incomplete.
 
-    def __init__(self, config: ClusterConfig, data_dir: Path | None, *, waits: bool = True) -> None:
-        """``waits`` is false for a command, which joins as a guest instead of waiting for a locked directory."""
+    ``new_host`` creates the lifecycle of the host's peer, and ``own_peer`` returns the worker's own peer, if it exists.
+    A connection joins as a guest instead of waiting for a locked directory.
+    """
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        data_dir: Path | None,
+        new_host: Callable[[HostPeer], Lifecycle],
+        own_peer: Callable[[], Peer | None],
+        *,
+        is_connection: bool,
+    ) -> None:
         address = config.address or (config.members or {}).get(config.node_id or "", "")
         if config.node_id is None or data_dir is None or not address:
             raise ConfigurationError(
@@ -120,25 +112,30 @@ class WorkerSlots:
             )
         host_and_port(address, config.transport)
         self._config = config
-        self._waits = waits
+        self._own_peer = own_peer
+        self._is_connection = is_connection
         self._log = get_logger("startup")
         self._node_id = config.node_id
         self._address = address
         self._directory = data_dir / "workers"
-        self.host_peer = HostPeer(config.node_id, address, data_dir)
+        self._host_peer = HostPeer(config.node_id, address, data_dir)
+        self.host = new_host(self._host_peer)
 
     @contextlib.asynccontextmanager
-    async def work(self, number: int, hosted: HostedPeer) -> AsyncGenerator[Startup]:
+    async def work(self, number: int) -> AsyncGenerator[Startup]:
         """Occupy a slot, and run the host's peer whenever no other process does.
 
         Yields the Startup for this worker's own peer. If the ``async with`` block is cancelled, the host's peer keeps
         running until the worker's peer has closed, because it may be the leader that the worker needs to shut down.
         If the host's peer fails, the block is cancelled and raises that exception.
         """
+        machine = self._config.machine
+        # The state machine version whose upgrade this process speeds up, or 0. A command speeds up none.
+        version = 0 if machine is None or self._is_connection or is_command() else machine.version
         try:
             async with trio.open_nursery() as nursery:
                 hosting, watching = trio.CancelScope(shield=True), trio.CancelScope()
-                nursery.start_soon(self._host, hosted, hosting)
+                nursery.start_soon(self._host, version, hosting)
                 nursery.start_soon(self._stop_hosting_when_cancelled, hosting, watching)
                 try:
                     notes = await run_in_thread(SYSTEM.get().lease_notes, self._directory / str(number), "")
@@ -160,7 +157,7 @@ class WorkerSlots:
             listen=None if host.listen is None else self._slot_address(host.listen, number),
             join=[self._address, *(host.members or {}).values(), *host.join],
         )
-        return Startup(config, lease_notes=notes, host=self.host_peer)
+        return Startup(config, lease_notes=notes, host=self._host_peer)
 
     def _slot_address(self, address: str, number: int) -> str:
         """Derive a slot's address from the host's. An address without a port gets the same suffix as the node id."""
@@ -185,20 +182,34 @@ class WorkerSlots:
     # -- the host's peer -----------------------------------------------------------------------------------------------
 
     @trio.lowlevel.enable_ki_protection
-    async def _host(self, hosted: HostedPeer, hosting: trio.CancelScope) -> None:
+    async def _host(self, version: int, hosting: trio.CancelScope) -> None:
         with hosting:
             slot, removal = await run_in_thread(self._open_host_slot)
             try:
                 while not slot.try_lock():
                     await trio.sleep(TAKEOVER_S)
-                    await hosted.wait_disconnected(self._node_id)
+                    if (peer := self._own_peer()) is not None:
+                        await peer.wait_disconnected(self._node_id)
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._remove_vacant, hosted)
-                    if hosted.wanted_version:
-                        nursery.start_soon(self._unblock_upgrade, hosted)
-                    await self._run_unless_removed(hosted, removal)
+                    nursery.start_soon(self._remove_vacant)
+                    if version:
+                        nursery.start_soon(self._unblock_upgrade, version)
+                    await self._run_unless_removed(removal)
             finally:
-                hosted.when_released(slot.close)
+                self._release(slot)
+
+    def _release(self, slot: File) -> None:
+        """Close slot 0, possibly in another thread, once the stopped peer no longer writes to the data directory."""
+        runtime = None if (peer := self.host.runner.stopped_peer) is None else peer.supervisor.current
+        if runtime is not None and runtime.driver.persister.abandoned:
+            runtime.driver.persister.storage_unused.add_done_callback(lambda _: slot.close())
+        else:
+            slot.close()
+
+    @property
+    def _is_host_needed(self) -> bool:
+        """Whether the worker's own peer is open, and may therefore need the host's peer to shut down."""
+        return (peer := self._own_peer()) is not None and peer.access.is_open
 
     @trio.lowlevel.enable_ki_protection
     async def _stop_hosting_when_cancelled(self, hosting: trio.CancelScope, watching: trio.CancelScope) -> None:
@@ -210,22 +221,25 @@ class WorkerSlots:
                 watching.shield = True
                 while not hosting.cancel_called:
                     await trio.sleep(TAKEOVER_S)
-                    if not self.host_peer.is_needed():
+                    if not self._is_host_needed:
                         hosting.cancel()
 
     def _open_host_slot(self) -> tuple[File, RemovalNote]:
         return open_lock(self._directory / "0"), RemovalNote(self._directory.parent)
 
-    async def _run_unless_removed(self, hosted: HostedPeer, removal: RemovalNote) -> None:
+    async def _run_unless_removed(self, removal: RemovalNote) -> None:
         """Run the host's peer. Raises RemovedError if it is removed, or was removed while another worker ran it."""
         await self._wait_for_directory()
         await run_in_thread(removal.check, self._node_id)
+        if self._config.single_host and self._config.address:
+            port, control_socket = parse_address(self._config.address).port, self._config.settings.control_socket
+            await run_in_thread(remove_host_socket, self._directory.parent, port, control_socket)
         try:
-            await hosted.run()
+            await self.host.run(trio.TASK_STATUS_IGNORED)
         except RemovedError:
             # Without both members= and join=, a peer that was removed while its host was down fails too. The operator
             # has restarted that host, so the next worker may rejoin.
-            if self.host_peer.was_member or (self._config.members and self._config.join):
+            if self._host_peer.was_member or (self._config.members and self._config.join):
                 with trio.CancelScope(shield=True):
                     await run_in_thread(removal.write)
             raise
@@ -238,29 +252,27 @@ class WorkerSlots:
         starting gives up after a while, or if it finds the host's peer running. Opening it raises DataDirInUseError.
         """
         settings, began = self._config.settings, trio.current_time()
-        limit_s = STARTING_TIMEOUTS * settings.connect_timeout_s if self._waits else 0.0
-        had_peer = self.host_peer.was_member
+        limit_s = 0.0 if self._is_connection else STARTING_TIMEOUTS * settings.connect_timeout_s
+        had_peer = self._host_peer.was_member
         while await run_in_thread(_is_locked_without_peer, self._directory.parent, settings.control_socket):
-            if self.host_peer.was_member and not had_peer:
+            if self._host_peer.was_member and not had_peer:
                 return
             waited_s = trio.current_time() - began
-            if waited_s >= limit_s and not (self.host_peer.was_member or self.host_peer.is_needed()):
+            if waited_s >= limit_s and not (self._host_peer.was_member or self._is_host_needed):
                 return
             if waited_s >= settings.shutdown_timeout_s:
                 reason = "another process still has the data directory locked; check for a hung or very slow disk"
                 self._log.warning("waiting for the disk", data_dir=str(self._directory.parent), reason=reason)
             await trio.sleep(TAKEOVER_S)
 
-    async def _remove_vacant(self, hosted: HostedPeer) -> None:
+    async def _remove_vacant(self) -> None:
         """Periodically remove from the cluster any workers whose slots have stayed unoccupied."""
         vacant: set[int] = set()
         while True:
             await trio.sleep(VACANT_S)
-            vacant = {
-                number for number in self._members(hosted) if await self._probe(hosted, number, remove=number in vacant)
-            }
+            vacant = {number for number in self._members() if await self._probe(number, remove=number in vacant)}
 
-    async def _unblock_upgrade(self, hosted: HostedPeer) -> None:
+    async def _unblock_upgrade(self, version: int) -> None:
         """Until the state machine's version is active, remove the workers that block it as soon as they have exited.
 
         An upgrade is permanent, so this covers only the workers of this process's own server, which has been reloaded.
@@ -269,28 +281,28 @@ class WorkerSlots:
         while True:
             await trio.sleep(UPGRADE_S)
             with contextlib.suppress(ClusterClosedError):  # not open yet
-                peer = hosted.open_peer()
-                if peer.replica.cluster_settings.versions.machine >= hosted.wanted_version:
+                peer = self.host.open_peer()
+                if peer.replica.cluster_settings.versions.machine >= version:
                     return
                 blocking = peer.supervisor.driver.settings_keeper.blocking_members()
-                for number in self._members(hosted):
+                for number in self._members():
                     is_blocking = f"{self._node_id}.{number}" in blocking and peer.supervisor.caught_up
                     if is_blocking and await run_in_thread(_has_own_mark, self._directory / str(number)):
-                        await self._probe(hosted, number, remove=True)
+                        await self._probe(number, remove=True)
 
-    async def _probe(self, hosted: HostedPeer, number: int, *, remove: bool) -> bool:
+    async def _probe(self, number: int, *, remove: bool) -> bool:
         """Return whether a slot is unoccupied. If it is, optionally try to remove its member."""
         with contextlib.closing(await run_in_thread(open_lock, self._directory / str(number))) as slot:
             if (is_vacant := slot.try_lock()) and remove:
                 with contextlib.suppress(ReplikvError):  # retried in the next scan
                     removal = MemberChange(ChangeKind.REMOVE, f"{self._node_id}.{number}")
-                    await hosted.open_peer().change_membership([removal], forced=False)
+                    await self.host.open_peer().change_membership([removal], forced=False)
             return is_vacant
 
-    def _members(self, hosted: HostedPeer) -> list[int]:
+    def _members(self) -> list[int]:
         """Return the slot numbers of this host's workers that are cluster members."""
         try:
-            members = hosted.open_peer().status().members
+            members = self.host.open_peer().status().members
         except ClusterClosedError:  # not open yet
             return []
         found = [node_id.rpartition(".") for node_id, member in members.items() if member.role == "learner"]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -69,8 +69,6 @@ class HostPeer:
         self._address = address
         # The incarnation that reported being caught up. None before that report, and after the connection is lost.
         self._caught_up: str | None = None
-        self.is_needed: Callable[[], bool] = lambda: False
-        """Returns whether the worker's own peer is open, and may therefore need the host's peer to shut down."""
         self.was_member = False
         """Whether this worker has ever seen the host's peer running as an up-to-date member."""
 
