@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Never, Self
 
 import trio
 
-from replikv.cluster.lifecycle import Lifecycle, User
-from replikv.cluster.runner import Runner
+from replikv.cluster.lifecycle import Lifecycle, NewRunner, User
 from replikv.cluster.states import Use
 from replikv.process.forked import exit_child
 from replikv.process.forks import ProcessLocal
@@ -22,10 +21,10 @@ __all__ = ["ClusterBase"]
 class ClusterBase(ProcessLocal):
     """The base class of ``Cluster``. The peer runs in the nursery of the task that starts it."""
 
-    def __init__(self, runner: Runner) -> None:
-        self._runner = runner
-        self._lifecycle = Lifecycle(runner)
-        self._store = linked_store(runner.link)
+    def __init__(self, new_runner: NewRunner) -> None:
+        self._lifecycle = Lifecycle(new_runner)
+        self._runner = self._lifecycle.runner
+        self._store = linked_store(self._runner.link)
         # Each task's open ``async with`` blocks, innermost last.
         self._blocks: dict[trio.lowlevel.Task, list[contextlib.AsyncExitStack]] = {}
 

@@ -8,6 +8,7 @@ import os
 import socket
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from replikv.cluster.base import ClusterBase
@@ -18,6 +19,7 @@ from replikv.cluster.instances import created, created_from_env
 from replikv.cluster.lifecycle import Lifecycle
 from replikv.cluster.machine_calls import propose_command, query_machine
 from replikv.cluster.runner import Runner
+from replikv.cluster.startup import Startup
 from replikv.cluster.states import State
 from replikv.cluster.tokens import resolve_token
 from replikv.errors import (
@@ -47,7 +49,7 @@ from replikv.transport.base import Transport
 if TYPE_CHECKING:
     from replikv.recipes import Lock
 
-__all__ = ["Cluster"]
+__all__ = ["Cluster", "new_host"]
 
 T = TypeVar("T")
 
@@ -165,7 +167,7 @@ class Cluster(ClusterBase):
             settings=settings if settings is not None else Settings(),
             secret=secret,
         )
-        super().__init__(Runner(config, self, _new_host))
+        super().__init__(partial(Runner, config, self, new_host))
         created(self)
 
     @classmethod
@@ -773,8 +775,8 @@ class Cluster(ClusterBase):
         )
 
 
-def _new_host(config: ClusterConfig, worker: Runner) -> Lifecycle:
+def new_host(config: ClusterConfig, worker: Runner, startup: Startup) -> Lifecycle:
     """Create the Cluster for the peer that a host's workers share, and return its lifecycle."""
     host = Cluster.__new__(Cluster)
-    ClusterBase.__init__(host, Runner(config, host, _new_host, worker))
+    ClusterBase.__init__(host, partial(Runner, config, host, new_host, worker=worker, startup=startup))
     return host._lifecycle

@@ -11,6 +11,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import TypeAlias
 
 import trio
 
@@ -31,7 +32,10 @@ from replikv.process.servers import Role, stop_server_when_ready
 from replikv.process.servers.frameworks import is_command
 from replikv.process.stalls import current_stall_detector
 
-__all__ = ["Lifecycle", "User"]
+__all__ = ["Lifecycle", "NewRunner", "User"]
+
+NewRunner: TypeAlias = Callable[[Callable[[], ClusterClosedError]], Runner]
+"""Creates a cluster's runner, given :meth:`Lifecycle.closed_error`."""
 
 
 @dataclass(eq=False, slots=True)
@@ -71,14 +75,13 @@ class User:
 class Lifecycle:
     """A cluster's state, its mode and its users."""
 
-    def __init__(self, runner: Runner) -> None:
-        self.runner = runner
+    def __init__(self, new_runner: NewRunner) -> None:
+        self.runner = runner = new_runner(self.closed_error)
         self.registrations = runner.registrations
         self.jobs = runner.registrations.jobs
         self.settings = runner.config.settings
         self.api: Api = "trio"
         """The API through which the application created the cluster."""
-        runner.link.closed_error = self.closed_error
         self._state = State.NEW
         self._mode = Mode.MEMBER
         self._users: list[User] = []

@@ -34,12 +34,7 @@ from replikv.cluster.workers.slots import WorkerSlots, acquire_slot, is_taken_ov
 from replikv.cluster.workers.waiting import start_worker
 from replikv.control.protocol import control_path, startup_path
 from replikv.control.server import serve_control
-from replikv.errors import (
-    AddressError,
-    ClusterClosedError,
-    DataDirInUseError,
-    UnavailableError,
-)
+from replikv.errors import AddressError, ClusterClosedError, DataDirInUseError, UnavailableError
 from replikv.jobs.status import log_stuck_jobs
 from replikv.machine.base import StateMachine
 from replikv.peer.bootstrap.enrollment import NoClusterError
@@ -50,7 +45,7 @@ from replikv.process.logs import get_logger
 from replikv.process.servers.gunicorn import worker_owner
 from replikv.process.stalls import current_stall_detector
 from replikv.process.threads import run_in_thread
-from replikv.project.directory import LOCAL_NODE_DIR, STATE_DIR
+from replikv.project.directory import STATE_DIR
 from replikv.storage.ownership import data_directory
 from replikv.store.link import Link, Run
 from replikv.store.lowlevel.runs import linked_store
@@ -71,20 +66,24 @@ class Runner:
 
     ``served`` is the Cluster that the control socket serves. With ``workers``, this process may also run the peer that
     the host's workers share. ``new_host`` creates the Cluster for that peer, whose ``worker`` is this runner.
+    ``closed_error`` explains to the stores why there is no run. ``startup`` replaces the one that ``config`` describes.
     """
 
     def __init__(
         self,
         config: ClusterConfig,
         served: Cluster,
-        new_host: Callable[[ClusterConfig, Runner], Lifecycle],
+        new_host: Callable[[ClusterConfig, Runner, Startup], Lifecycle],
+        closed_error: Callable[[], ClusterClosedError],
+        *,
         worker: Runner | None = None,
+        startup: Startup | None = None,
     ) -> None:
         self.served = served
         self._new_host = new_host
         self._worker = worker
         self._settings = config.settings
-        self.configure(config)
+        self.configure(config, startup)
         self.registrations: Registrations = Registrations(
             config.settings, self.data_dir, None if worker is None else worker.registrations
         )
@@ -92,16 +91,16 @@ class Runner:
         self._first_slot = 1
         self.runs_callbacks = True
         """Whether the runs that begin from now on call any of the application's callbacks or background tasks."""
-        self.link = Link(config.settings, self.registrations.bindings)
+        self.link = Link(config.settings, self.registrations.bindings, closed_error)
         self.forget_run()
         if config.workers:
             self._for_workers(config, config.machine)  # validates the arguments
 
-    def configure(self, config: ClusterConfig) -> None:
+    def configure(self, config: ClusterConfig, startup: Startup | None = None) -> None:
         """Set the configuration, before the first run."""
         self.config = config
         self._machines = MachineKeeper(config.machine)
-        self.startup = Startup(config, local_dir=Path(STATE_DIR, LOCAL_NODE_DIR))
+        self.startup = startup or Startup(config)
 
     def forget_run(self) -> object:
         """Discard the state of the most recent run, and return it."""
@@ -167,10 +166,8 @@ class Runner:
         """Create the worker slots and the host's peer. This is done each time the cluster starts."""
 
         def new_host(seen: HostPeer) -> Lifecycle:
-            host = self._new_host(variants.for_host(replace(config, machine=template), self.data_dir), self)
-            host.runner.startup.must_exist = is_connection
-            host.runner.startup.seen_by_worker = seen
-            return host
+            hosted = variants.for_host(replace(config, machine=template), self.data_dir)
+            return self._new_host(hosted, self, Startup(hosted, seen_by_worker=seen))
 
         is_connection = self._mode is Mode.CONNECTION
         return WorkerSlots(config, self.data_dir, new_host, lambda: self.created_peer, is_connection=is_connection)
@@ -187,8 +184,8 @@ class Runner:
             self._stay_in_sandbox()
         # A forked worker serves requests while it starts.
         self._machines.prepare(keeps_state=is_heir and Mode.ISOLATED not in (mode, self._mode))
-        self.startup.prepare()
-        self.startup.is_application = is_application if self._worker is None else self._worker.startup.is_application
+        worker = self._worker
+        self.startup.prepare(is_application=is_application if worker is None else worker.startup.is_application)
         self.forget_run()
         self._mode, self._connect_timeout_s = mode, connect_timeout_s
 
@@ -237,7 +234,6 @@ class Runner:
         """Run the peer that the configuration describes."""
         data_dir = self.data_dir
         if data_dir is not None and self._worker is None:
-            self.startup.must_exist = self._mode is Mode.CONNECTION
             if (owner := worker_owner()) is not None:
                 await run_in_thread(create_for_workers, data_dir, owner)
             if data_dir.parent.name == STATE_DIR:
@@ -246,7 +242,7 @@ class Runner:
             await self._run_worker(task_status)
             return
         self.socket = control_path(data_dir, self._settings.control_socket)
-        await self._open_and_run(self.startup, task_status)
+        await self._open_and_run(self.startup, task_status, must_exist=(self._worker or self)._mode is Mode.CONNECTION)
 
     async def _run_connection(self, task_status: trio.TaskStatus[None]) -> None:
         """Run a peer of the existing cluster, or raise NoClusterError."""
@@ -264,10 +260,9 @@ class Runner:
             in_use = self.data_dir if isinstance(refusal, DataDirInUseError) else None
             socket = None if in_use is None else control_path(in_use, self._settings.control_socket)
             self.host_snapshots = HostSnapshots(None, socket, self._settings)
-            startup = Startup(guest)
-            startup.must_exist = True
+            run = partial(self._open_and_run, Startup(guest), started, must_exist=True)
             try:
-                await run_guest(partial(self._open_and_run, startup, started), lambda: self.peer)
+                await run_guest(run, lambda: self.peer)
             except NoClusterError as exc:
                 if not isinstance(refusal, NoClusterError):
                     raise refusal from exc
@@ -308,10 +303,12 @@ class Runner:
                         self._first_slot = slot + 1
                     raise
 
-    async def _open_and_run(self, startup: Startup, task_status: trio.TaskStatus[None]) -> None:
-        storage = await startup.open_storage()
+    async def _open_and_run(
+        self, startup: Startup, task_status: trio.TaskStatus[None], *, must_exist: bool = False
+    ) -> None:
+        storage = await startup.open_storage(must_exist=must_exist)
         try:
-            peer = startup.make_peer(storage)
+            peer = startup.make_peer(storage, must_exist=must_exist)
         except BaseException:
             storage.close()
             raise

@@ -23,6 +23,7 @@ from replikv.peer.system import SYSTEM
 from replikv.process.logs import get_logger
 from replikv.process.servers import is_server_loaded
 from replikv.process.threads import run_in_thread
+from replikv.project.directory import LOCAL_NODE_DIR, STATE_DIR
 from replikv.raft.entries import SnapshotMetadata
 from replikv.raft.membership import Membership
 from replikv.storage.base import Identity, Storage, StorageFullError
@@ -40,8 +41,8 @@ SLOW_OPEN_S: Final = 5.0
 class Startup:
     """Opens the storage and creates the peer for each start of a cluster.
 
-    ``host`` and ``lease_notes`` are passed only for the peer of a worker process. ``local_dir`` is the data directory
-    that this program would use if it ran as a single-host cluster.
+    ``host`` and ``lease_notes`` are passed only for the peer of a worker process. ``seen_by_worker`` is passed only for
+    a host's peer, and holds what the worker that runs it has observed of it so far.
     """
 
     def __init__(
@@ -50,26 +51,22 @@ class Startup:
         *,
         lease_notes: LeaseNotes | None = None,
         host: HostPeer | None = None,
-        local_dir: Path | None = None,
+        seen_by_worker: HostPeer | None = None,
     ) -> None:
         self._config = config
         self._given_dir = Path(config.data_dir) if config.data_dir is not None else None
-        # Resolved now, because the application may change its working directory.
-        self._data_dir = self._given_dir.absolute() if self._given_dir is not None else None
+        self.data_dir = self._given_dir.absolute() if self._given_dir is not None else None
+        """None for an in-memory peer. It is resolved now, because the application may change its working directory."""
         self._transport = config.transport
         # Created now, so that an invalid secret raises immediately.
         self._tcp = TcpTransport(secret=config.secret, tls=config.tls_variables) if config.transport is None else None
         self._has_started = False
         self._host_peer = host
-        self._local_dir = local_dir
+        self._seen_by_worker = seen_by_worker
         # If not passed in, this stays None until the data directory is open.
         self._lease_notes = lease_notes
-        self.must_exist = False
-        """Whether to raise NoClusterError instead of creating a cluster or waiting for one."""
         self.is_application = False
         """Whether the process starts the cluster as a service or has bound settings, unlike a command."""
-        self.seen_by_worker: HostPeer | None = None
-        """For a host's peer, what the worker that runs it has observed of it so far."""
 
     @property
     def _warns_of_default_dir(self) -> bool:
@@ -79,15 +76,11 @@ class Startup:
 
     @property
     def _is_takeover(self) -> bool:
-        return self.seen_by_worker is not None and self.seen_by_worker.was_member
+        return self._seen_by_worker is not None and self._seen_by_worker.was_member
 
-    @property
-    def data_dir(self) -> Path | None:
-        """The directory that holds the log and snapshots, or None for an in-memory peer."""
-        return self._data_dir
-
-    def prepare(self) -> None:
+    def prepare(self, *, is_application: bool) -> None:
         """Prepare to start the peer. On a restart, reset the transport."""
+        self.is_application = is_application
         if not self._has_started:
             self._has_started = True
             self._find_data()
@@ -101,38 +94,38 @@ class Startup:
 
         Earlier releases resolved a relative ``data_dir`` when the cluster started, rather than when it was created.
         """
-        given, own = self._given_dir, self._data_dir
+        given, own = self._given_dir, self.data_dir
         if given is None or own is None or not os.path.isdir(given / "wal") or given.resolve() == own.resolve():
             return
         other = given.absolute()
         if not os.path.isdir(own / "wal"):
-            self._data_dir = other
+            self.data_dir = other
         get_logger("startup").warning(
             "relative data_dir is ambiguous",
-            data_dir=str(self._data_dir),
+            data_dir=str(self.data_dir),
             reason=f"it resolved to {own} when the Cluster was created, but {other} has data; use an absolute path",
         )
 
-    async def open_storage(self) -> Storage:
+    async def open_storage(self, *, must_exist: bool) -> Storage:
         """Open the storage. New storage is initialized, unless this peer has to join an existing cluster.
 
-        Raises ConfigurationError or StorageError.
+        Raises ConfigurationError or StorageError. With ``must_exist``, a disk without a cluster raises NoClusterError.
         """
         storage: Storage
-        if self._data_dir is None:
+        if self.data_dir is None:
             storage = VolatileStorage(SYSTEM.get().new_id, keeps_snapshots=self._host_peer is None)
             if self._config.may_bootstrap:
                 self._initialize(storage)
             return storage
-        directory = self._data_dir
+        directory = self.data_dir
 
         def open_disk() -> Storage:
             with _warning_if_slow(directory):
-                return self._open_disk(directory)
+                return self._open_disk(directory, must_exist=must_exist)
 
         return await run_in_thread(open_disk)
 
-    def _open_disk(self, directory: Path) -> Storage:
+    def _open_disk(self, directory: Path, *, must_exist: bool) -> Storage:
         settings = self._config.settings
         disk = SYSTEM.get().disk(
             directory,
@@ -141,9 +134,9 @@ class Startup:
             control_socket=settings.control_socket,
         )
         try:
-            if self.must_exist and (disk.identity is None or disk.unused):
+            if must_exist and (disk.identity is None or disk.unused):
                 raise NoClusterError(f"the cluster in {directory} has never started")
-            if self.must_exist and disk.abandoned and not self._is_takeover:
+            if must_exist and disk.abandoned and not self._is_takeover:
                 raise NoClusterError(f"the peer in {directory} was removed from its cluster")
             self._discard_unused_bootstrap(disk)
             if disk.identity is not None:
@@ -174,7 +167,7 @@ class Startup:
         """
         node_id = self._config.node_id
         if node_id is None:
-            raise ConfigurationError(f"node_id is missing: {self._data_dir} is empty, and the first start needs one")
+            raise ConfigurationError(f"node_id is missing: {self.data_dir} is empty, and the first start needs one")
         address = self._config.address or (self._config.members[node_id] if self._config.members else "")
         if self._config.members is None:
             cluster_id = SYSTEM.get().new_id()
@@ -233,7 +226,7 @@ class Startup:
                 storage.identity = dataclasses.replace(identity, address=address, listen=listen)
                 get_logger("startup").warning("disk full", reason=str(exc))
 
-    def make_peer(self, storage: Storage) -> Peer:
+    def make_peer(self, storage: Storage, *, must_exist: bool) -> Peer:
         """Create the peer for this storage. Raises ConfigurationError."""
         identity = storage.identity
         joining = None
@@ -253,10 +246,10 @@ class Startup:
             expect=config.expect or 0,
             ephemeral=config.is_ephemeral,
             backup=config.backup,
-            directory=self._data_dir,
+            directory=self.data_dir,
             host=self._host_peer,
             host_id=config.host_id,
-            must_exist=self.must_exist,
+            must_exist=must_exist,
             taken_over=self._is_takeover,
             empty_warning=self._empty_warning(),
         )
@@ -272,22 +265,19 @@ class Startup:
             if not self._warns_of_default_dir:
                 return ""
             return (
-                f"this is a new cluster in {self._data_dir}, so all settings have their defaults; in production, set"
+                f"this is a new cluster in {self.data_dir}, so all settings have their defaults; in production, set"
                 " REPLIKV_DATA_DIR to a directory that outlives your releases"
             )
         warning = "this is a new cluster without any data, which is expected only on the very first start"
         if self._config.backup is not None:
             warning += f"; {self._config.backup.name} has no backup"
-        elif self._config.is_ephemeral or self._data_dir is None:
+        elif self._config.is_ephemeral or self.data_dir is None:
             warning += "; set backup= or REPLIKV_BACKUP to keep the data when all members stop"
         else:
-            warning += f"; otherwise check that {self._data_dir} is the right directory and survives deployments"
+            warning += f"; otherwise check that {self.data_dir} is the right directory and survives deployments"
             warning += ", or set REPLIKV_DATA_DIR" if self._config.has_default_dir else ""
-        if (
-            self._local_dir
-            and os.path.isdir(self._local_dir / "wal")
-            and (local := self._local_dir.absolute()) != self._data_dir
-        ):
+        local_dir = Path(STATE_DIR, LOCAL_NODE_DIR)
+        if os.path.isdir(local_dir / "wal") and (local := local_dir.absolute()) != self.data_dir:
             warning += (
                 f"; {local} still has the data of a single-host cluster, which you can copy with 'replikv export' and"
                 " 'replikv import'"
@@ -300,7 +290,7 @@ class Startup:
             return Joining(identity.node_id, identity.address, identity.listen, members, self._config.learner)
         if self._config.node_id is None:
             raise ConfigurationError(
-                f"node_id is missing: {self._data_dir} is empty, so this peer needs a node id to join"
+                f"node_id is missing: {self.data_dir} is empty, so this peer needs a node id to join"
             )
         address = self._config.address or (self._config.members or {}).get(self._config.node_id)
         if address is None:

@@ -51,12 +51,17 @@ class Link:
 
     __slots__ = ("_latest", "bindings", "closed_error", "run", "settings", "start", "value_cache")
 
-    def __init__(self, settings: Settings, bindings: Bindings | None = None) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        bindings: Bindings | None = None,
+        closed_error: Callable[[], ClusterClosedError] = ClusterClosedError,
+    ) -> None:
         self.settings = settings
         self.bindings = bindings
         self.start: Callable[[], object] | None = None
         """Starts the cluster if it starts on first use."""
-        self.closed_error: Callable[[], ClusterClosedError] = ClusterClosedError
+        self.closed_error = closed_error
         """Explains why there is no run."""
         self.run: Run | None = None
         """The run in progress. A pinned link keeps its run forever."""

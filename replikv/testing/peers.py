@@ -18,15 +18,18 @@ import itertools
 import math
 import string
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from functools import partial
 from random import Random, SystemRandom
 from types import TracebackType
 from typing import Final, Self
 
 import trio
 
-from replikv.cluster.cluster import Cluster
+from replikv.cluster.base import ClusterBase
+from replikv.cluster.cluster import Cluster, new_host
 from replikv.cluster.config import ClusterConfig
-from replikv.cluster.instances import instances
+from replikv.cluster.instances import created, instances
+from replikv.cluster.runner import Runner
 from replikv.cluster.startup import Startup
 from replikv.errors import ClusterClosedError
 from replikv.machine.base import StateMachine
@@ -293,11 +296,12 @@ class _Process(Cluster):
     """A simulated process that runs a peer and can be killed."""
 
     def __init__(self, host: _Host, config: ClusterConfig) -> None:
-        super().__init__(host.node_id, machine=config.machine, settings=config.settings)
+        own = ClusterConfig(node_id=host.node_id, machine=config.machine, settings=config.settings)
+        ClusterBase.__init__(self, partial(Runner, own, self, new_host, startup=_Startup(host, config)))
+        created(self)
         instances.discard(self)  # not one of the application's clusters
         self.host = host
         self.killed = False
-        self._runner.startup = _Startup(host, config)
         # Maps each application task's cancel scope to an event that is set when the task finishes.
         self._tasks: dict[trio.CancelScope, trio.Event] = {}
 
@@ -344,14 +348,14 @@ class _Startup(Startup):
         super().__init__(config)
         self._host = host
 
-    async def open_storage(self) -> Storage:
+    async def open_storage(self, **_: bool) -> Storage:
         """Open the storage, initializing it if necessary."""
         storage = _Storage(self._host)
         if storage.identity is None:
             self._initialize(storage)
         return storage
 
-    def make_peer(self, storage: Storage) -> Peer:
+    def make_peer(self, storage: Storage, **_: bool) -> Peer:
         """Create a peer that uses this storage."""
         assert isinstance(storage, _Storage)
         assert self._transport is not None
