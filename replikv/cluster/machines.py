@@ -63,8 +63,9 @@ class MachineKeeper:
             self._template = copy_machine(self._machine)
         return self._template
 
-    def attach(self, replica: Replica, *, may_be_inherited: bool) -> None:
-        """Tell a new replica which state its state machine holds, and how to reset it."""
+    def attach(self, replica: Replica, errors: MachineErrors, *, may_be_inherited: bool) -> None:
+        """Tell a new replica which state its state machine holds, how to reset it, and where its exceptions go."""
+        replica.on_custom_error = errors.log
         if self._machine is not None and isinstance(self._initial, list):
             replica.initial_custom = self._initial
             replica.predecessor = self._replica and (self._replica.predecessor or self._replica)

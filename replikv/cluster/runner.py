@@ -38,6 +38,7 @@ from replikv.errors import AddressError, ClusterClosedError, DataDirInUseError, 
 from replikv.jobs.status import log_stuck_jobs
 from replikv.machine.base import StateMachine
 from replikv.peer.bootstrap.enrollment import NoClusterError
+from replikv.peer.config import Hooks
 from replikv.peer.membership.readiness import HostPeer
 from replikv.peer.peer import Peer
 from replikv.process.exception_groups import sole_error
@@ -306,24 +307,24 @@ class Runner:
     async def _open_and_run(
         self, startup: Startup, task_status: trio.TaskStatus[None], *, must_exist: bool = False
     ) -> None:
+        bindings, link = self.registrations.bindings, (self._worker or self).link
+        # The application's holders never use the host's peer.
+        watchdog = self.registrations.holders if self._worker is None else None
+        hooks = Hooks(before_shutdown=self._before_shutdown, needs_check=bindings.may_concern, watchdog=watchdog)
         storage = await startup.open_storage(must_exist=must_exist)
         try:
-            peer = startup.make_peer(storage, must_exist=must_exist)
+            peer = startup.make_peer(storage, hooks, must_exist=must_exist)
         except BaseException:
             storage.close()
             raise
-        self._machines.attach(peer.replica, may_be_inherited=(self._worker or self).config.from_env)
-        bindings, link = self.registrations.bindings, (self._worker or self).link
         errors = MachineErrors(peer.node_id, bindings.redact, lambda: not bindings or link.run is not None)
-        peer.replica.on_custom_error = errors.log
-        self.created_peer, peer.needs_check = peer, bindings.may_concern
-        if self._worker is None:  # the application's holders never use the host's peer
-            peer.lease_holders.watchdog = self.registrations.holders
-            self.registrations.holders.node_id = peer.node_id
+        self._machines.attach(peer.replica, errors, may_be_inherited=(self._worker or self).config.from_env)
+        self.created_peer = peer
+        if watchdog is not None:
+            watchdog.report_as(peer.node_id)
         twin = self._worker if self.host is None else self.host.runner
         if twin is not None and twin.created_peer is not None:
             peer.replica.map.share_memory(twin.created_peer.replica.map)
-        peer.supervisor.before_shutdown = self._before_shutdown
         try:
             with current_stall_detector().watched(peer.node_id):
                 await self._run_peer(peer, task_status)

@@ -14,7 +14,7 @@ from typing import Final
 from replikv.cluster.config import ClusterConfig
 from replikv.errors import ConfigurationError
 from replikv.peer.bootstrap.enrollment import NoClusterError
-from replikv.peer.config import Joining, PeerConfig
+from replikv.peer.config import Hooks, Joining, PeerConfig
 from replikv.peer.membership.admission import cluster_id_of
 from replikv.peer.membership.readiness import HostPeer
 from replikv.peer.peer import Peer
@@ -226,7 +226,7 @@ class Startup:
                 storage.identity = dataclasses.replace(identity, address=address, listen=listen)
                 get_logger("startup").warning("disk full", reason=str(exc))
 
-    def make_peer(self, storage: Storage, *, must_exist: bool) -> Peer:
+    def make_peer(self, storage: Storage, hooks: Hooks, *, must_exist: bool) -> Peer:
         """Create the peer for this storage. Raises ConfigurationError."""
         identity = storage.identity
         joining = None
@@ -239,6 +239,7 @@ class Startup:
         peer_config = PeerConfig(
             settings=config.settings,
             listen=listen,
+            hooks=hooks,
             joining=joining,
             addresses=config.other_addresses,
             listed=tuple(config.members or ()),

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from replikv.peer.membership.readiness import HostPeer
+from replikv.process.holders import HolderWatchdog
 from replikv.settings import Settings
 from replikv.storage.locations import BackupLocation
 
-__all__ = ["Joining", "PeerConfig"]
+__all__ = ["Hooks", "Joining", "PeerConfig"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,12 +28,24 @@ class Joining:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Hooks:
+    """What a Cluster contributes to each of its peers."""
+
+    before_shutdown: Callable[[], Awaitable[None]] | None = None
+    """Awaited at the start of a graceful shutdown, while the peer still serves all requests. Must be bounded."""
+    needs_check: Callable[[bytes], bool] = lambda _: False
+    """Whether the store has to validate a command before it is proposed."""
+    watchdog: HolderWatchdog | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class PeerConfig:
     """Everything about a peer that stays the same from its start to its shutdown."""
 
     settings: Settings
     listen: str
     """The address to bind."""
+    hooks: Hooks = field(default_factory=Hooks)
     joining: Joining | None = None
     addresses: Sequence[str] = ()
     """The addresses of other members, as given in ``members=`` and ``join=``."""

@@ -54,8 +54,7 @@ class Peer:
         self.lease_holders = supervisor.lease_holders
         self.shutdown_deadline = supervisor.shutdown_deadline
         self.announcements = supervisor.announcements
-        self.needs_check: Callable[[bytes], bool] = lambda _: False
-        """Whether the store has to validate a command before it is proposed."""
+        self._needs_check = supervisor.config.hooks.needs_check
         # Expose bound methods directly. A wrapper would add a function call to every local read, which uses check_open.
         self.check_open = access.check_open
         self.check_thread = access.check_thread
@@ -121,7 +120,7 @@ class Peer:
         This is a fast path. It returns None if the command has to go through :meth:`propose` instead.
         """
         runtime = self.supervisor.current
-        if not self.access.is_open or runtime is None or runtime.removed.is_set() or self.needs_check(payload):
+        if not self.access.is_open or runtime is None or runtime.removed.is_set() or self._needs_check(payload):
             return None
         driver = runtime.driver
         if len(payload) > ALWAYS_ACCEPTED_BYTES:

@@ -22,13 +22,7 @@ from typing import Final
 
 import trio
 
-from replikv.errors import (
-    ClusterClosedError,
-    ConfigurationError,
-    RemovedError,
-    StorageError,
-    UnavailableError,
-)
+from replikv.errors import ClusterClosedError, ConfigurationError, RemovedError, StorageError, UnavailableError
 from replikv.machine.base import StateMachine
 from replikv.machine.replica import NUMBERS_LEFT_OUT
 from replikv.peer.access import Access, PeerState
@@ -140,10 +134,9 @@ class Supervisor:
         self.lease_holders = LeaseHolders(
             lambda: self.runtime.admission.recovers_after_s(),  # noqa: PLW0108  # no runtime yet
             self._random.getrandbits(64),
+            config.hooks.watchdog,
         )
         self.shutdown_deadline = ShutdownDeadline(settings.shutdown_timeout_s)
-        self.before_shutdown: Callable[[], Awaitable[None]] | None = None
-        """Awaited at the start of a graceful shutdown, while the peer still serves all requests. Must be bounded."""
         self.is_leaving = False
         """Whether a graceful shutdown has started."""
         self.current: Runtime | None = None if storage.identity is None else self._new_runtime()
@@ -380,8 +373,8 @@ class Supervisor:
     async def _shut_down(self) -> None:
         """Let jobs finish. Then release leases and transfer leadership, both within ``shutdown_timeout_s``."""
         self.is_leaving = True
-        if self.before_shutdown is not None and self.runtime.running and not self.runtime.removed.is_set():
-            await self.before_shutdown()
+        if self.config.hooks.before_shutdown and self.runtime.running and not self.runtime.removed.is_set():
+            await self.config.hooks.before_shutdown()
         deadline, limit_s = self.shutdown_deadline.begin_peer_shutdown(), self._settings.shutdown_timeout_s
         if self.runtime.removed.is_set():
             # Let the runtime fail with RemovedError, which has to reach the application.

@@ -45,6 +45,10 @@ class HolderWatchdog:
         self.overdue: dict[Holder, str] = {}
         """Maps each of those holders to its finding."""
 
+    def report_as(self, node_id: str) -> None:
+        """Name this peer in findings from now on. A worker's node id can differ from one run to the next."""
+        self.node_id = node_id
+
     def problems(self) -> list[str]:
         """Return the findings for ``doctor()``. Thread-safe."""
         found = list(dict.fromkeys(text for holder, text in self.overdue.copy().items() if holder.is_running))

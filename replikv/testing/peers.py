@@ -33,7 +33,7 @@ from replikv.cluster.runner import Runner
 from replikv.cluster.startup import Startup
 from replikv.errors import ClusterClosedError
 from replikv.machine.base import StateMachine
-from replikv.peer.config import PeerConfig
+from replikv.peer.config import Hooks, PeerConfig
 from replikv.peer.peer import Peer
 from replikv.peer.persister import Persister
 from replikv.peer.supervisor import Supervisor, own_identity
@@ -355,13 +355,12 @@ class _Startup(Startup):
             self._initialize(storage)
         return storage
 
-    def make_peer(self, storage: Storage, **_: bool) -> Peer:
+    def make_peer(self, storage: Storage, hooks: Hooks, **_: bool) -> Peer:
         """Create a peer that uses this storage."""
         assert isinstance(storage, _Storage)
         assert self._transport is not None
-        config = PeerConfig(
-            settings=self._config.settings, listen=own_identity(storage).listen, addresses=self._config.other_addresses
-        )
+        listen, addresses = own_identity(storage).listen, self._config.other_addresses
+        config = PeerConfig(settings=self._config.settings, listen=listen, hooks=hooks, addresses=addresses)
         system = System(
             random=lambda: Random(self._host.random.getrandbits(64)),  # noqa: S311  # must be reproducible
             persister=_Persister,

@@ -33,7 +33,12 @@ class LeaseHolders:
     The lease expires normally instead, and no other process can acquire its keys until then.
     """
 
-    def __init__(self, reliance_max_s: Callable[[], float] = lambda: math.inf, id_offset: int = 0) -> None:
+    def __init__(
+        self,
+        reliance_max_s: Callable[[], float] = lambda: math.inf,
+        id_offset: int = 0,
+        watchdog: HolderWatchdog | None = None,
+    ) -> None:
         self.reliance_max_s = reliance_max_s
         """Returns the maximum time for which a holder may rely on a lease without renewing it, regardless of the TTL.
         The limit exists because quorum recovery revokes all leases."""
@@ -42,8 +47,8 @@ class LeaseHolders:
         done. The function returns another one, which waits for the confirmation."""
         self.new_leader = trio.Event()
         """Set and replaced when there is a new leader. Holders then renew at once, to show that they are alive."""
-        self.watchdog = HolderWatchdog()
-        """Reports holders that do not stop. A Cluster replaces it with its own, which outlives this peer."""
+        self.watchdog = watchdog or HolderWatchdog()
+        """Reports holders that do not stop. A Cluster passes its own, which outlives this peer."""
         self._id_offsets = itertools.count(id_offset)
         # Maps each lease to the function that cancels its ``async with`` block.
         self._stops: dict[int, Callable[[], None]] = {}
