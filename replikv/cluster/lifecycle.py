@@ -83,11 +83,17 @@ class Lifecycle:
         self.api: Api = "trio"
         """The API through which the application created the cluster."""
         self._state = State.NEW
-        self._mode = Mode.MEMBER
+        self.mode = Mode.MEMBER
+        """A connection becomes a member if the application keeps using it after ``connect``."""
         self._users: list[User] = []
         # The most recent run, which is None exactly in the states NEW and CANCELLED.
         self._run: _Run | None = None
-        self._starts_on_first_use = self._has_heirs = self._is_heir = False
+        self.starts_on_first_use = False
+        """Whether the threads API starts the cluster when it is used."""
+        self.has_heirs = False
+        """Whether a forked child restarts the cluster."""
+        self.is_heir = False
+        """Whether this process is a forked child that restarts its parent's cluster."""
 
     # -- state ---------------------------------------------------------------------------------------------------------
 
@@ -95,11 +101,6 @@ class Lifecycle:
     def state(self) -> State:
         """The current state."""
         return self._state
-
-    @property
-    def mode(self) -> Mode:
-        """The current mode. A connection becomes a member if the application keeps using it after ``connect``."""
-        return self._mode
 
     @property
     def is_running(self) -> bool:
@@ -293,7 +294,7 @@ class Lifecycle:
                 error = exc
             self._note_exit()
             is_last = not any(other.run is run and other is not user for other in self._users.copy())
-            if is_last := is_last and not (self._mode is Mode.ISOLATED and run.has_opened):  # the test stops that one
+            if is_last := is_last and not (self.mode is Mode.ISOLATED and run.has_opened):  # the test stops that one
                 self._stop(run)
         if is_last:
             with trio.CancelScope(shield=True):
@@ -318,67 +319,52 @@ class Lifecycle:
     # -- implicit starts -----------------------------------------------------------------------------------------------
 
     @property
-    def starts_on_first_use(self) -> bool:
-        """Whether the threads API starts the cluster when it is used."""
-        return self._starts_on_first_use
-
-    @property
-    def has_heirs(self) -> bool:
-        """Whether a forked child restarts the cluster."""
-        return self._has_heirs
-
-    @property
-    def is_heir(self) -> bool:
-        """Whether this process is a forked child that restarts its parent's cluster."""
-        return self._is_heir
-
-    @property
     def is_wanted(self) -> bool:
         """Whether the application believes that the cluster is running, even if this child has yet to restart it."""
-        return self.is_running or (self._is_heir and self._starts_on_first_use)
+        return self.is_running or (self.is_heir and self.starts_on_first_use)
 
     @property
     def is_automatic(self) -> bool:
         """Whether the application may start this cluster while it is being imported, or leave that to replikv."""
-        return self.runner.config.from_env or self._mode is Mode.ISOLATED
+        return self.runner.config.from_env or self.mode is Mode.ISOLATED
 
     @property
     def starts_on_read(self) -> bool:
         """Whether even ``status()`` counts as a first use, because the application believes that it has started."""
-        return self._is_heir or self._mode is Mode.ISOLATED
+        return self.is_heir or self.mode is Mode.ISOLATED
 
     def use_for_start(self, *, is_first_use: bool = False) -> Use:
         """Return the kind of user that ``start()`` or a first use adds in the threads API."""
         if not self.runner.config.from_env:
             return Use.BLOCK
-        is_brief = is_first_use and (self.jobs.has_unfenced_run or (not self._is_heir and is_command()))
+        is_brief = is_first_use and (self.jobs.has_unfenced_run or (not self.is_heir and is_command()))
         return Use.COMMAND if is_brief else Use.SERVICE
 
     def needs_start(self, *, has_async_users: bool) -> bool:
         """Return whether a first use has to start the cluster, because nothing else is responsible for it."""
         is_connecting = any(not user.is_inherited for user in self._connections)
-        return self._mode is Mode.ISOLATED or not (is_connecting or has_async_users)
+        return self.mode is Mode.ISOLATED or not (is_connecting or has_async_users)
 
     def allow_implicit_start(self) -> None:
         """Let the next use start the cluster."""
-        self._starts_on_first_use = True
+        self.starts_on_first_use = True
 
     def forbid_implicit_start(self) -> None:
         """Record that the cluster was started or closed, after which only the application can start it again."""
-        self._starts_on_first_use = False
+        self.starts_on_first_use = False
 
     @contextlib.contextmanager
     def resuming_afterwards(self) -> Iterator[None]:
         """Surround a test that shuts the cluster down. If it was usable before, the next use afterwards starts it."""
-        was_usable = self._starts_on_first_use or self.is_running
+        was_usable = self.starts_on_first_use or self.is_running
         try:
             yield
         finally:
-            self._starts_on_first_use = was_usable
+            self.starts_on_first_use = was_usable
 
     def pass_on_to_children(self) -> None:
         """Record that forked children will restart the cluster."""
-        self._has_heirs = True
+        self.has_heirs = True
 
     def postpone_start(self) -> None:
         """Record that the application asked for a start which only a forked child can perform."""
@@ -387,8 +373,8 @@ class Lifecycle:
 
     def become_heir(self) -> None:
         """Record that this process is a forked child, and takes over its parent's request to run the cluster."""
-        assert self._has_heirs
-        self._is_heir = True
+        assert self.has_heirs
+        self.is_heir = True
 
     def continue_in_child(self) -> object:
         """Let a forked child start the cluster on first use. Returns the parent's state, which must be kept alive."""
@@ -402,7 +388,7 @@ class Lifecycle:
 
     def isolate(self, *, is_isolated: bool) -> None:
         """Switch to or from the mode ISOLATED, for the runs that begin from now on."""
-        self._mode = Mode.ISOLATED if is_isolated else Mode.MEMBER
+        self.mode = Mode.ISOLATED if is_isolated else Mode.MEMBER
         self.registrations.unstarted_warning.disarm()
         if not self.is_running:
             self.registrations.bindings.reset()
@@ -419,13 +405,13 @@ class Lifecycle:
             raise ClusterClosedError("this cluster was shut down before it started")
         self.registrations.unstarted_warning.disarm()
         timeouts_s = [user.timeout_s for user in self._connections]
-        if not (is_isolated := self._mode is Mode.ISOLATED):
-            self._mode = Mode.CONNECTION if timeouts_s else Mode.MEMBER
+        if not (is_isolated := self.mode is Mode.ISOLATED):
+            self.mode = Mode.CONNECTION if timeouts_s else Mode.MEMBER
         variable = None if is_isolated else jobs_variable()
         has_settings = bool(self.registrations.bindings) and use is not Use.COMMAND
         is_application = has_settings or use is Use.SERVICE or bool(self._count(Use.LIFESPAN))
         self.runner.prepare(
-            self._mode, max(timeouts_s, default=0.0), is_application=is_application, is_heir=self._is_heir
+            self.mode, max(timeouts_s, default=0.0), is_application=is_application, is_heir=self.is_heir
         )
         situation = Situation(
             is_isolated=is_isolated, is_sandboxed=is_sandboxed(self.runner.data_dir), variable=variable
@@ -535,9 +521,9 @@ class Lifecycle:
     def _update_jobs(self) -> None:
         if (run := self._run) is None or not self.is_running or run.thread.forked:
             return
-        if self._mode is Mode.CONNECTION and not self._connections:
-            self._mode = Mode.MEMBER
-        is_child = self._is_heir or is_multiprocessing_child() or run.server.role is Role.WORKER_CHILD
+        if self.mode is Mode.CONNECTION and not self._connections:
+            self.mode = Mode.MEMBER
+        is_child = self.is_heir or is_multiprocessing_child() or run.server.role is Role.WORKER_CHILD
         self.jobs.is_standby = is_child and run.server.role is not Role.WORKER
         self.jobs.follow(self._reason_to_hold_jobs)
 
@@ -547,7 +533,7 @@ class Lifecycle:
             replace(
                 self._run.situation,
                 is_stopping=self.is_shutting_down,
-                is_connection=self._mode is Mode.CONNECTION,
+                is_connection=self.mode is Mode.CONNECTION,
                 is_command=bool(self._count(Use.COMMAND)) and not self._count(Use.BLOCK, Use.SERVICE),
                 server=self._run.server,
             )
