@@ -50,9 +50,9 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         super().__init__(caller or Caller(self._lifecycle.settings), wrapped)
         self._run = SharedRun(self._lifecycle, "await Cluster.shutdown_all()", interrupts_body=True)
         self._blocking: blocking.Cluster | None = None
-        self._caller.closed_error = self._lifecycle.closed_error
+        self._caller.serve(self._lifecycle.closed_error)
         if caller is None:
-            self._lifecycle.api = "asyncio"
+            self._lifecycle.wrap_for("asyncio")
             instances.add(self)
         self._blocks: OpenBlocks[AsyncioBlock[object]] = OpenBlocks()
         # The task that runs the peer after ``start``.
@@ -78,7 +78,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         with _pairing.setdefault(os.getpid(), threading.Lock()):
             if self._blocking is None and other._aio is None:  # another thread may have been faster
                 self._caller.pair_with(other._caller)
-                self._lifecycle.runner.link.start = other._start_on_first_use
+                self._lifecycle.runner.link.start_with(other._start_on_first_use)
                 self._blocking, other._aio = other, cast("Cluster", self)
 
     def _for_read(self) -> replikv.Cluster:

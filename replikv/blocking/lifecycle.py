@@ -118,14 +118,13 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
     def __init__(self, wrapped: replikv.Cluster, caller: Caller | None = None) -> None:
         self._lifecycle = wrapped._lifecycle
         super().__init__(caller or Caller(self._lifecycle.settings), wrapped)
-        self._caller.on_use = self._start_on_first_use
-        self._caller.closed_error = self._lifecycle.closed_error
+        self._caller.serve(self._lifecycle.closed_error, self._start_on_first_use)
         self._run = SharedRun(self._lifecycle, "Cluster.shutdown_all()", interrupts_body=False)
         self._aio: aio.Cluster | None = None
         self._reset()
         if caller is None:
-            self._lifecycle.api = "threads"
-            self._lifecycle.runner.link.start = self._start_on_first_use
+            self._lifecycle.wrap_for("threads")
+            self._lifecycle.runner.link.start_with(self._start_on_first_use)
             instances.add(self)
 
     def _reset(self) -> None:

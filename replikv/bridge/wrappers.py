@@ -38,6 +38,12 @@ class BaseCaller:
         self.twin: BaseCaller | None = None
         """The caller through which the other API uses the same cluster, if the application has asked for that API."""
 
+    def serve(
+        self, closed_error: Callable[[], ClusterClosedError], on_use: Callable[[float | None], None] = lambda _: None
+    ) -> None:
+        """Start serving a cluster. A caller that a test's peers share exists before any of them."""
+        self.closed_error, self.on_use = closed_error, on_use
+
     def pair_with(self, twin: BaseCaller) -> None:
         """Share the peer loop with the caller for the other API, whichever of the two opens it."""
         self.twin, twin.twin = twin, self

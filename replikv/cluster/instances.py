@@ -33,7 +33,7 @@ observers: Final[list[Callable[[object], None]]] = []
 def isolate_for_check(cluster: Cluster) -> None:
     """Make a new cluster empty and in memory, and keep it from running jobs or callbacks."""
     cluster._lifecycle.isolate(is_isolated=True)
-    cluster._runner.runs_callbacks = False
+    cluster._runner.disable_callbacks()
 
 
 early_observers: Final[list[Callable[[Cluster], None]]] = [isolate_for_check] if os.environ.get(CHECK_VARIABLE) else []

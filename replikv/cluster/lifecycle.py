@@ -80,8 +80,7 @@ class Lifecycle:
         self.registrations = runner.registrations
         self.jobs = runner.registrations.jobs
         self.settings = runner.config.settings
-        self.api: Api = "trio"
-        """The API through which the application created the cluster."""
+        self._api: Api = "trio"
         self._state = State.NEW
         self.mode = Mode.MEMBER
         """A connection becomes a member if the application keeps using it after ``connect``."""
@@ -153,7 +152,7 @@ class Lifecycle:
             return peer.access.closed_error()
         if self.has_ended:
             return ClusterClosedError("the cluster is not open: it failed to start or was cancelled")
-        return unstarted_error(self.api)
+        return unstarted_error(self._api)
 
     @property
     def is_shutting_down(self) -> bool:
@@ -344,6 +343,10 @@ class Lifecycle:
         """Return whether a first use has to start the cluster, because nothing else is responsible for it."""
         is_connecting = any(not user.is_inherited for user in self._connections)
         return self.mode is Mode.ISOLATED or not (is_connecting or has_async_users)
+
+    def wrap_for(self, api: Api) -> None:
+        """Record that the application created the cluster through a wrapper, so that errors give advice for its API."""
+        self._api = api
 
     def allow_implicit_start(self) -> None:
         """Let the next use start the cluster."""

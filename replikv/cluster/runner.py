@@ -91,7 +91,6 @@ class Runner:
         # The first worker slot to try at the next start. It moves past a slot whose port another program has taken.
         self._first_slot = 1
         self.runs_callbacks = True
-        """Whether the runs that begin from now on call any of the application's callbacks or background tasks."""
         self.link = Link(config.settings, self.registrations.bindings, closed_error)
         self.forget_run()
         if config.workers:
@@ -102,6 +101,10 @@ class Runner:
         self.config = config
         self._machines = MachineKeeper(config.machine)
         self.startup = startup or Startup(config)
+
+    def disable_callbacks(self) -> None:
+        """Keep the runs that begin from now on from calling any of the application's callbacks or background tasks."""
+        self.runs_callbacks = False
 
     def forget_run(self) -> object:
         """Discard the state of the most recent run, and return it."""

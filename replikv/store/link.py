@@ -49,7 +49,7 @@ class Link:
     Hot paths write ``link.run or link.resolve()``, which saves a call while the cluster is running.
     """
 
-    __slots__ = ("_latest", "bindings", "closed_error", "run", "settings", "start", "value_cache")
+    __slots__ = ("_latest", "_start", "bindings", "closed_error", "run", "settings", "value_cache")
 
     def __init__(
         self,
@@ -59,8 +59,7 @@ class Link:
     ) -> None:
         self.settings = settings
         self.bindings = bindings
-        self.start: Callable[[], object] | None = None
-        """Starts the cluster if it starts on first use."""
+        self._start: Callable[[], object] | None = None
         self.closed_error = closed_error
         """Explains why there is no run."""
         self.run: Run | None = None
@@ -75,6 +74,10 @@ class Link:
         link = cls(run.replicator.settings, run.bindings)
         link.attach(run)
         return link
+
+    def start_with(self, start: Callable[[], object]) -> None:
+        """From now on, let a use without a run call ``start``, which starts a cluster that starts on first use."""
+        self._start = start
 
     def attach(self, run: Run) -> None:
         """Switch to a run whose replica is ready for use."""
@@ -100,6 +103,6 @@ class Link:
     def resolve(self) -> Run:
         """Like :meth:`latest`, but first start a cluster that starts on first use."""
         # The peer loop cannot wait for a start. Calls that run there have already tried in the application's thread.
-        if self.run is None and self.start is not None and not in_trio():
-            self.start()
+        if self.run is None and self._start is not None and not in_trio():
+            self._start()
         return self.latest()
