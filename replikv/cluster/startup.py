@@ -227,7 +227,7 @@ class Startup:
                 get_logger("startup").warning("disk full", reason=str(exc))
 
     def make_peer(self, storage: Storage, hooks: Hooks, *, must_exist: bool) -> Peer:
-        """Create the peer for this storage. Raises ConfigurationError."""
+        """Create the peer for this storage. See :attr:`PeerConfig.must_exist`. Raises ConfigurationError."""
         identity = storage.identity
         joining = None
         if identity is None or (self._config.join and self._config.members is None):
