@@ -15,6 +15,7 @@ import trio
 
 import replikv
 from replikv import ClusterClosedError, CompactedError, ConfigurationError, ReplikvError
+from replikv.cluster.lowlevel import lifecycle_of, unwrapped
 from replikv.process.logs import get_logger
 from replikv.process.servers import uwsgi
 from replikv.process.threads import run_in_thread
@@ -74,12 +75,12 @@ class ReplikvProvider(AbstractProvider):
 
     def __init__(self, cluster: replikv.Cluster | aio.Cluster | blocking.Cluster, prefix: str = "flags/") -> None:
         super().__init__()
-        trio_cluster = getattr(cluster, "_wrapped", cluster)
+        trio_cluster = unwrapped(cluster)
         if not isinstance(trio_cluster, replikv.Cluster):
             raise ConfigurationError(f"ReplikvProvider needs a Cluster, not {cluster!r:.100}")
         self._cluster = cluster
         self._trio_cluster = trio_cluster
-        self._lifecycle = trio_cluster._lifecycle
+        self._lifecycle = lifecycle_of(trio_cluster)
         self._prefix = prefix
         self._log = get_logger("openfeature", redact=trio_cluster.job_host.redact)
         # The task that emits events. It is set between ``initialize`` and ``shutdown``.

@@ -16,6 +16,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeVar
 
+from replikv.cluster.lowlevel import unwrapped
 from replikv.store.lowlevel.runs import masked_error
 from replikv.store.lowlevel.watches import underlying_store
 
@@ -92,8 +93,7 @@ def _traced(method: Callable[..., Any], name: str, tracer: Tracer) -> Callable[.
 
 def _record_failure(span: Span, error: BaseException, store: Any) -> None:
     """Record an exception as OpenTelemetry does by default, but without the secrets of the store's cluster."""
-    trio_store = getattr(store, "_wrapped", store)
-    redact = functools.partial(masked_error, underlying_store(trio_store))
+    redact = functools.partial(masked_error, underlying_store(unwrapped(store)))
     message, stacktrace = redact(str(error)), redact("".join(traceback.format_exception(error)))
     span.record_exception(error, {"exception.message": message, "exception.stacktrace": stacktrace})
     span.set_status(StatusCode.ERROR, f"{type(error).__name__}: {message}")

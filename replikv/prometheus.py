@@ -7,6 +7,7 @@ from itertools import accumulate
 from typing import Final, NamedTuple, Protocol
 
 from replikv import Cluster, Histogram, Metrics, ReplikvError
+from replikv.cluster.lowlevel import lifecycle_of, unwrapped
 from replikv.cluster.workers.reports import PeerReport, host_reports, local_report
 from replikv.jobs import state as job_state
 from replikv.jobs.status import JobStatus, job_statuses
@@ -192,12 +193,12 @@ class ClusterCollector(Collector):
         return [family for family in families.values() if family.samples]
 
     def _trio_cluster(self) -> Cluster | None:
-        cluster = getattr(self._cluster, "_wrapped", self._cluster)  # the asyncio and blocking APIs wrap trio's
+        cluster = unwrapped(self._cluster)
         return cluster if isinstance(cluster, Cluster) else None
 
     def _reports(self) -> list[PeerReport]:
         if (cluster := self._trio_cluster()) is not None:
-            return host_reports(cluster._lifecycle)
+            return host_reports(lifecycle_of(cluster))
         return [local_report(self._cluster.metrics, self._cluster.doctor)]
 
     def _job_samples(self) -> list[JobSample]:

@@ -18,9 +18,11 @@ from replikv.aio.connection import Connection
 from replikv.aio.store import Store
 from replikv.bridge.entries import OpenBlocks
 from replikv.bridge.runs import SharedRun, shut_down_all
+from replikv.bridge.wrappers import BaseCaller
 from replikv.cluster.callbacks import Invoker
 from replikv.cluster.instances import created_from_env, instances
 from replikv.cluster.lifecycle import User
+from replikv.cluster.lowlevel import lifecycle_of
 from replikv.cluster.states import Use
 from replikv.errors import ClusterClosedError
 from replikv.process.loop_thread import asyncio_task
@@ -46,7 +48,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
     __slots__ = ("_awaited_task", "_blocking", "_blocks", "_lifecycle", "_peer_task", "_run")
 
     def __init__(self, wrapped: replikv.Cluster, caller: Caller | None = None) -> None:
-        self._lifecycle = wrapped._lifecycle
+        self._lifecycle = lifecycle_of(wrapped)
         super().__init__(caller or Caller(self._lifecycle.settings), wrapped)
         self._run = SharedRun(self._lifecycle, "await Cluster.shutdown_all()", interrupts_body=True)
         self._blocking: blocking.Cluster | None = None
@@ -74,10 +76,10 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         created_from_env(wrapper)
         return wrapper
 
-    def _pair_with(self, other: blocking.Cluster) -> None:
+    def _pair_with(self, other: blocking.Cluster, caller: BaseCaller) -> None:
         with _pairing.setdefault(os.getpid(), threading.Lock()):
             if self._blocking is None and other._aio is None:  # another thread may have been faster
-                self._caller.pair_with(other._caller)
+                self._caller.pair_with(caller)
                 self._lifecycle.runner.link.start_with(other._start_on_first_use)
                 self._blocking, other._aio = other, cast("Cluster", self)
 
@@ -107,7 +109,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
             from replikv.blocking import calls, cluster  # noqa: PLC0415  # avoids a circular import
 
             caller = calls.Caller(self._lifecycle.settings)
-            self._pair_with(cluster.Cluster._from_trio(self._wrapped, caller))
+            self._pair_with(cluster.Cluster._from_trio(self._wrapped, caller), caller)
         return cast("blocking.Cluster", self._blocking)
 
     def connect(self, *, timeout_s: float = 10.0) -> Connection[Self]:

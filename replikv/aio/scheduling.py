@@ -13,6 +13,7 @@ from replikv.recipes.jobs.job import Job
 from replikv.recipes.jobs.manual import traced, unfenced_run
 from replikv.recipes.jobs.threads import call_in_new_thread
 from replikv.recipes.runs import Run
+from replikv.recipes.schedule import scheduler_of
 
 if TYPE_CHECKING:
     from replikv.aio.cluster import Cluster
@@ -28,7 +29,7 @@ class ScheduleBase(Wrapper[recipes.Schedule]):
     def __init__(self, cluster: Cluster, wrapped: recipes.Schedule) -> None:
         super().__init__(cluster._caller, wrapped)
         self._cluster = cluster
-        self._scheduler = wrapped._scheduler
+        self._scheduler = scheduler_of(wrapped)
         self._scheduler.awaiter = self._awaiter
 
     def _awaiter(self) -> Awaiter | None:

@@ -24,6 +24,7 @@ from replikv.bridge.supervision import ServerStoppingError
 from replikv.cluster.callbacks import Invoker
 from replikv.cluster.instances import created_from_env, instances
 from replikv.cluster.lifecycle import Lifecycle, User
+from replikv.cluster.lowlevel import lifecycle_of
 from replikv.cluster.states import Use
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.process.callers import running_loop
@@ -116,7 +117,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
     __slots__ = ("_aio", "_lifecycle", "_lost", "_run", "_starts")
 
     def __init__(self, wrapped: replikv.Cluster, caller: Caller | None = None) -> None:
-        self._lifecycle = wrapped._lifecycle
+        self._lifecycle = lifecycle_of(wrapped)
         super().__init__(caller or Caller(self._lifecycle.settings), wrapped)
         self._caller.serve(self._lifecycle.closed_error, self._start_on_first_use)
         self._run = SharedRun(self._lifecycle, "Cluster.shutdown_all()", interrupts_body=False)
@@ -220,7 +221,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
             from replikv.aio import calls, cluster  # noqa: PLC0415  # avoids a circular import
 
             twin = cluster.Cluster._from_trio(self._wrapped, calls.Caller(self._lifecycle.settings))
-            twin._pair_with(cast("Cluster", self))
+            twin._pair_with(cast("Cluster", self), self._caller)
         return cast("aio.Cluster", self._aio)
 
     @contextlib.contextmanager

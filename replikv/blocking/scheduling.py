@@ -12,6 +12,7 @@ from replikv.blocking.base import Wrapper
 from replikv.recipes.jobs.job import Job
 from replikv.recipes.jobs.manual import finish_by_clock, traced, unfenced_run
 from replikv.recipes.runs import Run
+from replikv.recipes.schedule import scheduler_of
 
 if TYPE_CHECKING:
     from replikv.blocking.cluster import Cluster
@@ -27,7 +28,7 @@ class ScheduleBase(Wrapper[recipes.Schedule]):
     def __init__(self, cluster: Cluster, wrapped: recipes.Schedule) -> None:
         super().__init__(cluster._caller, wrapped)
         self._cluster = cluster
-        self._scheduler = wrapped._scheduler
+        self._scheduler = scheduler_of(wrapped)
         self._scheduler.awaiter = lambda: None
 
     def stop(self, *, timeout_s: float | None = None) -> None:

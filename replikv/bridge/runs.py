@@ -98,7 +98,7 @@ class SharedRun:
                 yield
         except Exception as exc:
             # The lifecycle logs the failure itself if it has to stop a server.
-            if report.is_logged and not lifecycle._count(Use.SERVICE, Use.COMMAND, Use.LIFESPAN):
+            if report.is_logged and not lifecycle.has_server:
                 get_logger("cluster").error("the peer has failed", reason=str(exc))
             if (hub := lifecycle.runner.hub) is not None:
                 report.delivered = trio.Event()

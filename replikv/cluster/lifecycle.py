@@ -182,6 +182,11 @@ class Lifecycle:
         """Whether only ASGI lifespans are keeping the cluster running."""
         return self._count(Use.LIFESPAN) >= max(1, self._count(Use.BLOCK, Use.SERVICE, Use.COMMAND))
 
+    @property
+    def has_server(self) -> bool:
+        """Whether one of the users is a server or a command, which has to be stopped if the peer fails."""
+        return bool(self._count(Use.SERVICE, Use.COMMAND, Use.LIFESPAN))
+
     def _count(self, *uses: Use) -> int:
         """Return the number of users of these kinds, not counting any that outlasted their run."""
         return sum(user.use in uses and user.run in (None, self._run) for user in self._users.copy())
@@ -462,7 +467,7 @@ class Lifecycle:
             with run.scope, current_stall_detector().watched():
                 await self.runner.run(started, self.finish_jobs)
         except Exception as exc:
-            if run.has_opened and self._count(Use.SERVICE, Use.COMMAND, Use.LIFESPAN):
+            if run.has_opened and self.has_server:
                 get_logger("cluster").error("the peer has failed", reason=str(exc))
                 # The server must not keep serving requests without the cluster, unless that is started again.
                 stop_server_when_ready(lambda: run is self._run)

@@ -143,6 +143,11 @@ class Runner:
         return [peer for peer in (self.peer, hosted) if peer is not None]
 
     @property
+    def is_host(self) -> bool:
+        """Whether this runs the peer that a host's workers share."""
+        return self._worker is not None
+
+    @property
     def is_current(self) -> bool:
         """Whether the peer has a leader and has caught up with it. Thread-safe."""
         return (peer := self.created_peer) is not None and peer.supervisor.caught_up

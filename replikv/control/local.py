@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from replikv.control.client import ANSWER_TIMEOUT_S, NoPeerError
-from replikv.control.operations import Operations, call
+from replikv.control.operations import Operations, call, served_lifecycle
 from replikv.errors import ClusterClosedError, ReplikvError
 from replikv.live_settings.attribution import Attribution, attributed
 from replikv.process.logs import get_logger
@@ -30,7 +30,7 @@ class LocalClient:
 
     def __init__(self, cluster: Cluster, *, answer_s: float = ANSWER_TIMEOUT_S) -> None:
         self._cluster = cluster
-        self._lifecycle = cluster._lifecycle
+        self._lifecycle = served_lifecycle(cluster)
         self._answer_s = answer_s
         self._attribution = Attribution(None, "process")
 

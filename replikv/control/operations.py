@@ -55,14 +55,20 @@ from replikv.store.txn import Compare, Delete, Put
 
 if TYPE_CHECKING:
     from replikv.cluster.cluster import Cluster
+    from replikv.cluster.lifecycle import Lifecycle
 
-__all__ = ["Operations", "call"]
+__all__ = ["Operations", "call", "served_lifecycle"]
 
 PAGE_S: Final = 0.001
 """How long to spend collecting keys for one page of results before yielding to other tasks."""
 
 PROGRESS_INTERVAL_S: Final = 0.2
 """The interval at which a backup reports its current size."""
+
+
+def served_lifecycle(cluster: Cluster) -> Lifecycle:
+    """Return the lifecycle of the cluster that calls are made on, which is all that they need of its internals."""
+    return cluster._lifecycle
 
 
 class Operations:
@@ -72,7 +78,7 @@ class Operations:
         self, cluster: Cluster, send: Callable[[object], Awaitable[None]], caller: Caller | None = None
     ) -> None:
         self._cluster = cluster
-        self._lifecycle = cluster._lifecycle
+        self._lifecycle = served_lifecycle(cluster)
         self._bindings = self._lifecycle.registrations.bindings
         self._send = send
         self._caller = caller or Caller()
@@ -467,7 +473,7 @@ class Operations:
     async def _client_claim(self, *, resumable: bool) -> ClientClaim:
         claim = ClientClaim(pinned(self._cluster.store), self._send, self._caller)
         if resumable:
-            await self._send({"workers": self._lifecycle.runner._worker is not None})
+            await self._send({"workers": self._lifecycle.runner.is_host})
         return claim
 
     # -- the cluster ---------------------------------------------------------------------------------------------------

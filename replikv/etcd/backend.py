@@ -28,6 +28,7 @@ from replikv import (
     UnavailableError,
     ValueTooLargeError,
 )
+from replikv.cluster.lowlevel import lifecycle_of
 from replikv.etcd.grpc import (
     Context,
     EncodedChunks,
@@ -132,7 +133,7 @@ class Backend:
         users: Users,
     ) -> None:
         self.cluster = cluster
-        self.peer = cluster._open_peer()
+        self.peer = lifecycle_of(cluster).open_peer()
         """The internal peer object, which provides features that the public API lacks.
 
         The gateway uses it to announce its URL to other members, to support negative lease IDs, and to look up the

@@ -13,6 +13,7 @@ from typing import Final
 import trio
 
 from replikv import Cluster
+from replikv.cluster.lowlevel import lifecycle_of
 from replikv.etcd import rpc
 from replikv.etcd.grpc import Context, GrpcError, Status
 from replikv.etcd.keys import prefix_range
@@ -37,7 +38,7 @@ class Permissions:
 
     def __init__(self, cluster: Cluster, prefix: str, users: Users) -> None:
         self._store = pinned(cluster.store)
-        self._peer = cluster._open_peer()
+        self._peer = lifecycle_of(cluster).open_peer()
         self._prefix = prefix
         self._users = users
         self._key_sets: dict[Prefixes, KeySet] = {}

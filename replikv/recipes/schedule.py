@@ -24,7 +24,7 @@ from replikv.recipes.jobs.threads import call_in_new_thread
 from replikv.recipes.jobs.triggers import Cron, Every, Never, Trigger, declare_trigger
 from replikv.recipes.runs import Run
 
-__all__ = ["CutOff", "JobFunction", "Missed", "Schedule"]
+__all__ = ["CutOff", "JobFunction", "Missed", "Schedule", "scheduler_of"]
 
 JobFunction = TypeVar("JobFunction", bound=Callable[[], object] | Callable[[Run], object])
 
@@ -347,3 +347,8 @@ async def _signal_cancellation(run: Run, finished: trio.Event) -> None:
     except trio.Cancelled:
         run.lost.set()
         raise
+
+
+def scheduler_of(schedule: Schedule) -> Scheduler:
+    """Return what runs a schedule's jobs. This is the internal interface for the asyncio and threads wrappers."""
+    return schedule._scheduler

@@ -109,6 +109,10 @@ class TcpTransport(LinkedTransport):
         self._tls = None if tls is None else TlsContexts(tls, names=names)
         self.__reset()
 
+    def _share_credentials(self, other: TcpTransport) -> None:
+        """For subclasses: use another transport's secret and TLS contexts."""
+        self._secret, self._tls = other._secret, other._tls
+
     def __reset(self) -> None:
         """Create the state that belongs to a single peer."""
         super().__init__()

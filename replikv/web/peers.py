@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from replikv.cluster.cluster import Cluster
+from replikv.cluster.lowlevel import lifecycle_of, unwrapped
 from replikv.control.client import ANSWER_TIMEOUT_S, ControlClient, NoPeerError, socket_of
 from replikv.control.host_client import HostClient
 from replikv.control.local import LocalClient
@@ -26,7 +27,7 @@ Client: TypeAlias = ControlClient | LocalClient
 
 def check_target(target: object) -> None:
     """Raise ConfigurationError unless the argument is a cluster or a path."""
-    if not isinstance(target, str | os.PathLike) and not isinstance(getattr(target, "_wrapped", target), Cluster):
+    if not isinstance(target, str | os.PathLike) and not isinstance(unwrapped(target), Cluster):
         raise ConfigurationError(f"the dashboard needs a Cluster or the path of a data_dir, not {target!r:.100}")
 
 
@@ -40,9 +41,9 @@ def connect(target: Target, answer_s: float = ANSWER_TIMEOUT_S) -> Iterator[Clie
         with HostClient(socket_of(Path(target)), answer_s=answer_s) as client:
             yield client
         return
-    cluster = target if isinstance(target, Cluster) else target._wrapped
+    cluster: Cluster = unwrapped(target)
     try:
-        cluster._runner.link.resolve()  # starts a cluster that starts on first use
+        lifecycle_of(cluster).runner.link.resolve()  # starts a cluster that starts on first use
     except ClusterClosedError as exc:
         raise NoPeerError(str(exc)) from exc
     yield LocalClient(cluster, answer_s=answer_s)

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from replikv.cluster.cluster import Cluster
 from replikv.cluster.instances import CHECK_VARIABLE, early_observers, isolate_for_check
+from replikv.cluster.lowlevel import lifecycle_of
 from replikv.errors import ConfigurationError
 from replikv.introspection.fields import InvalidValueError
 from replikv.live_settings.credentials import is_credential
@@ -54,7 +55,7 @@ def import_application(target: str) -> list[Cluster]:
         raise
     except BaseException as exc:  # even sys.exit(0) must not pass for a successful check
         raise ConfigurationError(f"cannot import {target}: {_describe(exc, module, clusters, environment)}") from None
-    if bound := [cluster for cluster in clusters if cluster._runner.registrations.bindings]:
+    if bound := [cluster for cluster in clusters if lifecycle_of(cluster).registrations.bindings]:
         return bound
     raise ConfigurationError(
         f"importing {target} binds no settings object; name a module that calls cluster.bind() when it is imported, or"
@@ -66,7 +67,7 @@ def _describe(error: BaseException, module: str, clusters: list[Cluster], enviro
     """Say what went wrong and where, without the input that a validator quotes, which may be the whole environment."""
     if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
         return f"there is no module {error.name!r} in {os.getcwd()} or on the module search path"
-    bindings = [binding for cluster in clusters for binding in cluster._runner.registrations.bindings]
+    bindings = [binding for cluster in clusters for binding in lifecycle_of(cluster).registrations.bindings]
     invalid = _validation_error(error)
     is_wrapped = invalid is not error
     if is_wrapped:

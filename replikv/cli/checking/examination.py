@@ -14,6 +14,7 @@ from replikv.cli.checking.problems import Problem, checked_keys, problems_of
 from replikv.cli.checking.sources import Source, from_file, from_peer
 from replikv.cli.importing.files import FORMATS, ReadOptions, open_file
 from replikv.cluster.cluster import Cluster
+from replikv.cluster.lowlevel import lifecycle_of
 from replikv.control.client import ControlClient
 from replikv.errors import ConfigurationError, EncodingError
 from replikv.live_settings.binding import Binding
@@ -55,7 +56,7 @@ def examine_file(
         raise ConfigurationError(f"--format must be one of {', '.join(FORMATS)}")
     with hiding_passwords(), open_file(name) as file, _separate_output():
         clusters = import_application(target)
-        settings = [cluster._lifecycle.settings for cluster in clusters]
+        settings = [lifecycle_of(cluster).settings for cluster in clusters]
         options = ReadOptions(
             format=format,
             encoding=encoding,
@@ -65,7 +66,9 @@ def examine_file(
             value_bytes_max=max(each.value_bytes_max for each in settings),
         )
         try:
-            source = from_file(file, name, options, [cluster._runner.registrations.bindings for cluster in clusters])
+            source = from_file(
+                file, name, options, [lifecycle_of(cluster).registrations.bindings for cluster in clusters]
+            )
         except EncodingError as exc:
             raise EncodingError(f"{'standard input' if name == '-' else name}: {exc}") from exc
         return _examine(clusters, source)
@@ -93,13 +96,13 @@ def _copy(stream: TextIO) -> TextIO:
 
 
 def _examine(clusters: list[Cluster], source: Source) -> Result:
-    problems = [problem for cluster in clusters for problem in problems_of(cluster._runner.registrations, source)]
+    problems = [problem for cluster in clusters for problem in problems_of(lifecycle_of(cluster).registrations, source)]
     keys = {key for binding in _bindings(clusters) for key in checked_keys(binding, source)}
     return Result(len(keys), _prefixes(clusters), list(dict.fromkeys(problems)), source.warnings)
 
 
 def _bindings(clusters: list[Cluster]) -> list[Binding]:
-    return [binding for cluster in clusters for binding in cluster._runner.registrations.bindings]
+    return [binding for cluster in clusters for binding in lifecycle_of(cluster).registrations.bindings]
 
 
 def _prefixes(clusters: list[Cluster]) -> list[str]:

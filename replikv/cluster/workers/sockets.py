@@ -78,7 +78,7 @@ class SocketFileTransport(TcpTransport):
 
     def __init__(self, data_dir: Path, tcp: TcpTransport) -> None:
         super().__init__()
-        self._secret, self._tls = tcp._secret, tcp._tls
+        self._share_credentials(tcp)
         self._data_dir = data_dir
         self._dialer = SocketFileDialer(data_dir)
         self._path: Path | None = None
